@@ -1,4 +1,4 @@
-# The build of dance: one extension module, dance/_core, from csrc/. pip drives it (pyproject.toml).
+# The build of dance: one extension module, dance/_core, from csrc/ and cuda/. pip drives it (pyproject.toml).
 cmake_minimum_required(VERSION 3.25)
 project(dance VERSION ${SKBUILD_PROJECT_VERSION} LANGUAGES CXX)
 
@@ -28,7 +28,7 @@ add_library(
   csrc/cpu/targets.cpp
   csrc/header/crc32c.cpp
   csrc/header/header.cpp)
-target_include_directories(dance_core PUBLIC csrc)
+target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."
 target_compile_options(dance_core PUBLIC $<$<COMPILE_LANGUAGE:CXX>:${DANCE_MATH_FLAGS} -Wall -Wextra>)
 set_target_properties(dance_core PROPERTIES POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden
                                             VISIBILITY_INLINES_HIDDEN ON)

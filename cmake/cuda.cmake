@@ -1,4 +1,4 @@
-# The CUDA backend: csrc/cuda/*.cu where there is an nvcc, stub.cpp beside them otherwise. The only place that knows about nvcc.
+# The CUDA backend: cuda/*.cu where there is an nvcc, stub.cpp beside them otherwise. The only place that knows about nvcc.
 
 set(DANCE_CUDA AUTO CACHE STRING "Build the CUDA backend: ON, OFF or AUTO (where nvcc works, unless torch is a build without CUDA)")
 set_property(CACHE DANCE_CUDA PROPERTY STRINGS AUTO ON OFF)
@@ -93,11 +93,11 @@ endif()
 
 function(dance_add_cuda module)
   if(NOT dance_has_cuda)
-    target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/csrc/cuda/stub.cpp)
+    target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/cuda/stub.cpp)
     return()
   endif()
   foreach(noun backend whole encode decode reduce mix sparse select select_blocks gather elias_fano scan)
-    target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/csrc/cuda/${noun}.cu)
+    target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/cuda/${noun}.cu)
   endforeach()
   # The runtime is linked in: a wheel then imports where there is no CUDA at all. find_package(CUDAToolkit) would do the same
   # but fails with the nvcc of PyPI.

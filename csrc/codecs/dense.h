@@ -12,7 +12,7 @@
 // - decode(code, scale): the value of a code, scale as float (scale_value)
 // - valid(code, levels): whether an encoder makes this code
 //
-// Drivers (csrc/cpu, csrc/cuda) loop over blocks and know nothing else about a codec.
+// Drivers (csrc/cpu, cuda) loop over blocks and know nothing else about a codec.
 #pragma once
 
 #include "base/host_device.h"

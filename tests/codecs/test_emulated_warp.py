@@ -17,7 +17,7 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 # emulated_cuda comes first: its cuda_runtime.h stands in for the toolkit's.
-INCLUDES = ("-Itests/emulated_cuda", "-Icsrc")
+INCLUDES = ("-Itests/emulated_cuda", "-Icsrc", "-I.")
 FLAGS = (
     "-std=c++17",
     "-O1",
@@ -32,7 +32,7 @@ ALIGNMENT = ("-fsanitize=alignment", "-fno-sanitize-recover=all")
 
 def sources() -> list[str]:
     """The kernels, the comparison, and the core without what needs Python."""
-    found = [*ROOT.glob("csrc/cuda/*.cu"), *ROOT.glob("csrc/cpu/*.cpp"), *ROOT.glob("csrc/*.cpp")]
+    found = [*ROOT.glob("cuda/*.cu"), *ROOT.glob("csrc/cpu/*.cpp"), *ROOT.glob("csrc/*.cpp")]
     return ["tests/emulated_cuda/compare.cpp", *sorted(str(path.relative_to(ROOT)) for path in found)]
 
 

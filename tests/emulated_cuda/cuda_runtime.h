@@ -1,4 +1,4 @@
-// A GPU in one host thread: as much of the CUDA language and runtime as csrc/cuda/*.cu use, so that the kernels run,
+// A GPU in one host thread: as much of the CUDA language and runtime as cuda/*.cu use, so that the kernels run,
 // unchanged, where there is no GPU. It stands in for the toolkit's header of this name.
 //
 // Every CUDA thread of a thread group is a fibre with its own stack. A fibre runs until it meets a barrier (a warp

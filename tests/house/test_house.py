@@ -18,7 +18,7 @@ from dance.codecs import _native
 
 ROOT = Path(__file__).parents[2]
 INCLUDE = re.compile(r'^\s*#\s*include\s*([<"])([^>"]+)[>"]', re.MULTILINE)
-# The rooms of csrc/ whose headers each room may include, beside its own.
+# The folders of csrc/, and cuda/, whose headers each room may include, beside its own.
 ROOMS = {
     "base": set(),
     "codecs": {"base"},
@@ -28,11 +28,20 @@ ROOMS = {
     "header": {"base", "codecs", "codec_api"},
     "bindings": {"base", "cpu", "cuda", "header", "codec_api"},
 }
-SOURCES = [path for path in sorted((ROOT / "csrc").rglob("*")) if path.is_file()]
+SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
 
 
 def room_of(path: Path) -> str:
-    return path.relative_to(ROOT / "csrc").parts[0].partition(".")[0]
+    return path.relative_to(ROOT).as_posix().removeprefix("csrc/").partition("/")[0].partition(".")[0]
+
+
+def test_the_top_level_is_the_one_that_the_owner_fixed() -> None:
+    for name in ("pyproject.toml", "CMakeLists.txt", "README.md"):
+        assert (ROOT / name).is_file(), name
+    for name, pattern in [("csrc", "*.cpp"), ("cuda", "*.cu"), ("dance", "*.py"), ("benchmarks", "*.py")]:
+        assert any((ROOT / name).glob(pattern)), name
+    assert (ROOT / "tests" / "conftest.py").is_file()
+    assert {path.parent for path in SOURCES if path.suffix == ".cu"} == {ROOT / "cuda"}
 
 
 def includes(path: Path) -> list[tuple[str, str]]:
@@ -44,8 +53,9 @@ def test_includes_point_one_way(path: Path) -> None:
     room = room_of(path)
     for bracket, name in includes(path):
         if bracket == '"':
-            other = room_of(ROOT / "csrc" / name)
-            assert (ROOT / "csrc" / name).exists(), f"{name}: write paths from csrc/"
+            included = ROOT / name if name.startswith("cuda/") else ROOT / "csrc" / name
+            other = room_of(included)
+            assert included.exists(), f"{name}: write paths from csrc/, or cuda/ from the root"
             assert other == room or other in ROOMS[room], f"{room} must not include {name}"
         else:
             assert not name.startswith(("torch/", "ATen/", "c10/")), f"{name}: the core is free of torch"

@@ -37,9 +37,8 @@ def test_a_source_archive_builds_and_has_no_data_of_tests(
     monkeypatch.chdir(ROOT)
     with tarfile.open(tmp_path / build.build_sdist(str(tmp_path))) as archive:
         packed = {name.partition("/")[2] for name in archive.getnames()}
-    needed = sources(
-        "dance", "dance-stubs", "csrc", "cmake", "CMakeLists.txt", "pyproject.toml", "README.md", "LICENSE"
-    )
+    needed = sources("dance", "dance-stubs", "csrc", "cuda", "cmake")
+    needed |= sources("CMakeLists.txt", "pyproject.toml", "README.md", "LICENSE")
     assert needed <= packed
     assert not [
         name for name in packed if name.startswith(("tests/", "benchmarks/", ".")) or name.endswith(".png")

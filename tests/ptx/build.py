@@ -78,18 +78,19 @@ def interpreter() -> Path:
 
 def objects() -> list[Path]:
     """Returns the objects of dance's last build; skips if that has no CUDA half or is out of date."""
-    built = [path.parents[3] for path in ROOT.glob("build/*/CMakeFiles/dance_core.dir/csrc/cuda/encode.cu.o")]
+    built = [path.parents[2] for path in ROOT.glob("build/*/CMakeFiles/dance_core.dir/cuda/encode.cu.o")]
     if not built:
         pytest.skip("no build of dance with its CUDA half (nvcc) lies in build/")
-    newest = max(built, key=lambda folder: (folder / "dance_core.dir/csrc/cuda/encode.cu.o").stat().st_mtime)
+    newest = max(built, key=lambda folder: (folder / "dance_core.dir/cuda/encode.cu.o").stat().st_mtime)
     found = [
         *newest.glob("dance_core.dir/csrc/**/*.o"),
+        *newest.glob("dance_core.dir/cuda/*.o"),
         *newest.glob("_core.dir/csrc/bindings/*.o"),
         *newest.glob("dance_cpu_*.dir/csrc/**/*.o"),
     ]
     kernels = [path.stat().st_mtime for path in found if path.name.endswith(".cu.o")]
-    if max(path.stat().st_mtime for path in ROOT.glob("csrc/cuda/*")) > max(kernels):
-        pytest.skip("csrc/cuda has changed since dance was built: run make test")
+    if max(path.stat().st_mtime for path in ROOT.glob("cuda/*")) > max(kernels):
+        pytest.skip("cuda/ has changed since dance was built: run make test")
     return found
 
 
@@ -126,7 +127,7 @@ def comparison() -> tuple[Path, Path]:
     linked = [path for path in parts if "bindings" not in path.parts]
 
     def make(folder: Path) -> None:
-        compile_all([emulated / "compare.cpp"], folder, f"-I{emulated}", f"-I{ROOT / 'csrc'}")
+        compile_all([emulated / "compare.cpp"], folder, f"-I{emulated}", f"-I{ROOT / 'csrc'}", f"-I{ROOT}")
         run(
             compiler(),
             "-pthread",
