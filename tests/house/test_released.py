@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
+import torch
 from processes import run_ranks
-from released import states, surface
+from released import generators, states, surface, trainers
 
 import dance
 from dance import cli
@@ -18,6 +21,7 @@ from dance.gan.auto.recipes import read_recipes
 
 RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "released").glob("*/surface.json"))]
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
+SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]
 
 
 @pytest.fixture(scope="module")
@@ -83,3 +87,91 @@ def test_runs_go_on(run: Path, tmp_path: Path) -> None:
     assert (before["round"], after["round"]) == (8, 9)
     assert after["bytes_sent"] >= before["bytes_sent"]
     assert after.get("switched") == before.get("switched")
+
+
+@pytest.mark.parametrize("release", SINCE_0_2, ids=lambda path: path.name)
+def test_pickles_snapshots_and_checkpoints_go_on(release: Path, tmp_path: Path) -> None:
+    shutil.copytree(release, tmp_path / "release", ignore=shutil.ignore_patterns("runs", "generators"))
+    first, second = run_ranks(trainers.go_on, 2, str(tmp_path / "release"))
+    assert {kind for kind, _ in first} == trainers.BOUNDS.keys()
+    for key in first:
+        for now, then in (first[key], second[key]):
+            assert np.abs(now - then).max() < trainers.BOUNDS[key[0]], key
+        assert key[0] == "gossip" or np.array_equal(first[key][0], second[key][0]), key
+
+
+@pytest.fixture(params=SINCE_0_2, ids=lambda path: path.name)
+def drawn(
+    request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, one_thread: None
+) -> dict[str, Any]:
+    """What the generators of a release drew; the test runs in a copy of their folder."""
+    shutil.copytree(request.param / "generators", tmp_path / "generators")
+    monkeypatch.chdir(tmp_path / "generators")
+    with np.load("drawn.npz") as file:
+        return dict(file)
+
+
+def assert_same_images(now: Any, then: Any) -> None:
+    np.testing.assert_allclose(now, then, rtol=0, atol=1e-3)  # an eighth of one of 255 levels
+
+
+@pytest.mark.parametrize("run", generators.RUNS)
+def test_generators_draw_the_same(run: str, drawn: dict[str, Any]) -> None:
+    assert_same_images(generators.drawn(run), drawn[run])
+    assert generators.dance("sample", run, "-n", 3, "--out", "sample") == 0
+    assert len([*Path("sample").rglob("*.png")]) >= 3
+
+
+@pytest.mark.skipif(torch.__version__ < "2.13", reason="torch does not open what a later torch exported")
+def test_an_exported_generator_draws_the_same(drawn: dict[str, Any]) -> None:
+    about = {"about.json": ""}
+    program = torch.export.load("experts/generator.pt2", extra_files=about).module()
+    told = json.loads(about["about.json"])
+    images = program(*generators.inputs(told["noise_size"], labelled=bool(told["class_names"])))
+    assert_same_images(images.detach(), drawn["experts"])
+
+
+@pytest.mark.usefixtures("drawn")
+@pytest.mark.parametrize("run", ["experts", "distilled"])
+def test_experts_go_on(run: str) -> None:
+    generators.write_photos()
+    before = Path(run, "metrics.jsonl").read_text()
+    assert generators.dance("train", "--resume", run, "--rounds", 10) == 0
+    assert Path(run, "metrics.jsonl").read_text().startswith(before)
+    assert json.loads(Path(run, "summary.json").read_text())["rounds"] == 10
+
+
+def test_offline_files_serve_the_next_step(drawn: dict[str, Any]) -> None:
+    generators.write_photos()
+    for words in (
+        *(("show", f"node-1.{kind}") for kind in ("summary", "plan", "generator", "private")),
+        ("plan", "node-1.summary", "node-2.summary", "--out", "plans", *generators.SMALL),
+        ("train", "--data", "photos/node-1", "--plan", "node-1.plan", "--out", "new.generator"),
+        ("join", "new.generator", "node-2.generator", "--out", "mixed"),
+        ("join", "node-1.generator", "node-2.generator", "--out", "again"),
+        ("join", "node-1.private", "node-2.private", "--out", "again-private"),
+    ):
+        assert generators.dance("by-hand", *words) == 0, words
+    assert_same_images(generators.drawn("again"), drawn["joined"])
+    assert_same_images(generators.drawn("again-private"), drawn["joined-private"])
+
+
+@pytest.mark.usefixtures("drawn")
+def test_ledgers_keep_what_was_spent(capsys: pytest.CaptureFixture[str]) -> None:
+    """Both nodes have spent epsilon 2 twice, which is about 2.9; only the first has a limit, of 3.2."""
+    generators.write_photos()
+    for node in generators.NODES:
+        ledger = Path(shutil.copy(f"{node}.privacy.json", f"photos/{node}/privacy.json"))
+        before = json.loads(ledger.read_text())["runs"]
+        flags = ("--data", f"photos/{node}", "--name", node, "--epsilon", 2, "--out", f"{node}-new.private")
+        allowed = generators.dance("by-hand", "private", *flags) == 0
+        assert allowed == Path(f"{node}-new.private").exists() == (node == "node-2")
+        assert allowed or "3.2" in capsys.readouterr().err
+        after = json.loads(ledger.read_text())["runs"]
+        assert len(after) == 2 + allowed
+        assert all(old.items() <= new.items() for old, new in zip(before, after, strict=False))
+
+
+def test_released_files_name_no_folder_of_a_machine() -> None:
+    for path in (each for release in RELEASED for each in release.rglob("*") if each.is_file()):
+        assert not re.search(rb"/(home|tmp|root|usr|work)/|site-packages", path.read_bytes()), path

@@ -1,6 +1,7 @@
 """`make freeze`, at a release: writes what the installed dance offers and saves, for all later ones to keep.
 
-tests/released/VERSION gets the public names, arguments and flags, snapshots of two ranks and short runs.
+tests/released/VERSION gets the public names, arguments and flags, snapshots, pickles and checkpoints of two
+ranks, short runs, and the files that nodes exchange offline.
 """
 
 from __future__ import annotations
@@ -12,9 +13,10 @@ import tempfile
 from pathlib import Path
 
 sys.path.insert(0, str(Path(__file__).parents[1]))
+sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from processes import run_ranks
-from released import states, surface
+from released import generators, states, surface, trainers
 
 import dance
 from dance.cli import main
@@ -41,6 +43,7 @@ def freeze() -> None:
     folder.mkdir()
     surface.write(folder / "surface.json")
     run_ranks(states.begin, 2, str(folder))
+    run_ranks(trainers.begin, 2, str(folder))
     links = ["--mbps", "10", "100", "--deviation", "0"]
     main(["calibrate", "--world", "2", "--numel", "64Ki", *links, "--out", str(folder / "codecs.json")])
     main(["calibrate", "gan", "--d-nodes", "2", *links, "--to", str(folder / "recipes.json")])
@@ -51,7 +54,9 @@ def freeze() -> None:
         os.chdir(scratch)
         for name, settings in RUNS.items():
             run(RunConfig(simulate=True, out=name, **small, **every, **settings))
-            shutil.copytree(name, folder / "runs" / name, ignore=shutil.ignore_patterns("*.png"))
+            shutil.copytree(name, folder / "runs" / name, ignore=shutil.ignore_patterns("*.png", "*.pt2"))
+        os.chdir(tempfile.mkdtemp(dir=scratch))
+        generators.write(folder / "generators")
         os.chdir(folder)
     print(f"{folder}: {sum(path.stat().st_size for path in folder.rglob('*') if path.is_file()):,} bytes")
 

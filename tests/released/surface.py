@@ -18,10 +18,12 @@ MODULES = (
     "",
     *("bandwidth", "codecs", "data", "ddp", "distributed", "errors", "exchange", "feedback", "fsdp", "gan"),
     *("gan.models", "gossip", "local_sgd", "metrics", "operators", "partition", "plan", "policy", "powersgd"),
-    *("report", "topology"),
+    *("report", "topology", "distributed.members", "elastic", "gan.by_hand", "race", "race.strategies"),
 )
 COMMANDS = (
     *("info", "bench", "codecs", "train", "compare", "calibrate", "calibrate gan", "data list", "data fetch"),
+    *("data spent", "sample", "race", "completion"),
+    *(f"by-hand {step}" for step in ("summary", "plan", "train", "private", "join", "show")),
 )
 
 
