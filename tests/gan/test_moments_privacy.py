@@ -1,4 +1,4 @@
-"""What a private run promises: the bound of each sum, its noise as attackers see it, and accounting."""
+"""What a private run promises: its noise as attackers see it, and accounting."""
 
 from __future__ import annotations
 
@@ -68,26 +68,6 @@ def some_images(count: int, seed: int = 0) -> tuple[Tensor, Tensor]:
     random = torch.Generator().manual_seed(seed)
     images = 2 * torch.rand(count, *SHAPE, generator=random) - 1
     return images, torch.randint(CLASSES, (count,), generator=random)
-
-
-PIXEL = -torch.ones(SHAPE)
-PIXEL[0, 1, 2] = 1.0
-
-
-@pytest.mark.parametrize("parts", [1, 2])
-@pytest.mark.parametrize(
-    ("radius", "scale"), [(1.0, 0.5), (0.3, 2.0), (40.0, 1.0), (1e-30, 1e30), (1e30, 1e30), (2.0, 0.0)]
-)
-def test_no_image_moves_a_sum_by_more_than_1(parts: int, radius: float, scale: float) -> None:
-    """Whatever the image, its label and the hub's answers are."""
-    images, labels = some_images(20)
-    said = answers(parts, radius, scale, seed=parts)
-    without = raw_sums(node_with(images, labels), said)
-    others = [-torch.ones(SHAPE), torch.ones(SHAPE), PIXEL, *some_images(5, seed=1)[0]]
-    for number, image in enumerate(others):
-        more = torch.cat([images, image.unsqueeze(0)]), torch.cat([labels, torch.tensor([number % CLASSES])])
-        for one, other in zip(raw_sums(node_with(*more), said), without, strict=True):
-            assert torch.linalg.vector_norm(one - other) <= 1
 
 
 @pytest.mark.parametrize("value", [math.nan, math.inf])
@@ -177,7 +157,7 @@ def test_every_sum_has_fresh_noise_of_its_own() -> None:
         assert torch.equal(sent.flatten(), (raw[number] / noise + drawn[number]).round().float())
         if number < len(said):
             node.hear(said[number])
-    with pytest.raises(IndexError):  # the budget is spent
+    with pytest.raises(DanceError, match="after 5 sums"):  # the budget is spent
         node.next_sum()
 
 

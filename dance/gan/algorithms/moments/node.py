@@ -12,13 +12,16 @@ from dance.gan.algorithms.moments.stages import MOST_PARTS, SECURE_STEPS, Sizes,
 from dance.gan.algorithms.moments.waves import waves, weights
 from dance.gan.parts import NodeData
 
-_ROWS = 4096  # images that are turned into waves together
+_ROWS = 1024  # images that are transformed together
+# Pixels are rounded to multiples of 1 / _LEVELS. Those of 8 bits lie on this grid, so they come out the same
+# however the reader has scaled them, which depends on whether another image has more bits.
+_LEVELS = 255 * 128
 
 
 class Node:
-    """A node with its private images. `next_sum` and `hear` take turns, through all stages.
+    """A node with its private images. `next_sum` and `hear` alternate through the stages.
 
-    No stage can be had twice, so that a node never spends more than the epsilon of its terms.
+    Any other order is refused, so that a node never spends more than the epsilon of its terms.
     """
 
     def __init__(self, data: NodeData, terms: Terms, draw: Draw = from_system) -> None:
@@ -29,19 +32,26 @@ class Node:
         self.terms = terms
         self.sizes: Sizes | None = None
         self._draw = draw
-        self._done = 0
+        self._sent = self._heard = 0
         self._labels = data.labels
         place = terms.image_shape, terms.frequencies
-        basis = waves(*place) * weights(*place)
-        rows = data.images.flatten(1).split(_ROWS)  # type: ignore[no-untyped-call]
-        self._waves = torch.cat([part.double() / 2 @ basis for part in rows])
+        basis = waves(*place) * weights(*place) / (2 * _LEVELS)
+        rows = torch.split(data.images.detach().flatten(1), _ROWS)
+        pixels = ((part.double().clamp(-1, 1) * _LEVELS).round() for part in rows)
+        self._waves = torch.cat([sums.matmul(part, basis) for part in pixels])
         self._radius = terms.first_radius
         self._means = self._directions = self._centres = torch.zeros(0)
 
+    @property
+    def _stages(self) -> list[tuple[str, float]]:
+        return self.terms.noises(1 if self.sizes is None else self.sizes.parts)
+
     def next_sum(self) -> Tensor:
         """Returns the sum of the next stage, as whole numbers of steps (`Terms.unit`), float32."""
-        stage, noise = self.terms.noises(1 if self.sizes is None else self.sizes.parts)[self._done]
-        self._done += 1
+        if self._sent != self._heard:
+            raise _unfit(f"a sum is requested after {self._sent} sums and {self._heard} answers")
+        stage, noise = self._stages[self._sent]
+        self._sent += 1
         steps = SECURE_STEPS if self.terms.secure else 1
         return released(self._sum(stage), noise * self.terms.part_of_noise, self._draw, steps)
 
@@ -52,11 +62,12 @@ class Node:
             away = self._waves[:, : self.sizes.frequencies] - self._means[self._labels]
             return sums.products(away, self._radius).unsqueeze(0)
         parts = self.sizes.parts
-        points = self._waves[:, : self.sizes.frequencies] @ self._directions
+        points = sums.matmul(self._waves[:, : self.sizes.frequencies], self._directions)
         nearest = torch.empty(len(points), dtype=torch.int64)
         for number, centres in enumerate(self._centres.view(-1, parts, self.sizes.directions)):
             own = self._labels == number
-            nearest[own] = torch.cdist(points[own], centres).argmin(1) + number * parts
+            distances = centres.square().sum(1) - 2 * sums.matmul(points[own], centres.T)  # less |point|^2
+            nearest[own] = distances.argmin(1) + number * parts
         away, slots = points - self._centres[nearest], self.terms.classes * parts
         if stage == "step":
             return sums.means(away, nearest, slots, self._radius, sums.STEP)
@@ -64,25 +75,32 @@ class Node:
 
     def hear(self, answer: Tensor) -> None:
         """Takes the hub's answer. Whatever it says, the next sum tells no more than it may."""
-        answer = answer.double()
-        if not bool(torch.isfinite(answer).all()) or answer[0] <= 0:
-            raise DanceError("moments: the hub's answer is damaged; use the same version of dance everywhere")
-        self._radius = float(answer[0])
-        rest = answer[1:]
+        answer = answer.flatten().float().double()  # a copy, in a range in which no product overflows
+        if self._heard == len(self._stages) - 1:
+            raise _unfit("the hub answers after the last stage")
+        numel = self.terms.answer_numel(self._stages[self._heard][0], self.sizes)
+        if len(answer) != numel or not bool(torch.isfinite(answer).all()) or answer[0] <= 0:
+            raise _unfit(f"the hub's answer is damaged: expected {numel} finite numbers, the first above 0")
+        radius, rest = float(answer[0]), answer[1:]
         if self.sizes is None:
             count = len(Sizes._fields)
             self.sizes = self._checked(Sizes(*map(int, rest[:count].tolist())))
-            means = rest[count:].view(self.terms.classes, self.terms.frequencies)
-            self._means = means[:, : self.sizes.frequencies]
-            return
-        _, frequencies, directions = self.sizes
-        if not len(self._directions):
-            self._directions = rest[: frequencies * directions].view(frequencies, directions)
-            rest = rest[frequencies * directions :]
-        self._centres = rest.view(-1, directions)
+            self._means = rest[count:].view(self.terms.classes, -1)[:, : self.sizes.frequencies]
+        else:
+            _, frequencies, directions = self.sizes
+            if not len(self._directions):
+                self._directions = rest[: frequencies * directions].view(frequencies, directions)
+                rest = rest[frequencies * directions :]
+            self._centres = rest.view(-1, directions)
+        self._radius = radius
+        self._heard += 1
 
     def _checked(self, sizes: Sizes) -> Sizes:
         fits = sizes.directions <= sizes.frequencies <= self.terms.frequencies and sizes.parts <= MOST_PARTS
         if min(sizes) < 1 or not fits:
-            raise DanceError(f"moments: the hub asks for {sizes}; use the same version of dance everywhere")
+            raise _unfit(f"the hub asks for {sizes}")
         return sizes
+
+
+def _unfit(what: str) -> DanceError:
+    return DanceError(f"moments: {what}; use the same version of dance everywhere")

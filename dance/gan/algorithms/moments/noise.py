@@ -16,11 +16,11 @@ Draw = Callable[[int], Tensor]
 def from_system(count: int) -> Tensor:
     """Draws standard normal numbers (count,), float64, from the operating system's randomness.
 
-    Each has 53 random bits of its own. No seed is involved: whoever guessed one could subtract the noise, and
-    torch's generator on the CPU knows only 2^32 of them.
+    Each takes 128 random bits, so tails reach 13 deviations. No seed is involved: with a guessed seed the
+    noise could be subtracted, and torch's generator on the CPU has only 2^32 of them.
     """
-    bits = np.frombuffer(os.urandom(8 * count), np.uint64)
-    below_half = ((bits >> np.uint64(12)).astype(np.float64) + 0.5) * 2.0**-53
+    high, bits = np.frombuffer(os.urandom(16 * count), np.uint64).reshape(2, count)
+    below_half = (high + ((bits >> np.uint64(1)) + 0.5) * 2.0**-63) * 2.0**-65
     sign = 1.0 - 2.0 * (bits & np.uint64(1)).astype(np.float64)
     found: Tensor = torch.special.ndtri(torch.from_numpy(below_half)) * torch.from_numpy(sign)
     return found

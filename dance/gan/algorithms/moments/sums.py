@@ -1,6 +1,8 @@
-"""The sums that a node sends. To each one image adds a vector of norm 1 at most, in a slot of its own.
+"""The sums that a node sends. Each image adds a vector of norm at most 1, whatever the hub has answered.
 
-Whatever the hub says of means, centres and radii: that bound holds, so the noise suffices.
+Libraries choose the order of additions by the number of rows, so with ordinary floats one more image changes
+the rounding of all others, and can move them to other clusters. Here every addition is exact: operands are
+first rounded, row by row, to so few bits that float64 holds each partial sum (up to 2^25 images).
 """
 
 from __future__ import annotations
@@ -8,11 +10,14 @@ from __future__ import annotations
 import math
 from typing import NamedTuple
 
+import numpy as np
 import torch
 from torch import Tensor
 
-# Keeps rounding errors of a norm below 1.
+# Covers the rounding in clipping, and in scaling the exact sums.
 _MARGIN = 1 - 1e-6
+# Clipped vectors are multiples of 1 / _GRID, their products of 2^-28.
+_GRID = 2.0**14
 # How much of an image's norm each part of a sum may take: a one, a square of a norm, a vector, its products
 # with itself. The squares add up to 1.
 FIRST = (0.5, 0.25, math.sqrt(1 - 0.5**2 - 0.25**2))
@@ -36,20 +41,31 @@ class Spreads(NamedTuple):
     products: Tensor
 
 
+def matmul(rows: Tensor, matrix: Tensor) -> Tensor:
+    """Returns rows (n, d) @ matrix (d, k), float64; the bits of a row do not depend on the other rows."""
+    return _coarse(rows) @ _coarse(matrix.T).T
+
+
+def _coarse(rows: Tensor) -> Tensor:
+    """Rounds each row (n, d) to so few bits below its largest value that inner products are exact."""
+    bits = (53 - rows.shape[1].bit_length()) // 2
+    step = torch.from_numpy(np.ldexp(1.0, np.frexp(rows.abs().amax(1, keepdim=True).numpy())[1] - bits))
+    return (rows / step).round() * step
+
+
 def within(vectors: Tensor, radius: float) -> Tensor:
-    """Returns vectors (n, d) in units of a radius; longer ones are shortened to it."""
-    scaled = vectors / radius
-    norms = torch.linalg.vector_norm(scaled, dim=1, keepdim=True)
-    shortened: Tensor = scaled * (_MARGIN / norms.clamp(min=_MARGIN))
-    return shortened
+    """Returns vectors (n, d) in units of a radius, clipped to norm 1 and rounded towards 0 to the grid."""
+    v = _coarse(vectors)
+    norms = np.sqrt((v * v).sum(1, keepdim=True).numpy())  # NumPy's root is correctly rounded
+    return (v * torch.from_numpy(_MARGIN * _GRID / np.maximum(norms, radius))).trunc() / _GRID
 
 
 def means(vectors: Tensor, slots: Tensor, num_slots: int, radius: float, parts: tuple[float, ...]) -> Tensor:
     """Sums up [1, |v|^2, v] by slot: (num_slots, 2 + d), float64. parts: the share of each in the norm."""
     v = within(vectors, radius)
-    one, square, vector = parts
-    each = torch.cat([torch.full((len(v), 1), one), square * v.square().sum(1, keepdim=True), vector * v], 1)
-    return torch.zeros(num_slots, each.shape[1], dtype=torch.float64).index_add_(0, slots, each.double())
+    each = torch.cat([v.new_ones(len(v), 1), (v * v).sum(1, keepdim=True), v], 1)
+    total = v.new_zeros(num_slots, each.shape[1]).index_add_(0, slots, each)
+    return total * v.new_tensor([*parts[:2], *[parts[2]] * v.shape[1]])
 
 
 def products(vectors: Tensor, radius: float) -> Tensor:
