@@ -18,6 +18,8 @@ from dance.errors import DanceError
 
 # A folder beyond these is refused: more than anybody's, and few enough to notice soon.
 MOST_FILES, MOST_DEEP = 5_000_000, 100
+# The ledger of private runs, in a folder or as the end of a name. It must not change what is read.
+LEDGER = "privacy.json"
 # Folders and files that systems and programs leave beside the user's; those that begin with a dot are, too.
 _SYSTEM = (
     "@eadir @tmp @recycle @recently-snapshot #recycle #snapshot __macosx $recycle.bin lost+found thumbs.db "
@@ -127,7 +129,7 @@ def _scanned(path: str, above: tuple[tuple[int, int], ...], seen: Counter[str]) 
             is_folder, is_file = entry.is_dir(), entry.is_file()
         except OSError:  # a link to itself
             is_folder = is_file = False
-        if name.startswith(".") or name in _SYSTEM_NAMES:
+        if name.startswith(".") or name in _SYSTEM_NAMES or name.endswith(LEDGER):
             here.left_out[_HIDDEN] += is_folder
         elif is_folder:
             here.folders[entry.name] = _scanned(entry.path, above, seen)

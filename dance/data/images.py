@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -34,7 +35,8 @@ class ImageData:
     class_names: of the labels 0, 1, ..., where they have names. centres: of a set of points (n, 1, 1, 2), the
     modes that it is drawn from, (modes, 2); deviation: theirs.
     left_out: what lay beside the images and was not read, in words with counts. value_range: the values of
-    black and white in images of more than 8 bits; None: all have 8.
+    black and white in images of more than 8 bits; None: all have 8. source: the folder or file that was
+    read, beside which private runs keep their ledger; None for public data sets and arrays in memory.
     """
 
     name: str
@@ -48,6 +50,7 @@ class ImageData:
     deviation: float = 0.0
     left_out: tuple[str, ...] = ()
     value_range: tuple[float, float] | None = None
+    source: Path | None = None
 
     @property
     def shape(self) -> tuple[int, int, int]:

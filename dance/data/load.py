@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
@@ -58,6 +59,11 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
 
 def load_path(path: Path, fit: Fit) -> ImageData:
     """Reads a folder or a file of any form in `FORMATS`. Raises DanceError naming the file at fault."""
+    source = idx.set_of(path).images if path.is_file() and idx.is_idx(path) else path
+    return replace(_load_path(path, fit), source=source.absolute())
+
+
+def _load_path(path: Path, fit: Fit) -> ImageData:
     if not path.is_dir():
         name = path.name.split(".")[0]
         if idx.is_idx(path):
@@ -83,7 +89,7 @@ def load_path(path: Path, fit: Fit) -> ImageData:
 
 def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
     """Reads every picture below `path`. Raises DanceError naming the files at fault and the remedy."""
-    return _load_pictures(scanned(str(path)), fit or Fit())
+    return replace(_load_pictures(scanned(str(path)), fit or Fit()), source=Path(path).absolute())
 
 
 def _load_pictures(tree: Folder, fit: Fit) -> ImageData:

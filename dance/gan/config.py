@@ -115,10 +115,13 @@ class RunConfig:
     promise, 10 a weak one (docs/privacy.md). It takes --algorithm moments; None: 1 there, no promise
     elsewhere."""
     delta: float = 1e-5
-    """With epsilon: the chance with which its promise may fail; well below 1 / images of a node."""
+    """With epsilon: the additive term of the guarantee; well below 1 / images of a node."""
     secure_sums: bool = False
     """With epsilon: let the hub see only the sum of what all nodes send, which needs less noise. All nodes
-    have to stay until the end."""
+    have to stay until the end, and a limit counts more than epsilon."""
+    public_test: bool = False
+    """With epsilon: declare the test images (DATA/test or val) public, so that the run evaluates on them and
+    shows them in its pictures."""
 
     model: str = "mlp"
     """Networks of G and D: mlp, dcgan (from 8 x 8 pixels) or sngan (residual, made for 32 x 32)."""

@@ -23,6 +23,7 @@ from dance.data.partitions import partition
 from dance.data.value_range import UnclearRangeError
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
+from dance.gan.private_data import as_declared, is_one_node
 
 FOLDERS = "folders"
 _UNREAD = -1  # in place of a number of images, where a node could not read them
@@ -34,12 +35,13 @@ class NodeData:
     """One D-Node's private images, (n, c, h, w), and their labels, (n,), or None.
 
     The images of a node in another process are a meta tensor, which has a shape and no values.
-    class_names: of the labels, where nodes may number their classes differently.
+    class_names: of the labels, where nodes may number their classes differently. source: as of ImageData.
     """
 
     images: Tensor
     labels: Tensor | None = None
     class_names: tuple[str, ...] = ()
+    source: Path | None = None
 
     def __len__(self) -> int:
         return len(self.images)
@@ -102,6 +104,7 @@ def run_data(
         data = data or load(config.data, fit_of(config))
         name = data.name
         check_labels(data)
+        data = as_declared(config, data)
         here: Container[int] | None = None if gather is None else {int(os.environ["RANK"])}
         if gather is None and config.num_nodes > 1 and not config.simulate:
             here = ()  # other processes train; this one only checks the data
@@ -173,15 +176,19 @@ def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = N
     alone = config.algorithm == "standalone"
     labels: Any = data.labels if data.labels is not None else len(data.images)
     num_parts, spec = (1, "iid") if alone else (config.d_nodes, config.partition)
-    indices = partition(labels, spec, num_parts, config.seed)
-    _check_sizes(config, [len(index) for index in indices], f"{data.name} ({spec})")
+    if is_one_node(config):
+        indices = [np.arange(0 if number else len(data.images)) for number in range(num_parts)]
+    else:
+        indices = partition(labels, spec, num_parts, config.seed)
+        _check_sizes(config, [len(index) for index in indices], f"{data.name} ({spec})")
     parts = []
     for number, index in enumerate(indices):
         chosen = torch.from_numpy(np.asarray(index))
         own = None if data.labels is None else data.labels[chosen]
         needed = here is None or alone or _first_d(config) + number in here
         images = data.images[chosen] if needed else torch.empty(len(index), *data.shape, device="meta")
-        parts.append(NodeData(images=images, labels=own, class_names=data.class_names))
+        source = data.source if len(index) else None
+        parts.append(NodeData(images=images, labels=own, class_names=data.class_names, source=source))
     return parts
 
 
@@ -214,9 +221,8 @@ def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | No
     mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(config.num_nodes)])
     if failure is not None:
         mine[here, 0] = _UNREAD
-    if config.algorithm == "moments":  # how many there are is private, and the range if images tell it
+    if config.algorithm == "moments":  # how many there are is private
         mine[:, 0] = torch.where(mine[:, 0] > 0, config.batch_size, mine[:, 0])
-        mine[:, 6:] *= config.image_range is not None
     # Every process has set its own rows; the others' are zero.
     rows = mine if gather is None else gather(mine.flatten()).view(-1, *mine.shape).sum(0)
     ranges = [row[6:] for row in rows.tolist() if any(row[6:])]
@@ -247,7 +253,8 @@ def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | No
         else:
             images = torch.empty(row[0], *shape, device="meta")
             labels = torch.empty(row[0], dtype=torch.int64, device="meta") if row[4] > 0 else None
-        parts.append(NodeData(images=images, labels=labels, class_names=names))
+        source = own[number].source if number in own else None
+        parts.append(NodeData(images=images, labels=labels, class_names=names, source=source))
     return RunData(
         parts=parts,
         real=real,
@@ -266,14 +273,15 @@ def _read_folders(
         if _first_d(config) + number - 1 in here:
             folder = node_folder(root, number, alone=_alone_on_machine(config))
             try:
-                nodes[number] = load_path(folder, fit_of(config))
+                nodes[number] = as_declared(config, load_path(folder, fit_of(config)))
             except UnclearRangeError as error:  # the range of the others' images is the remedy
                 unclear = unclear or error
     if unclear is not None:
         raise unclear
     # Images that may be seen at the G-Node; without any nothing is measured.
     public = test_folder(root) if 0 in here and root.is_dir() else None
-    return Folders(nodes=nodes, public=None if public is None else load_path(public, fit_of(config)))
+    real = None if public is None else as_declared(config, load_path(public, fit_of(config)))
+    return Folders(nodes=nodes, public=real)
 
 
 def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:

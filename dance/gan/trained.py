@@ -29,6 +29,7 @@ from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import registered
 from dance.gan.output import checkpoint
 from dance.gan.parts import NodeData, RunData, run_data
+from dance.gan.private_data import declared_range, is_private
 from dance.gan.regrouping import silenced
 from dance.gan.torch_defaults import plain_torch
 
@@ -113,10 +114,12 @@ def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
     named += [] if data.folders is None else list(data.folders.nodes.values())
     names: Sequence[str] = ()
     if config.conditional:
-        names = next((each.class_names for each in named if len(each.class_names) == config.num_classes), ())
+        known = [*(each.class_names for each in named), *(part.class_names for part in data.parts)]
+        names = next((each for each in known if len(each) == config.num_classes), ())
         names = names or [str(number) for number in range(config.num_classes)]
     span = next((each.value_range for each in named if each.value_range), None)
     span = span or (None if named else _range_of_more_bits(config))
+    span = declared_range(config) if is_private(config) else span
     return {
         "shape": list(data.parts[0].shape[1:]),
         "class_names": list(names),

@@ -34,6 +34,7 @@ from dance.gan.output.rows import gathered, line, summary
 from dance.gan.output.sent import in_words as sent_in_words
 from dance.gan.output.sent import sent
 from dance.gan.parts import FOLDERS, RunData
+from dance.gan.private_data import is_private
 from dance.gan.processes.agreement import RUN
 from dance.gan.processes.crew import Crew, HubLostError
 from dance.gan.processes.resuming import Start
@@ -125,7 +126,8 @@ class Training:
         """Returns what scores images, None where that is not possible: the run continues without scores."""
         config = self.config
         if real is None:
-            say(f"no {config.data}/test at the G-Node: images are drawn, score and FID are not measured")
+            if not is_private(config):  # which has said why
+                say(f"no {config.data}/test at the G-Node: images are drawn, score and FID are not measured")
             return None
         if "node-1" in real.class_names:
             say(

@@ -85,7 +85,7 @@ def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: 
             if config.algorithm == "standalone":  # it has no bytes to be limited by
                 config = dataclasses.replace(config, megabytes=None, evaluate_megabytes=())
             if config.algorithm != "moments":  # the only one that a common --epsilon can be for
-                config = dataclasses.replace(config, epsilon=None, secure_sums=False)
+                config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
             config = settled(config)
             validate(config)
             runs.append(PlannedRun(method=method, seed=seed, config=config))

@@ -33,7 +33,7 @@ _OWN = {
     "image_size",
     "image_channels",
 }
-_OWN |= {"timeout"}
+_OWN |= {"public_test"}
 _OWN |= {
     "simulate",
     "links",
