@@ -42,13 +42,7 @@ example:
     _needs(config, data="the folder of images", name="a name for this node, such as clinic-a")
     from dance.gan import by_hand
 
-    out = Path(config.out or f"{file_name(config.name, fallback='node')}.summary")
-    names = ("image_size", "image_fit", "image_channels", "image_range")
-    by_hand.summary(
-        config.data, config.name, out, RunConfig(**{name: getattr(config, name) for name in names})
-    )
-    print(f"{_written(out)}: look at it with `dance by-hand show {in_shell(out)}`, then send it to the hub")
-    return 0
+    return _to_send(by_hand.summary(config.data, config.name, *_out_and_settings(config, "summary")))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,14 +97,13 @@ example:
     from dance.gan import by_hand
     from dance.gan.output.progress import mute
 
-    out = Path(config.out or Path(config.plan).with_suffix(".generator").name)
+    out = Path(config.out or Path(config.plan).with_suffix(".generator").name).expanduser()
     result = by_hand.train(config.plan, config.data, out, threads=config.threads, device=config.device)
     mute()  # a terminal that was closed
     if result.interrupted:
         print(visible(f"stopped after {result.rounds} rounds; the same command goes on from there"))
         return INTERRUPTED
-    print(f"{_written(out)}: look at it with `dance by-hand show {in_shell(out)}`, then send it to the hub")
-    return 0
+    return _to_send(out)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -120,7 +113,10 @@ class PrivateConfig(SummaryConfig):
     epsilon: float = 1.0
     """Privacy of each image: 1 is a strong promise, 10 a weak one (docs/privacy.md)."""
     delta: float = 1e-5
-    """The chance with which the promise may fail; well below 1 / images."""
+    """The additive term of the guarantee; well below 1 / images."""
+    num_classes: int = 0
+    """With labels 0, 1, ... in arrays or a table: the number of classes, the same at every node; 0: those
+    that occur, which the file then reveals."""
 
 
 def _private(arguments: list[str]) -> int:
@@ -133,13 +129,7 @@ example:
     _needs(config, data="the folder of images", name="a name for this node, such as clinic-a")
     from dance.gan import by_hand
 
-    out = Path(config.out or f"{file_name(config.name, fallback='node')}.private")
-    names = ("image_size", "image_fit", "image_channels", "image_range", "epsilon", "delta")
-    by_hand.private(
-        config.data, config.name, out, RunConfig(**{name: getattr(config, name) for name in names})
-    )
-    print(f"{_written(out)}: look at it with `dance by-hand show {in_shell(out)}`, then send it to the hub")
-    return 0
+    return _to_send(by_hand.private(config.data, config.name, *_out_and_settings(config, "private")))
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -150,7 +140,7 @@ class JoinConfig:
     """Folder of the run that is made of them."""
     data: str | None = None
     """Real images at the hub, to compare generated ones with: a folder, a file of arrays or the name of a
-    data set."""
+    data set. Beside private generators they count as public."""
 
 
 def _join(arguments: list[str]) -> int:
@@ -162,12 +152,7 @@ example:
   dance sample runs/joined -n 1000 --out drawn"""
     config = parse(JoinConfig, "dance by-hand join", description, arguments)
     from dance.gan import by_hand
-    from dance.gan.by_hand.container import read
 
-    if config.files and read(config.files[0]).kind == "private":
-        print(visible(f"joined: {', '.join(by_hand.join_private(config.files, config.out))}"))
-        print(visible(f"draw images with `dance sample {in_shell(config.out)} -n 1000`"))
-        return 0
     found = by_hand.join(config.files, config.out, data=config.data)
     print(visible(f"joined: {', '.join(found.names)}"))
     if found.missing:
@@ -209,6 +194,16 @@ def _needs(config: Any, **wanted: str) -> None:
     for name, what in wanted.items():
         if not getattr(config, name):
             raise ValueError(f"--{name}: give {what}")
+
+
+def _out_and_settings(config: SummaryConfig, suffix: str) -> tuple[str, RunConfig]:
+    settings = {name: value for name, value in vars(config).items() if name not in ("data", "name", "out")}
+    return config.out or f"{file_name(config.name, fallback='node')}.{suffix}", RunConfig(**settings)
+
+
+def _to_send(out: Path) -> int:
+    print(f"{_written(out)}: look at it with `dance by-hand show {in_shell(out)}`, then send it to the hub")
+    return 0
 
 
 def _written(path: Path) -> str:

@@ -1,7 +1,8 @@
-"""The command `dance data spent`: what private runs have told of images, and how much more they may."""
+"""The command `dance data spent`: the privacy budget that images have spent, and their limit."""
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 
 from dance.base.write_text import visible
@@ -11,30 +12,45 @@ from dance.cli.parsing import parse
 @dataclass(frozen=True, kw_only=True)
 class SpentConfig:
     data: str
-    """Folder of images, or file of arrays, as given to --data; of one node, if each has its own."""
+    """Folder of images, a folder above or below that one, or a file of arrays."""
     limit: float | None = None
-    """Epsilon that all runs together may reach; a run that would pass it is refused. 0 allows none."""
+    """Epsilon that each image there may reach over all runs; a run that would pass it is refused. 0 allows
+    none."""
     delta: float = 1e-5
-    """Delta of the limit, and of the total that is printed."""
+    """Delta of the limit, and of the figures that are printed."""
 
 
 def spent(arguments: list[str]) -> int:
-    description = """Show which runs of `dance train --epsilon` have told something of private images, and
-how much all of them together. The ledger is the file privacy.json beside the images.
+    description = """Show the private runs that have used these images, and the epsilon of the most used
+image. Runs are recorded in files privacy.json beside the images; those above and below count too.
 
 examples:
   dance data spent photos
   dance data spent photos --limit 3"""
     config = parse(SpentConfig, "dance data spent", description, arguments)
-    from dance.gan.algorithms.moments.ledger import allow, ledger_of
+    from dance.data.folder_tree import LEDGER
+    from dance.gan.algorithms.moments.account import Account, allow
+    from dance.gan.algorithms.moments.terms import checked_delta
 
+    place, delta = os.path.expanduser(config.data), checked_delta(config.delta)
+    if not os.path.exists(place) or (os.path.isfile(place) and place.endswith(LEDGER)):
+        what = "is a ledger" if os.path.exists(place) else "does not exist"
+        raise ValueError(f"{visible(config.data)} {what}; give the folder or file of the images")
     if config.limit is not None:
-        allow(config.data, (config.limit, config.delta))
-    ledger = ledger_of(config.data)
-    for run in ledger.runs:
-        print(visible(f"{run.date}  epsilon {run.epsilon:g}, delta {run.delta:g}  run {run.run}"))
-    print(f"together: epsilon {ledger.total(config.delta):.3g}, delta {config.delta:g}, for each image")
-    if ledger.limit is not None:
-        epsilon, delta = ledger.limit
-        print(f"allowed: epsilon {epsilon:g}, delta {delta:g}; {ledger.left():.3g} is left for one more run")
+        if not config.limit >= 0:
+            raise ValueError(f"--limit: expected an epsilon of 0 or more, for example 3, got {config.limit}")
+        allow(place, (config.limit, delta))
+    account = Account(place)
+    for run in account.runs():
+        print(visible(f"{run.date}  epsilon {run.epsilon:.3g}, delta {run.delta:g}  run {run.run[:14]}"))
+    print(f"together: epsilon {account.total(delta):.3g}, delta {delta:g}, for the most used image")
+    limits = {place: ledger.limit for place, ledger in account.ledgers.items() if ledger.limit is not None}
+    for place, limit in limits.items():
+        print(visible(f"allowed: epsilon {limit[0]:g}, delta {limit[1]:g} in {place}"))
+    if limits:
+        print(f"{account.left(delta):g} is left for one more run on all of these images")
+    if config.limit is not None and account.linked:
+        print(
+            visible(f"links lead to {min(account.linked)}; to bind runs that name it, set a limit there too")
+        )
     return 0

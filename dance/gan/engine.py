@@ -35,8 +35,7 @@ from dance.gan.algorithms.flgan import Flgan
 from dance.gan.algorithms.gossipgan import Gossipgan
 from dance.gan.algorithms.mdgan import Mdgan
 from dance.gan.algorithms.moments import Moments
-from dance.gan.algorithms.moments.covered import covered, own_name
-from dance.gan.algorithms.moments.ledger import spend
+from dance.gan.algorithms.moments.covered import check_before_reading, check_limits, covered, own_name
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.algorithms.standalone import Standalone
 from dance.gan.config import AUTO, RunConfig, under_torchrun
@@ -197,6 +196,7 @@ def _checked(config: RunConfig, data: RunData) -> RunConfig:
     config = with_classes(config, data)
     channels, height, width = data.parts[0].shape[1:]
     check_models(config, (channels, height, width))
+    check_limits(config, data)
     return config
 
 
@@ -337,6 +337,8 @@ def _prepare(
     """Agrees with all nodes on the settings, and reads this one's data."""
     config, name = agreed(config, everyone, auto=auto)
     validate(config)
+    if data is None:
+        check_before_reading(config, int(os.environ["RANK"]))
     if crew is None or not crew.late:  # the run that it would join may have been stopped and have ended
         _hear_others(stop, name, crew)
     with claimed(config.folder, name, say):
@@ -419,9 +421,6 @@ def _run(
         data = covered(config, data)
         introduce(config, exchange, data)
         algorithm = build(config, exchange, data.parts)
-        if start is None or config.algorithm != "moments":  # a private run sends nothing once it has a round
-            # Processes that begin again after all were killed send new sums under the same name.
-            spend(config, exchange.nodes, session if crew is None else f"{session}-{crew.run}")
         training = Training(config, exchange, data, algorithm, stop, start=start, session=session, crew=crew)
         training.on_evaluation = on_evaluation
         training.train()

@@ -1,192 +1,223 @@
-"""The ledger of private images: runs add up, and end where their owner says."""
+"""The ledger of private images: every folder shows what its images have spent, and limits hold."""
 
 from __future__ import annotations
 
 import json
+import math
+import os
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any
 
 import numpy as np
 import pytest
+from PIL import Image
 
 from dance.cli import main
-from dance.distributed.exchange import SimulatedExchange
+from dance.data import load
 from dance.errors import DanceError
-from dance.gan import RunConfig
-from dance.gan.algorithms.moments.ledger import allow, ledger_of, spend
-from dance.gan.algorithms.moments.terms import settled
-from dance.gan.engine import _run
-from dance.gan.parts import run_data
-from dance.gan.processes.resuming import Start
-from dance.gan.processes.stopping import stopping
+from dance.gan.algorithms.moments.account import Account, allow, check, spend
+from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
+from dance.gan.algorithms.moments.stages import Terms
 
-CONFIG = settled(RunConfig(epsilon=1.0, d_nodes=2))
+DELTA = 1e-5
+LINKS = {
+    "alias": "photos",
+    "photos/node-3": "elsewhere",
+    "chosen/folder": "photos/node-1/cat",
+    "chosen/one.png": "photos/node-2/cat/1.png",
+    "others/two.png": "photos/node-2/cat/2.png",
+}
+
+
+def terms(epsilon: float, delta: float = DELTA, secure: int = 0) -> Terms:
+    return Terms((1, 4, 4), 2, epsilon, delta, secure)
 
 
 @pytest.fixture
 def photos(tmp_path: Path) -> Path:
-    for number in (1, 2):
-        (tmp_path / "photos" / f"node-{number}").mkdir(parents=True)
+    for folder in ("photos/node-1/cat", "photos/node-1/dog", "photos/node-2/cat", "elsewhere"):
+        (tmp_path / folder).mkdir(parents=True)
+        for name in ("1.png", "2.png"):
+            Image.new("L", (4, 4), 200).save(tmp_path / folder / name)
+    for link, target in LINKS.items():
+        (tmp_path / link).parent.mkdir(exist_ok=True)
+        (tmp_path / link).symlink_to(tmp_path / target)
     return tmp_path / "photos"
+
+
+def below(place: Path) -> list[Path]:
+    """All folders and images at a place, as they are named through links."""
+    walked = os.walk(place, followlinks=True)
+    found = [Path(folder, name) for folder, folders, files in walked for name in (*folders, *files)]
+    return sorted(path for path in (place, *found) if path.suffix != ".json")
+
+
+def images_in(place: Path) -> set[Path]:
+    return {path.resolve() for path in below(place) if path.suffix == ".png"}
+
+
+@pytest.mark.parametrize("seed", range(4))
+def test_every_folder_shows_what_its_most_used_image_has_spent(photos: Path, seed: int) -> None:
+    """The oracle keeps 1 / noise^2, which adds up, for each image."""
+    random, places = np.random.default_rng(seed), below(photos.parent)
+    used = dict.fromkeys(images_in(photos.parent), 0.0)
+    for _ in range(5):
+        nodes, epsilon = [places[k] for k in random.integers(len(places), size=2)], random.uniform(0.5, 2)
+        spend(nodes, terms(epsilon))
+        for image in (image for node in nodes for image in images_in(node)):
+            used[image] += noise_for(epsilon, DELTA) ** -2
+        for place in places:
+            most = max(used[image] for image in images_in(place))
+            expected = epsilon_of(most**-0.5, DELTA) if most else 0.0
+            assert Account(place).total(DELTA) == pytest.approx(expected, rel=1e-9), place
+
+
+@pytest.mark.parametrize("limited", ["", "photos", "alias/node-1", "photos/node-2/cat/1.png", "elsewhere"])
+def test_a_limit_binds_exactly_the_runs_that_use_its_images(photos: Path, limited: str) -> None:
+    home = photos.parent
+    allow(home / limited, (0.0, DELTA))
+    for place in below(home):
+        # A link does not lead back: who names its target does not come by the limit above the link.
+        if limited == "photos" and place.is_relative_to(home / "elsewhere"):
+            continue
+        for run in (terms(0.1), None):
+            refused = False
+            try:
+                check([place], run)
+            except DanceError:
+                refused = True
+            assert refused == bool(images_in(place) & images_in(home / limited)), place
 
 
 def test_runs_add_up_as_another_accountant_says(photos: Path) -> None:
     accounting = pytest.importorskip("dp_accounting", reason="pip install dp-accounting")
     accountant = accounting.pld.PLDAccountant()
-    for number, epsilon in enumerate((1.0, 0.5, 2.0)):
-        spend(replace(CONFIG, data=str(photos), epsilon=epsilon), [0, 1, 2], f"run {number}")
-        accountant.compose(accounting.GaussianDpEvent(ledger_of(photos).runs[-1].noise))
-    assert [run.epsilon for run in ledger_of(photos).runs] == [1.0, 0.5, 2.0]
-    assert ledger_of(photos).total(1e-5) == pytest.approx(accountant.get_epsilon(1e-5), abs=0.01)
+    for epsilon in (1.0, 0.5, 2.0):
+        spend([photos], terms(epsilon))
+        accountant.compose(accounting.GaussianDpEvent(Account(photos).runs()[-1].noise))
+    assert Account(photos).total(DELTA) == pytest.approx(accountant.get_epsilon(DELTA), abs=0.01)
 
 
-def test_every_node_has_a_ledger_of_its_own_folder(photos: Path) -> None:
-    config = replace(CONFIG, data=str(photos), partition="folders")
-    spend(config, [2], "first")
-    spend(config, [0, 1, 2], "second")
-    runs = [[run.run for run in ledger_of(photos / f"node-{number}").runs] for number in (1, 2)]
-    assert runs == [["second"], ["first", "second"]]
-    assert not ledger_of(photos).runs
+def test_nodes_share_a_limit_only_where_they_share_images(photos: Path) -> None:
+    allow(photos, (1.0, DELTA))
+    with pytest.raises(DanceError, match=r"take --epsilon 0\.68"):
+        spend([photos / "node-1", photos.parent / "chosen"], terms(1.0))
+    assert not Account(photos.parent).runs()  # what is refused is entered nowhere
+    for number in (1, 2, 3):
+        spend([photos / f"node-{number}"], terms(1.0))
+    assert Account(photos).total(DELTA) == pytest.approx(1)
 
 
-def test_processes_of_one_run_spend_once(photos: Path) -> None:
-    for node in range(3):
-        spend(replace(CONFIG, data=str(photos)), [node], "one")
-    assert len(ledger_of(photos).runs) == 1
+@pytest.mark.parametrize(("delta", "secure"), [(1e-5, 0), (1e-3, 0), (1e-8, 0), (1e-5, 8)])
+def test_the_epsilon_that_a_refusal_advises_fits_and_leaves_little(
+    photos: Path, delta: float, secure: int
+) -> None:
+    allow(photos, (3.0, DELTA))
+    spend([photos], terms(1.0))
+    with pytest.raises(DanceError, match="allows epsilon 3 for all runs together") as refusal:
+        spend([photos], terms(9.0, delta, secure))
+    advised = float(str(refusal.value).partition("take --epsilon ")[2].split()[0])
+    spend([photos], terms(advised, delta, secure))
+    assert 0.98 * 3 < Account(photos).total(DELTA) <= 3  # three digits lose less than 1 % of it
 
 
-def test_a_run_whose_processes_all_begin_again_spends_again(photos: Path) -> None:
-    for folder in photos.iterdir():
-        np.savez(folder / "a.npz", images=np.zeros((2, 6, 6), np.uint8), labels=np.arange(2))
-    config = replace(CONFIG, data=str(photos), partition="folders", simulate=True, num_classes=2)
-    config = replace(config, out=str(photos.parent / "run"))
-    for begun in (1, 1, 2):  # the number of the group of processes: two nodes, and one after all were killed
-        crew: Any = SimpleNamespace(run=begun)
-        with stopping() as stop, pytest.raises(DanceError, match="too few images of class"):
-            _run(config, SimulatedExchange(3), run_data(config), stop, None, "name", None, crew)
-    assert [run.run for run in ledger_of(photos / "node-1").runs] == ["name-1", "name-2"]
+def test_secure_sums_count_by_a_nodes_own_noise(photos: Path) -> None:
+    """Of 8 nodes 6 are counted on, so each adds a sixth of the variance."""
+    spend([photos], terms(1.0, secure=8))
+    (run,) = Account(photos).runs()
+    assert run.noise == pytest.approx(noise_for(1.0, DELTA) / math.sqrt(6))
+    assert run.epsilon == pytest.approx(Account(photos).total(DELTA))
 
 
-def test_a_run_beyond_the_limit_is_refused_and_what_is_left_is_enough(photos: Path) -> None:
-    config = replace(CONFIG, data=str(photos))
-    allow(photos, (1.3, 1e-5))
-    spend(config, [1], "first")
-    with pytest.raises(DanceError, match=r"allows epsilon 1\.3 for all runs together.*take --epsilon 0\.7"):
-        spend(config, [1], "second")
-    left = ledger_of(photos).left()
-    spend(replace(config, epsilon=left), [1], "third")
-    assert ledger_of(photos).total(1e-5) == pytest.approx(1.3, rel=1e-6)
-    with pytest.raises(DanceError, match="0 is left"):
-        spend(replace(config, epsilon=0.01), [1], "fourth")
-    allow(photos, None)
-    spend(config, [1], "fifth")
+def test_of_runs_at_the_same_time_only_those_pass_that_fit(photos: Path) -> None:
+    """Each thread opens and locks the folders by itself, as a process does."""
+    allow(photos.parent, (epsilon_of(noise_for(1.0, DELTA) / math.sqrt(3), DELTA), DELTA))
 
-
-@pytest.mark.parametrize("delta", [1e-3, 1e-5, 1e-8])
-def test_a_limit_holds_whatever_delta_a_run_takes(photos: Path, delta: float) -> None:
-    allow(photos, (1.0, 1e-5))
-    for number, epsilon in enumerate((1.2, 1.0, 0.8, 0.6, 0.4, 0.2, 0.1)):
+    def tried(place: str) -> bool:
         with suppress(DanceError):
-            spend(replace(CONFIG, data=str(photos), epsilon=epsilon, delta=delta), [1], f"run {number}")
-    # Each epsilon that is refused is more than what is left, so little remains.
-    assert 0.8 < ledger_of(photos).total(1e-5) <= 1 + 1e-6
+            spend([photos.parent / place], terms(1.0))
+            return True
+        return False
+
+    with ThreadPoolExecutor(12) as pool:
+        assert sum(pool.map(tried, ["photos", "alias/node-1", "photos/node-1/cat", "chosen"] * 3)) == 3
 
 
-def test_messages_without_noise_pass_every_limit(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    file = tmp_path / "arrays.npz"
-    np.savez(file, images=np.zeros((60, 8, 8), np.uint8), labels=np.arange(60) % 2)
-    train = ["train", "--data", str(file), "--d-nodes", "2", "--simulate", "--out", str(tmp_path / "run")]
-    summary = ["by-hand", "summary", "--data", str(file), "--name", "A", "--out", str(tmp_path / "a.summary")]
-    config = replace(CONFIG, data=str(file), algorithm="fl-gan", epsilon=None)
-    spend(config, [1, 2], "run")
-    assert not ledger_of(file).path.exists()
-    allow(file, (3.0, 1e-5))
-    for command in (train, summary):
-        assert main(command) == 1
-        assert "this one adds no noise; use a private one, with --epsilon 3 or" in capsys.readouterr().err
-    spend(replace(config, algorithm="standalone"), [0], "run")
-    assert not (tmp_path / "a.summary").exists()
+def test_a_folder_that_is_moved_takes_its_ledger_along(photos: Path) -> None:
+    spend([photos / "node-1"], terms(1.0))
+    spend([photos], terms(1.0))
+    assert len(Account((photos / "node-1").rename(photos.parent / "moved")).runs()) == 2
 
 
-def test_a_run_without_noise_goes_on_only_while_its_images_have_no_limit(tmp_path: Path) -> None:
-    file = tmp_path / "arrays.npz"
-    np.savez(file, images=np.zeros((60, 8, 8), np.uint8), labels=np.arange(60) % 2)
-    config = RunConfig(data=str(file), d_nodes=2, simulate=True, out=str(tmp_path / "run"))
-    allow(file, (3.0, 1e-5))
-    with stopping() as stop, pytest.raises(DanceError, match="its owner allows epsilon 3"):
-        _run(config, SimulatedExchange(3), run_data(config), stop, Start(tmp_path), "name", None)
+def test_links_in_a_circle_end_and_hidden_ones_are_not_followed(photos: Path) -> None:
+    (photos / "node-1" / "up").symlink_to(photos / "node-1")
+    (photos / "node-1" / ".tool").symlink_to(photos / "node-2")
+    spend([photos / "node-1"], terms(1.0))
+    assert [len(Account(photos / node).runs()) for node in ("node-1", "node-2")] == [1, 0]
 
 
-@pytest.mark.parametrize("limited", [".", "node-1", "node-1/a.npz"])
-@pytest.mark.parametrize("named", [".", "node-1", "node-1/a.npz"])
-def test_a_limit_counts_above_and_within_its_folder(photos: Path, limited: str, named: str) -> None:
-    np.savez(photos / "node-1" / "a.npz", images=np.zeros((2, 8, 8), np.uint8))
-    allow(photos / limited, (1.0, 1e-5))
-    config = replace(CONFIG, data=str(photos / named))
-    with pytest.raises(DanceError, match="its owner allows epsilon 1 for"):
-        spend(replace(config, algorithm="fl-gan", epsilon=None), [1], "open")
-    spend(config, [1], "first")
-    with pytest.raises(DanceError, match="0 is left"):
-        spend(config, [1], "second")
-    # What is refused is entered nowhere.
-    assert all(len(ledger_of(place).runs) == 1 for place in {photos / limited, photos / named})
+def test_a_read_only_place_spends_nothing(photos: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(os, "access", lambda path, _: "node-2" not in path)  # root may write anywhere
+    with pytest.raises(DanceError, match=r"node-2/privacy\.json cannot be written"):
+        spend([photos / "node-1", photos / "node-2"], terms(1.0))
+    assert not Account(photos).runs()
+    spend([photos.parent / "others"], terms(1.0))  # through links, while no limit is there
+    allow(photos, (9.0, DELTA))
+    with pytest.raises(DanceError, match="cannot be written"):
+        spend([photos.parent / "others"], terms(1.0))
 
 
-@pytest.mark.parametrize("limited", ["photos", "photos/node-1", "photos/node-1/a.npz"])
-@pytest.mark.parametrize("link", ["photos", "photos/node-1", "photos/node-1/a.npz"])
-@pytest.mark.parametrize("inside", [False, True])
-def test_a_limit_counts_behind_links(photos: Path, limited: str, link: str, inside: bool) -> None:
-    """The link is what a run names, or lies in a folder that it names."""
-    home = photos.parent
-    np.savez(photos / "node-1" / "a.npz", images=np.zeros((2, 8, 8), np.uint8))
-    allow(home / limited, (1.0, 1e-5))
-    named = home / "selected"
-    if inside:
-        named.mkdir()
-    (named / "link" if inside else named).symlink_to(home / link)
-    config = replace(CONFIG, data=str(named))
-    with pytest.raises(DanceError, match="its owner allows epsilon 1 for"):
-        spend(replace(config, algorithm="fl-gan", epsilon=None), [1], "open")
-    spend(config, [1], "first")
-    assert [run.run for run in ledger_of(home / limited).runs] == ["first"]
+def test_a_ledger_does_not_change_the_classes(photos: Path) -> None:
+    (photos / "node-1" / "empty").mkdir()
+    allow(photos / "node-1" / "empty", (1.0, DELTA))
+    data = load(photos / "node-1")
+    assert (data.class_names, data.left_out) == (("cat", "dog", "empty"), ())
 
 
-def test_links_in_a_circle_end(photos: Path) -> None:
-    (photos / "node-1" / "up").symlink_to(photos)
-    spend(replace(CONFIG, data=str(photos)), [1], "run")
-    assert len(ledger_of(photos).runs) == 1
-
-
-def test_public_data_has_no_ledger(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.chdir(tmp_path)
-    (tmp_path / "digits").mkdir()
-    spend(replace(CONFIG, data="digits"), [0, 1, 2], "run")
-    assert not [*tmp_path.rglob("*privacy.json")]
+def test_ledgers_of_0_2_0_count_as_before(photos: Path) -> None:
+    """A run stood under one name in all ledgers above and below, and limits were not checked."""
+    run = {"run": "f9", "date": "2026-01-01 00:00:00", "epsilon": 2.0, "delta": DELTA, "noise": 1.9938124456}
+    for limit, left in (((2.0, DELTA), 0), ((3.0, DELTA), 2.06), ((math.nan, DELTA), 0), ((3.0, 1e5), 0)):
+        for place in (photos, photos / "node-1"):
+            found = {"version": 1, "limit": {"epsilon": limit[0], "delta": limit[1]}, "runs": [run]}
+            (place / "privacy.json").write_text(json.dumps(found))
+        assert Account(photos).total(DELTA) == pytest.approx(2)
+        assert Account(photos).left(DELTA) == left
 
 
 @pytest.mark.parametrize("text", ["", "{}", "[]", '{"version": 2}', '{"version": 1, "limit": 3, "runs": []}'])
 def test_a_damaged_ledger_ends_the_run(photos: Path, text: str) -> None:
     (photos / "privacy.json").write_text(text)
     with pytest.raises(DanceError, match=r"privacy\.json cannot be read"):
-        spend(replace(CONFIG, data=str(photos)), [1], "run")
+        spend([photos / "node-1"], terms(1.0))
 
 
-def test_a_run_enters_itself_before_it_sends_and_the_command_shows_it(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+def test_the_command_shows_runs_below_and_limits_above(
+    photos: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    random = np.random.default_rng(0)
-    file = tmp_path / "arrays.npz"
-    images = random.integers(0, 255, (60, 6, 6), np.uint8)
-    np.savez(file, images=images, labels=np.arange(60) % 2)
-    flags = ["train", "--data", str(file), "--epsilon", "0.5", "--d-nodes", "2", "--simulate"]
-    assert main([*flags, "--out", str(tmp_path / "run")]) == 1
-    assert "too few images of class" in capsys.readouterr().err
-    ledger = json.loads((tmp_path / "arrays.npz.privacy.json").read_text())
-    assert [run["epsilon"] for run in ledger["runs"]] == [0.5]
-    assert main(["data", "spent", str(file), "--limit", "0.6"]) == 0
-    assert "together: epsilon 0.5, delta 1e-05, for each image" in capsys.readouterr().out
-    assert main([*flags, "--out", str(tmp_path / "more")]) == 1
-    assert "its owner allows epsilon 0.6" in capsys.readouterr().err
+    monkeypatch.setenv("HOME", str(photos.parent))
+    spend([photos / "node-1", photos / "node-2"], terms(2.0))
+    for words, link in ((["~/photos", "--limit", "3"], True), (["~/photos/node-1/dog"], False)) * 2:
+        assert main(["data", "spent", *words]) == 0
+        printed = capsys.readouterr().out
+        assert "together: epsilon 2, delta 1e-05" in printed
+        assert f"allowed: epsilon 3, delta 1e-05 in {photos}\n2.06 is left" in printed
+        assert ("elsewhere; to bind runs that name it" in printed) == link
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        *("photo", "photo --limit 0", "digits --limit 0", "photos/privacy.json --limit 1"),
+        *(f"photos --limit={value}" for value in ("nan", "-1")),
+        *(f"photos --limit 3 --delta={value}" for value in ("0", "1e5", "nan", "-1")),
+    ],
+)
+def test_the_command_refuses_what_protects_nothing(
+    photos: Path, words: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(photos.parent)
+    allow(photos, (1.0, DELTA))
+    assert main(["data", "spent", *words.split()]) == 2
+    assert [each.limit for each in Account(".").ledgers.values()] == [(1.0, DELTA)]

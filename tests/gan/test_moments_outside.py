@@ -101,6 +101,7 @@ def test_only_the_sums_depend_on_private_images(
             partition="folders" if data is None else "iid",
             d_nodes=NODES,
             simulate=True,
+            public_test=True,
             out=str(out),
         )
         train(config, data=data)

@@ -6,6 +6,7 @@ import math
 from collections.abc import Callable
 from pathlib import Path
 
+import mpmath
 import numpy as np
 import pytest
 import torch
@@ -260,6 +261,15 @@ def test_the_messages_cost_epsilon(epsilon: float, parts: int) -> None:
     assert together(noises) == pytest.approx(noise_for(epsilon, 1e-5), rel=1e-9)
     assert epsilon_of(together(noises), 1e-5) == pytest.approx(epsilon, rel=1e-6)
     assert delta_of(together(noises), epsilon) == pytest.approx(1e-5, rel=1e-4)
+
+
+@pytest.mark.parametrize("epsilon", [1e-3, 0.1, 50.0, 1e3])
+@pytest.mark.parametrize("delta", [1e-3, 1e-12, 1e-30])
+def test_the_search_for_noise_never_overshoots(epsilon: float, delta: float) -> None:
+    """By the formula in 80 digits. In float64 its terms cancel to a relative error below 1e-6."""
+    with mpmath.workdps(80):
+        half, far = 1 / (2 * mpmath.mpf(noise := noise_for(epsilon, delta))), mpmath.mpf(epsilon) * noise
+        assert mpmath.ncdf(half - far) - mpmath.exp(epsilon) * mpmath.ncdf(-half - far) <= delta * (1 + 1e-6)
 
 
 @pytest.mark.parametrize("epsilon", [1.0, 10.0])

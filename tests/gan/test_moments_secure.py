@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import math
+import re
+from typing import Any
 
 import numpy as np
 import pytest
@@ -10,10 +12,15 @@ import torch
 from scipy.special import ndtr
 from scipy.stats import kstest
 
+from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
+from dance.gan import RunConfig
+from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.masks import LARGEST, Masks, revealed
 from dance.gan.algorithms.moments.stages import SECURE_STEPS, Terms
+from dance.gan.algorithms.moments.terms import settled
+from dance.gan.parts import NodeData
 
 pytest.importorskip("cryptography")
 COUNT = 50_000
@@ -39,9 +46,28 @@ def test_masks_cancel_and_hide_each_message() -> None:
         assert kstest(message.numpy() / 2**24, "uniform").statistic < bound
 
 
+def test_a_key_that_the_hub_replaces_shows_in_the_fingerprints(
+    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    config = settled(RunConfig(epsilon=1.0, d_nodes=3, secure_sums=True, simulate=True, num_classes=1))
+    run = Moments(config, SimulatedExchange(4), [NodeData(images=torch.zeros(1, 1, 2, 2))] * 3)
+    transfer, forged = run.network.transfer, torch.tensor([*Masks().public]).float()
+
+    def replacing(kind: str, sent: dict[tuple[int, int], torch.Tensor], *more: Any, **options: Any) -> Any:
+        if (0, 2) in sent:
+            sent = sent | {(0, 2): torch.cat([forged, sent[0, 2][32:]])}
+        return transfer(kind, sent, *more, **options)
+
+    for distinct in (1, 2):
+        run._masked([1, 2, 3])
+        printed = re.findall(r"node \d: key fingerprint ([0-9a-f ]{71});", capsys.readouterr().out)
+        assert (len(printed), len(set(printed))) == (4, distinct)
+        monkeypatch.setattr(run.network, "transfer", replacing)
+
+
 def test_keys_of_other_nodes_are_needed() -> None:
     one, other = Masks(), Masks()
-    for keys in ([one.public, one.public], [other.public]):
+    for keys in ([one.public, one.public], [other.public], [one.public, bytes(32)]):
         with pytest.raises(DanceError, match="keys of all nodes"):
             one.agree(keys)
 

@@ -9,6 +9,7 @@ import itertools
 import math
 from collections.abc import Iterator
 from contextlib import suppress
+from dataclasses import replace
 from pathlib import Path
 
 import numpy as np
@@ -19,11 +20,13 @@ from torch import Tensor
 
 from dance.data import Fit, load
 from dance.errors import DanceError
+from dance.gan import RunConfig
 from dance.gan.algorithms.moments import node as node_module
 from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.stages import Terms
-from dance.gan.parts import NodeData
+from dance.gan.algorithms.moments.terms import settled
+from dance.gan.parts import NodeData, run_data
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 SHAPE, CLASSES, NUMEL, DIRECTIONS = (1, 8, 8), 2, 64, 60
@@ -101,6 +104,32 @@ def test_one_image_moves_no_sum_by_more_than_1(hub: str, sent: Sent) -> None:
                 # The difference is what the image adds alone. Exact sums of at most count + 1 are scaled with
                 # two roundings of 2^-53 each.
                 assert (more - fewer - own).abs().max() <= (count + 2) * 2.0**-51, (count, removed, stage)
+
+
+@pytest.mark.parametrize("partition", ["iid", "classes:1", "classes:2", "dirichlet:0.5", "folders"])
+@pytest.mark.parametrize("nodes", [1, 3])
+def test_one_image_moves_the_sums_of_all_nodes_by_at_most_1(
+    partition: str, nodes: int, tmp_path: Path, sent: Sent
+) -> None:
+    """From the files on: with fewer images than a batch too, and where one is alone in its class."""
+    random = torch.Generator().manual_seed(0)
+    said = list(answers("tied", random))
+    images = torch.randint(256, (302, 8, 8), generator=random, dtype=torch.uint8).numpy()
+    data = tmp_path if partition == "folders" else tmp_path / "node-1"
+    config = settled(RunConfig(epsilon=1.0, data=str(data), partition=partition, simulate=True))
+    config = replace(config, d_nodes=nodes, num_classes=CLASSES)  # as under torchrun, which fixes the nodes
+
+    def sums(labels: np.ndarray) -> list[Tensor]:
+        for number in range(1, nodes + 1):
+            own = labels if number == 1 else np.arange(20) % CLASSES
+            (tmp_path / f"node-{number}").mkdir(exist_ok=True)
+            np.savez(tmp_path / f"node-{number}" / "a.npz", images=images[: len(own)], labels=own)
+        each = [sums_of(part.images, part.labels, said, sent) for part in run_data(config).parts]
+        return [torch.stack(stage) for stage in zip(*each, strict=True)]
+
+    for labels in (*(np.arange(count) % CLASSES for count in (301, 52, 16, 3)), np.array([1] * 25 + [0])):
+        for more, fewer in zip(sums(labels), sums(labels[:-1]), strict=True):
+            assert (more - fewer).norm() <= 1, len(labels)
 
 
 @pytest.mark.parametrize("hub", ["ordinary", "cancelling"])

@@ -8,6 +8,7 @@ from __future__ import annotations
 import hashlib
 import json
 import struct
+import tempfile
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -45,9 +46,14 @@ class File:
         """Of the content: equal for copies of a file."""
         return self.raw[-_CHECK_NBYTES:].hex()
 
+    @property
+    def noun(self) -> str:
+        return _NOUNS[self.kind]
+
     def value(self, name: str, kind: type[Any], least: float = 0, most: float = 1 << 40) -> Any:
         """Returns a value of the text. Raises DanceError if it is no `kind`, or a number out of bounds."""
         found: Any = self.about.get(name)
+        found = float(found) if kind is float and type(found) is int and abs(found) <= most else found
         if type(found) is not kind or (kind in (int, float) and not least <= found <= most):
             raise self.wrong(f"{name} is {found!r}")
         return found
@@ -64,9 +70,21 @@ class File:
     def wrong(self, why: str) -> DanceError:
         """Returns the error for a file that is whole, but that this version of dance cannot have written."""
         return DanceError(
-            f"{visible(self.path)} does not say what a {_NOUNS[self.kind]} has to ({visible(why)}); make "
+            f"{visible(self.path)} does not say what a {self.noun} has to ({visible(why)}); make "
             "it again, with the same version of dance at all nodes"
         )
+
+
+def writable(out: str | Path) -> Path:
+    """Returns the path of a file to write, whose folder it makes. Raises DanceError if writing would fail."""
+    path = Path(out).expanduser()
+    with writing(path):
+        if path.is_dir():
+            raise DanceError(f"--out: {visible(path)} is a folder; give the name of a file")
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with tempfile.NamedTemporaryFile(dir=path.parent, prefix=f".{path.name}.", suffix=".tmp") as file:
+            file.write(MAGIC)
+    return path
 
 
 def write(path: Path, kind: str, about: Mapping[str, Any], packets: Sequence[Packet]) -> int:
@@ -79,9 +97,7 @@ def write(path: Path, kind: str, about: Mapping[str, Any], packets: Sequence[Pac
             *(packet.to_bytes() for packet in packets),
         ]
     )
-    with writing(path):
-        path.parent.mkdir(parents=True, exist_ok=True)
-    write_atomic(path, body + hashlib.sha256(body).digest())
+    write_atomic(writable(path), body + hashlib.sha256(body).digest())
     return len(body) + _CHECK_NBYTES
 
 

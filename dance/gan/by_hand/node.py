@@ -24,10 +24,10 @@ from dance.gan.algorithms.base import Algorithm
 from dance.gan.algorithms.experts import Experts
 from dance.gan.algorithms.experts.experts import EXPERT, HUB, KINDS, SUMMARY_SEED, WEIGHT
 from dance.gan.algorithms.experts.summary import Summary, summarise, thumbnail_shape, thumbnails
-from dance.gan.algorithms.moments.ledger import check_unlimited
-from dance.gan.by_hand.container import File, read, write
+from dance.gan.algorithms.moments import account
+from dance.gan.by_hand.container import File, read, writable, write
 from dance.gan.by_hand.mail import Mail
-from dance.gan.by_hand.terms import IMAGES, LONGEST_NAME, Terms, images_of, is_name, terms_of
+from dance.gan.by_hand.terms import IMAGES, Terms, about_images, check_name, images_of, terms_of
 from dance.gan.config import RunConfig
 from dance.gan.device import check_device
 from dance.gan.engine import Result
@@ -53,13 +53,23 @@ _ROUNDED = 1 / 127
 def summary(
     data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig | None = None
 ) -> Path:
-    """Writes what node `name` says of its images: means of their kinds, of at least 100 images each.
+    """Writes the summary of a node's images: the means of clusters of at least 100 images each.
 
-    config: says, by image_size and the like, how images of a folder are brought to one shape; nothing else of
-    it counts. Returns the file's path.
+    Args:
+        data: The images: a path, the name of a data set, or loaded ones.
+        name: The name of the node.
+        out: The file to write.
+        config: How images are converted (`image_size` and the like); other settings are ignored.
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        ValueError: The name or a setting is invalid.
+        DanceError: The images cannot be read or have a privacy limit, or `out` cannot be written.
     """
-    if not is_name(name):
-        raise ValueError(f"--name: {name!r} must be 1 to {LONGEST_NAME} visible characters")
+    check_name(name)
+    out = writable(out)
     config = config or RunConfig()
     validate(config, world_size=False)
     images = _images(data, config)
@@ -68,15 +78,9 @@ def summary(
         say(warning)
     with threads_of_torch(1):
         centres, counts = summarise(thumbnails(images.images), KINDS, SUMMARY_SEED)
-    about = {
-        "name": name,
-        "images": len(images.images),
-        "shape": list(images.shape),
-        "range": None if images.value_range is None else list(images.value_range),
-        **{each: value for each, value in config.to_json().items() if each in IMAGES},
-    }
-    write(Path(out), "summary", about, [dance.encode(centres, CENTRES), dance.encode(counts, NONE)])
-    return Path(out)
+    about = {"name": name, "images": len(images.images), **about_images(images, config)}
+    write(out, "summary", about, [dance.encode(centres, CENTRES), dance.encode(counts, NONE)])
+    return out
 
 
 def summary_in(file: File, shape: tuple[int, int, int], first: int = 0) -> tuple[Packet, Packet]:
@@ -98,11 +102,22 @@ def train(
     threads: int = 1,
     device: str = "cpu",
 ) -> Result:
-    """Trains a node's generator as the plan says and writes it to `out`.
+    """Trains a node's generator according to its plan. After a stop the same call resumes.
 
-    folder: where checkpoints and pictures go; None: `out` with the ending .run. device: as of RunConfig.
-    After a stop the same call goes on from there. The result's `interrupted` says whether rounds are left;
-    then `out` is not written.
+    Args:
+        plan: The file that the hub has sent.
+        data: The images of which the summary was made.
+        out: The file to write the generator to.
+        folder: Where checkpoints and pictures go; None: `out` with the suffix .run.
+        threads: Torch threads.
+        device: As in `RunConfig`.
+
+    Returns:
+        The result. If it is `interrupted`, rounds are left and `out` is not written.
+
+    Raises:
+        ValueError: An argument is invalid.
+        DanceError: The plan is damaged or for other images, these have a privacy limit, or writing fails.
     """
     if threads < 1:
         raise ValueError(f"--threads: expected at least 1, got {threads}")
@@ -112,8 +127,8 @@ def train(
     terms = replace(terms, config=replace(terms.config, device=device))
     images = _images(data, images_of(file, terms.shape))
     say(f"{visible(terms.name)}: {in_a_line(images)}")
-    out = Path(out)
-    home = Path(folder) if folder is not None else out.with_suffix(".run")
+    out = writable(out)
+    home = Path(folder).expanduser() if folder is not None else out.with_suffix(".run")
     if home == out:
         raise ValueError(f"--out: {out} is the name of the folder for checkpoints; end it in .generator")
     own = replace(terms.config, algorithm="standalone", d_nodes=1, experts=ExpertsConfig(), codecs={})
@@ -193,10 +208,9 @@ class _Node(Algorithm):
 
 
 def _images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
-    if isinstance(data, ImageData):
-        return data
-    check_unlimited(data)
-    return load(data, fit_of(config))
+    images = data if isinstance(data, ImageData) else load(data, fit_of(config))
+    account.check([images.source], None)
+    return images
 
 
 def _check(images: ImageData, own: Summary, file: File, terms: Terms) -> None:

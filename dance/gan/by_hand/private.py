@@ -1,8 +1,7 @@
-"""Private generators by files: each node sends one, and the hub joins them."""
+"""Private generators as files: a node writes one by itself, and several make the hub of a private run."""
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -12,31 +11,28 @@ import torch
 from torch import Tensor
 
 import dance
-from dance.base.files import claimed
 from dance.base.write_text import visible
 from dance.data import ImageData, load
 from dance.data.images import shape_text
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.algorithms.moments import Moments
+from dance.gan.algorithms.moments import Moments, account
+from dance.gan.algorithms.moments.budget import LEAST_EPSILON
+from dance.gan.algorithms.moments.covered import unprotected
 from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.joining import alone, joined
-from dance.gan.algorithms.moments.ledger import spend
-from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS, Terms
-from dance.gan.algorithms.moments.terms import promise, settled
-from dance.gan.by_hand.container import File, read, write
-from dance.gan.by_hand.terms import LONGEST_NAME, is_name, name_of, shape_of
+from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS
+from dance.gan.algorithms.moments.terms import MOST_DELTA, settled, terms_of
+from dance.gan.by_hand.container import File, writable, write
+from dance.gan.by_hand.terms import LARGEST_SIDE, about_images, check_name, name_of, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.network import NONE, content
-from dance.gan.output import checkpoint
-from dance.gan.output.gallery import Gallery
 from dance.gan.output.progress import say
-from dance.gan.output.report import RunWriter
 from dance.gan.output.shown import columns_for
-from dance.gan.parts import NodeData, check_labels, fit_of
+from dance.gan.parts import FOLDERS, NodeData, check_labels, fit_of
+from dance.gan.private_data import as_declared
 from dance.gan.torch_defaults import plain_torch
-from dance.gan.trained import export, load_generator
-from dance.gan.training import in_words
+from dance.gan.validation import validate
 
 KIND = "private"
 _FP16 = dance.codec("fp16")
@@ -45,32 +41,47 @@ _MOST_CLASSES = 10_000
 
 @plain_torch()
 def private(data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig) -> Path:
-    """Writes what node `name` makes of its images by itself, with the whole epsilon of `config`.
+    """Writes a differentially private generator of a node's images, and enters it into their ledger.
 
-    config: epsilon and delta, and how images of a folder are brought to one shape. The ledger beside the
-    images is written first. Returns the file's path.
+    Args:
+        data: Labelled images: a path, the name of a data set, or loaded ones.
+        name: The name of the node.
+        out: The file to write.
+        config: `epsilon`, `delta`, `num_classes`, and how images are converted (`image_size` and the like).
+
+    Returns:
+        The path of the file.
+
+    Raises:
+        ValueError: The name or a setting is invalid.
+        DanceError: The images are unfit, their limit would be passed, or `out` cannot be written. Budget is
+            spent only if the error is that no class has enough images.
     """
-    if not is_name(name):
-        raise ValueError(f"--name: {name!r} must be 1 to {LONGEST_NAME} visible characters")
-    config = settled(replace(config, algorithm="moments", d_nodes=1))
+    check_name(name)
+    config = settled(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
+    validate(config, world_size=False)
+    out = writable(out)
     images = data if isinstance(data, ImageData) else load(data, fit_of(config))
+    check_labels(images)
+    images = as_declared(config, images)
     if images.labels is None:
         raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
-    check_labels(images)
-    if images.value_range is not None and config.image_range is None:
+    if config.num_classes not in (0, images.num_classes):
+        raise ValueError(f"--num-classes: the labels are not among 0 to {config.num_classes - 1}; drop it")
+    if images.num_classes > _MOST_CLASSES or max(images.shape) > LARGEST_SIDE:
         raise DanceError(
-            "the values of black and white would tell of the images; name them: --image-range 0 4095"
+            f"{visible(images.name)} has {images.num_classes:,} classes of {shape_text(images.shape)}; "
+            f"at most {_MOST_CLASSES:,} and {LARGEST_SIDE} pixels a side fit: merge some, or add --image-size"
         )
-    assert config.epsilon is not None
-    if not isinstance(data, ImageData):
-        spend(replace(config, data=str(data)), [1], os.urandom(7).hex())
-    terms = Terms(images.shape, images.num_classes, config.epsilon, config.delta)
+    terms = terms_of(replace(config, num_classes=images.num_classes), images.shape)
+    say(unprotected(images.shape, images.num_classes))
+    account.spend([images.source], terms)
     fitted, counts = alone(NodeData(images=images.images, labels=images.labels), terms, seed=0)
     held = counts.nonzero().flatten()
     about = {
         "name": name,
-        "shape": list(images.shape),
-        "classes": list(images.class_names or map(str, range(images.num_classes))),
+        **about_images(images, config),
+        "classes": list(images.class_names),
         "held": held.tolist(),
         "parts": fitted.centres.shape[1],
         "directions": fitted.centres.shape[2],
@@ -81,8 +92,8 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
     packets = [dance.encode(counts[held].float(), NONE)]
     rest = (*values, fitted.directions, fitted.rests[held])
     packets += [dance.encode(value.float().contiguous(), _FP16) for value in rest]
-    write(Path(out), KIND, about, packets)
-    return Path(out)
+    write(out, KIND, about, packets)
+    return out
 
 
 def drawn(file: File) -> tuple[list[str], Tensor, Sequence[str]]:
@@ -108,9 +119,11 @@ def drawn(file: File) -> tuple[list[str], Tensor, Sequence[str]]:
 
 def _config(*files: File) -> RunConfig:
     """Returns the config of a run with the promise of the weakest file: nodes hold different images."""
-    epsilon = max(file.value("epsilon", float, 1e-9, 1e9) for file in files)
-    delta = max(file.value("delta", float, 0, 1) for file in files)
-    return settled(RunConfig(epsilon=epsilon, delta=delta, d_nodes=len(files), simulate=True))
+    epsilon = max(file.value("epsilon", float, LEAST_EPSILON, 1e300) for file in files)
+    delta = max(file.value("delta", float, 0, MOST_DELTA) for file in files)
+    return settled(
+        RunConfig(epsilon=epsilon, delta=delta, partition=FOLDERS, d_nodes=len(files), simulate=True)
+    )
 
 
 def _hub(
@@ -123,51 +136,22 @@ def _hub(
     return run
 
 
-@plain_torch()
-def join_private(files: Sequence[str | Path], out: str | Path) -> tuple[str, ...]:
-    """Makes one generator of these files, in `out` as the folder of a run. Returns the nodes' names."""
-    given = {file.digest: file for file in (read(path, KIND) for path in files)}
-    came = [*given.values()]
-    if not came:
-        raise DanceError("no generator to join; name the files that the nodes have sent")
-    shape, classes = shape_of(came[0]), _classes(came[0])
-    names: dict[str, File] = {}
-    for file in came:
-        name = name_of(file, file.about.get("name"))
-        if shape_of(file) != shape or _classes(file) != classes:
+def merged(files: Sequence[File]) -> tuple[Moments, tuple[str, ...]]:
+    """Returns the hub of a run with the generators of files of one shape, and the names of their classes."""
+    shape, classes = shape_of(files[0]), _classes(files[0])
+    for file in files:
+        if _classes(file) != classes:
             raise DanceError(
-                f"{visible(file.path)} has images of another size, or other classes, than "
-                f"{visible(came[0].path)}; make both with the same --image-size, and folders of the same "
-                "names, empty ones where a class is missing"
+                f"{visible(file.path)} has other classes than {visible(files[0].path)}; leave one out, or "
+                "make it again with folders of the same names, empty ones where a class is missing"
             )
-        if name in names:
+    found, counts = zip(*(_fitted(file, shape, len(classes)) for file in files), strict=True)
+    for name, count in zip(classes, torch.stack(counts).sum(0), strict=True):
+        if count <= 0:
             raise DanceError(
-                f"{visible(names[name].path)} and {visible(file.path)} are both of {visible(name)}; leave "
-                "out one"
+                f"no node has enough images of class {visible(name)}; add the file of one that has"
             )
-        names[name] = file
-    found = [_fitted(file, shape, len(classes)) for file in came]
-    counts = torch.stack([count for _, count in found])
-    if missing := [classes[number] for number in (counts.sum(0) <= 0).nonzero().flatten().tolist()]:
-        raise DanceError(f"no node has enough images of class {visible(missing[0])}; leave its folder out")
-    out = Path(out).expanduser()
-    config = replace(_config(*came), num_classes=len(classes), data=", ".join(names), out=str(out))
-    run = _hub([fitted for fitted, _ in found], [*counts], config, shape)
-    with claimed(out, os.urandom(7).hex(), say):
-        writer = RunWriter(out, config.to_json())
-        if writer.set_aside is not None:
-            say(f"the earlier run in {out} is now in {writer.set_aside}")
-        tensors, meta = run.state(0)
-        images = {"shape": list(shape), "class_names": list(classes), "range": None}
-        head = {"algorithm": meta, "config": config.to_json(), "images": images, "seconds": 0.0}
-        checkpoint.save(out / "checkpoints", 0, tensors, head, round=1, num_nodes=len(came) + 1)
-        Gallery(writer=writer, class_names=classes).at_end(run)
-        writer.summary({"algorithm": "moments", "data": config.data, "rounds": 1, **promise(config)})
-        try:
-            export(load_generator(out), out)
-        except Exception as error:  # as at the end of every run
-            say(f"{out / 'generator.pt2'} is not written: {in_words(error)}")
-    return tuple(names)
+    return _hub(found, counts, replace(_config(*files), num_classes=len(classes)), shape), classes
 
 
 def _classes(file: File) -> tuple[str, ...]:

@@ -14,7 +14,7 @@ from dance.codecs.packet import derive_seed
 from dance.data.images import counted, shape_text
 from dance.gan.algorithms.experts.experts import KINDS
 from dance.gan.algorithms.experts.summary import LEAST, thumbnail_shape
-from dance.gan.by_hand.container import File, read
+from dance.gan.by_hand.container import File, read, writable
 from dance.gan.by_hand.node import summary_in
 from dance.gan.by_hand.private import drawn
 from dance.gan.by_hand.terms import Terms, name_of, shape_of, terms_of
@@ -31,13 +31,20 @@ _DRAWN = 64
 
 @plain_torch()
 def show(path: str | Path, picture: str | Path | None = None) -> str:
-    """Returns what the file says, and writes `picture`, a PNG; None: the file's name with .png added.
+    """Describes a file and draws its content: a summary's means, a plan's clusters, a generator's samples.
 
-    Of a summary it shows the means that it holds, of a plan those that the node is to learn, most often drawn
-    first, of a generator images that it draws.
+    Args:
+        path: A file of any kind.
+        picture: The PNG to write; None: the file's name with .png added.
+
+    Returns:
+        The description, in several lines.
+
+    Raises:
+        DanceError: The file is damaged, or the picture cannot be written.
     """
     file = read(path)
-    picture = Path(picture or f"{path}.png")
+    picture = writable(picture or f"{path}.png")
     images: Tensor | None
     classes: Sequence[str] = ()
     if file.kind == "private":

@@ -12,6 +12,7 @@ from torch import nn
 
 from dance.base.write_text import visible
 from dance.codecs import Codec
+from dance.data import ImageData
 from dance.data.images import shape_text
 from dance.gan.by_hand.container import File
 from dance.gan.config import MODELS, RunConfig
@@ -23,7 +24,7 @@ from dance.gan.validation import validate
 # Those that bring images of a folder to one shape. A node's summary has them, and its plan brings them back.
 IMAGES = ("image_size", "image_fit", "image_channels", "image_range")
 LONGEST_NAME, MOST_NODES = 100, 10_000
-_LARGEST_SIDE = 4096
+LARGEST_SIDE = 4096
 _MOST_PARAMETERS = 1 << 27
 _STRANGE = (TypeError, ValueError, AttributeError, RuntimeError, OverflowError, MemoryError)
 
@@ -142,7 +143,7 @@ def is_name(text: str) -> bool:
 def shape_of(file: File) -> tuple[int, int, int]:
     """Returns (channels, height, width) of images, each in its bounds."""
     found = file.value("shape", list)
-    if len(found) != 3 or not all(type(size) is int and 1 <= size <= _LARGEST_SIDE for size in found):
+    if len(found) != 3 or not all(type(size) is int and 1 <= size <= LARGEST_SIDE for size in found):
         raise file.wrong(f"shape is {found!r}")
     if found[0] not in (1, 3):
         raise file.wrong(f"images have {found[0]} channels")
@@ -160,12 +161,28 @@ def range_of(file: File, name: str) -> tuple[float, float] | None:
     return float(found[0]), float(found[1])
 
 
+def about_images(images: ImageData, config: RunConfig) -> dict[str, Any]:
+    """Returns what a node's file says of its images: shape, value range, and how they were converted."""
+    return {
+        "shape": list(images.shape),
+        "range": None if images.value_range is None else list(images.value_range),
+        **{each: value for each, value in config.to_json().items() if each in IMAGES},
+    }
+
+
+def check_name(name: str) -> None:
+    """Raises ValueError for a name that a node cannot have."""
+    if not is_name(name):
+        raise ValueError(f"--name: {name!r} must be 1 to {LONGEST_NAME} visible characters")
+
+
 def images_of(file: File, shape: Sequence[int]) -> RunConfig:
     """Returns a config that says how a node's images were brought to their shape."""
     size, channels = file.about.get("image_size"), file.about.get("image_channels")
     if size not in (None, shape[1]) or channels not in (None, shape[0]):
         raise file.wrong(f"image_size and image_channels are {size!r} and {channels!r}")
-    fit, span = file.about.get("image_fit"), range_of(file, "image_range")
+    fit = file.about.get("image_fit", "crop" if file.kind == "private" else None)  # those of 0.2.0 have none
+    span = range_of(file, "image_range")
     if fit not in ("crop", "pad"):
         raise file.wrong(f"image_fit is {fit!r}")
     return RunConfig(image_size=size, image_fit=fit, image_channels=channels, image_range=span)

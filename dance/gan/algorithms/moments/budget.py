@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterable
 
+LEAST_EPSILON = 1e-3  # of a run; its noise stays far below _MOST
 _STEPS = 200  # of a bisection: more than a float has bits
 _MOST = 1e6  # above any epsilon and any deviation that a run takes
 

@@ -3,14 +3,15 @@
 As Bonawitz et al. 2017 describe: each two nodes agree on a key (X25519, HKDF), and one adds what the other
 subtracts (the stream of ChaCha20). Keys are made for one run and never stored.
 
-It holds against a hub that follows the protocol and reads along. One that handed out keys of its own instead
-of the nodes' could take the masks off, and would then see each node's smaller noise. There are no shares of
+Keys are not authenticated: whoever replaces them on their way, the hub or the network, can take the masks off
+and sees each node's smaller noise. Sites notice that by comparing `fingerprint`. There are no shares of
 keys for nodes that drop out: a run without one of them ends, for a second sum of the others would reveal, by
 its difference to the first, what the lost node had sent.
 """
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Sequence
 
 import numpy as np
@@ -49,13 +50,17 @@ class Masks:
         from cryptography.hazmat.primitives.hashes import SHA256
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
+        unfit = DanceError("moments: the hub did not pass on the keys of all nodes; start the run again")
         if len(set(keys)) != len(keys) or self.public not in keys:
-            raise DanceError("moments: the hub did not pass on the keys of all nodes; start the run again")
+            raise unfit
         own = keys.index(self.public)
         self._shared = []
         for other, key in enumerate(keys):
             if other != own:
-                secret = self._key.exchange(X25519PublicKey.from_public_bytes(key))
+                try:
+                    secret = self._key.exchange(X25519PublicKey.from_public_bytes(key))
+                except ValueError:  # a point of small order, which gives a secret that everybody knows
+                    raise unfit from None
                 about = b"dance moments" + b"".join(keys)
                 derived = HKDF(SHA256(), length=32, salt=None, info=about).derive(secret)
                 self._shared.append((1 if own < other else -1, derived))
@@ -66,6 +71,11 @@ class Masks:
         for sign, key in self._shared:
             total = total + sign * _stream(key, stage, len(total))
         return torch.from_numpy((total % _MODULUS).astype(np.float32)).view(numbers.shape)
+
+
+def fingerprint(keys: Sequence[bytes]) -> str:
+    """Returns the SHA-256 of all public keys in their order, for sites to compare."""
+    return hashlib.sha256(b"".join(keys)).digest().hex(" ", 4)
 
 
 def revealed(hidden: Sequence[Tensor]) -> Tensor:

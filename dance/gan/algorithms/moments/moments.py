@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from importlib import import_module
 from typing import Any
 
 import torch
@@ -13,19 +14,21 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.errors import DanceError
 from dance.gan.algorithms.base import Algorithm
+from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.generator import Fitted, MixtureOfNormals
 from dance.gan.algorithms.moments.hub import Hub
-from dance.gan.algorithms.moments.masks import KEY_NBYTES, Masks, revealed
+from dance.gan.algorithms.moments.masks import KEY_NBYTES, Masks, fingerprint, revealed
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system
 from dance.gan.algorithms.moments.packing import pack, unpack
-from dance.gan.algorithms.moments.stages import Terms
-from dance.gan.algorithms.moments.terms import promise
+from dance.gan.algorithms.moments.terms import promise, terms_of
 from dance.gan.config import RunConfig
 from dance.gan.from_noise import FromNoise
 from dance.gan.network import NONE
 from dance.gan.nodes import shown_labels
+from dance.gan.output.progress import say
 from dance.gan.parts import NodeData
+from dance.gan.private_data import is_one_node
 from dance.gan.simulation.computing import WHOLE
 
 HUB = 0
@@ -42,12 +45,11 @@ class Moments(Algorithm):
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
         super().__init__(config, exchange, parts)
-        assert config.epsilon is not None
-        secure = config.d_nodes if config.secure_sums else 0
-        self.terms = Terms(self.shape, config.num_classes, config.epsilon, config.delta, secure)
+        self.terms = terms_of(config, self.shape)
         self.parts = dict(zip(self.network.d_ids, parts, strict=True))
         self.draw: Draw = from_system
         self.fitted: Fitted | None = None
+        self._keys: dict[str, str] = {}
 
     def round(self, round_index: int) -> None:
         if round_index or self.fitted is not None:
@@ -59,9 +61,12 @@ class Moments(Algorithm):
                 with network.computing(node, share=WHOLE):
                     nodes[node] = Node(self.parts[node], terms, self.draw)
         masks = self._masked([*nodes]) if terms.secure else {}
-        names = [str(number) for number in range(terms.classes)]
+        names = self.parts[network.d_ids[0]].class_names or [*map(str, range(terms.classes))]
         seed = derive_seed(network.seed, 0, HUB, SUM, "fit")
         hub = Hub(terms, names, seed) if HUB in network.local_nodes else None
+        self._spend([self.parts[node] for node in nodes])
+        # Nodes without images only keep in step; the hub leaves their noise out.
+        heard = 1 if is_one_node(self.config) else None
         sizes, stages = None, [stage for stage, _ in terms.noises(1)]
         done = 0
         while done < len(stages):
@@ -70,7 +75,7 @@ class Moments(Algorithm):
             answers = {}
             if hub is not None:
                 with network.computing(HUB):
-                    hub.hear(sent)
+                    hub.hear(sent[:heard])
                     if hub.fitted is None:
                         answers = dict.fromkeys(((HUB, node) for node in network.d_ids), hub.answer())
             done += 1
@@ -88,6 +93,14 @@ class Moments(Algorithm):
                 stages = [stage for stage, _ in terms.noises(sizes.parts)]
         self.fitted = None if hub is None else hub.fitted
 
+    def _spend(self, parts: Sequence[NodeData]) -> None:
+        """Enters the run into the ledgers of this process's nodes, once all nodes are ready and allowed."""
+        import_module("safetensors.torch")  # without it the result could not be saved
+        places = [part.source for part in parts if len(part)]
+        account.check(places, self.terms)
+        self.network.exchange.any(False)
+        account.spend(places, self.terms)
+
     def _masked(self, nodes: Sequence[int]) -> dict[int, Masks]:
         """Lets all nodes agree on masks; their public keys travel through the hub."""
         network = self.network
@@ -97,11 +110,14 @@ class Moments(Algorithm):
         arrived = network.transfer(KEY, own, up, (KEY_NBYTES,), 0, codec=NONE, reports=False)
         every = dict.fromkeys(down, torch.cat([*arrived.values()])) if HUB in network.local_nodes else {}
         numel = KEY_NBYTES * len(down)
-        for (_, node), keys in network.transfer(
-            KEY, every, down, (numel,), 0, codec=NONE, reports=False
-        ).items():
-            rows = keys.clamp(0, 255).to(torch.uint8).view(-1, KEY_NBYTES)
-            masks[node].agree([bytes(row.tolist()) for row in rows])
+        seen = {HUB: every[down[0]]} if every else {}
+        arrived = network.transfer(KEY, every, down, (numel,), 0, codec=NONE, reports=False)
+        for node, values in (seen | {node: values for (_, node), values in arrived.items()}).items():
+            keys = [bytes(row.tolist()) for row in values.clamp(0, 255).to(torch.uint8).view(-1, KEY_NBYTES)]
+            if node != HUB:
+                masks[node].agree(keys)
+            self._keys = {"key_fingerprint": fingerprint(keys)}
+            say(f"node {node}: key fingerprint {fingerprint(keys)}; it must be the same at every site")
         return masks
 
     def _sent(
@@ -160,7 +176,7 @@ class Moments(Algorithm):
         return torch.cat(images)
 
     def metrics(self) -> dict[str, Any]:
-        return promise(self.config)
+        return promise(self.config) | self._keys
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Returns at the hub the generator, and nothing of a node's images."""

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import cached_property
 from typing import NamedTuple
 
-from dance.gan.algorithms.moments.budget import noise_for
+from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 
 # Each stage's share of the budget, with one part of a class and with several: they add up to 1.
 ONE_PART = {"first": (0.12,), "second": (0.16,), "last": (0.72,)}
@@ -76,6 +76,15 @@ class Terms:
         is not counted on: they may tell the hub theirs, and each node knows its own.
         """
         return (self.secure - max(1, self.secure // 3)) ** -0.5 if self.secure else 1.0
+
+    @property
+    def own_noise(self) -> float:
+        """What protects a node's messages by themselves, without masks: the ledger counts this."""
+        return self.whole_noise * self.part_of_noise
+
+    @property
+    def own_epsilon(self) -> float:
+        return epsilon_of(self.own_noise, self.delta) if self.secure else self.epsilon
 
     @property
     def heard_noise(self) -> float:

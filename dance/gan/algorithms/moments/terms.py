@@ -2,15 +2,21 @@
 
 from __future__ import annotations
 
+import json
 import math
+from collections.abc import Sequence
 from dataclasses import replace
+from numbers import Real
 from typing import Any
 
-from dance.gan.config import RunConfig
+from dance.gan.algorithms.moments.budget import LEAST_EPSILON
+from dance.gan.algorithms.moments.stages import Terms
+from dance.gan.config import RunConfig, under_torchrun
+from dance.gan.private_data import is_one_node, is_private
 from dance.gan.settings import refusal
 
 EPSILON = 1.0  # where none is given
-_MOST_DELTA = 1e-3
+MOST_DELTA = 1e-3
 
 
 def settled(config: RunConfig) -> RunConfig:
@@ -19,23 +25,49 @@ def settled(config: RunConfig) -> RunConfig:
     Raises ValueError for an algorithm that adds no noise, and for settings that are not private.
     """
     if config.epsilon is None and config.algorithm != "moments":
-        if config.secure_sums:
-            raise refusal("secure_sums", "sums are sent in private runs; add --epsilon 1, or drop it")
+        for name in ("secure_sums", "public_test"):
+            if getattr(config, name):
+                raise refusal(name, "it is for private runs; add --epsilon 1, or drop it")
         return config
     if config.algorithm != RunConfig().algorithm:
         check_private(config)
     epsilon = EPSILON if config.epsilon is None else config.epsilon
-    if not 0 < epsilon < math.inf:
-        raise refusal("epsilon", f"expected a positive number, for example 1, got {epsilon}")
-    if not 0 < config.delta <= _MOST_DELTA:
-        text = f"{config.delta} must be above 0 and at most {_MOST_DELTA}: well below 1 / images of a node"
-        raise refusal("delta", text)
+    if not isinstance(epsilon, Real) or not LEAST_EPSILON <= float(epsilon) < math.inf:
+        text = f"expected a positive number of at least {LEAST_EPSILON}, for example 1, got {epsilon!r}"
+        raise refusal("epsilon", text)
+    config = replace(config, epsilon=float(epsilon), delta=checked_delta(config.delta))
+    for name, value in config.to_json().items():  # the result is saved with them, after the budget is spent
+        _check_json(name, value)
     if config.codec is not None:
         raise refusal("codec", f"{config.codec} has no effect on noisy sums, which are packed; drop it")
     if config.secure_sums and config.d_nodes < 3:
         text = f"with {config.d_nodes} nodes each can subtract its own part; use 3 or more, or drop it"
         raise refusal("secure_sums", text)
-    return replace(config, algorithm="moments", epsilon=epsilon, conditional=True, rounds=1)
+    config = replace(config, algorithm="moments", conditional=True, rounds=1)
+    fixed = under_torchrun() or config.resume is not None or config.secure_sums
+    return replace(config, d_nodes=1) if is_one_node(config) and not fixed else config
+
+
+def _check_json(name: str, value: object) -> None:
+    try:
+        json.dumps(value, allow_nan=False)
+    except (TypeError, ValueError):
+        raise refusal(name, f"{value!r} cannot be saved; give a str, an int or a finite float") from None
+
+
+def checked_delta(delta: object) -> float:
+    """Returns delta as a float. Raises ValueError for one that promises too little."""
+    if not isinstance(delta, Real) or not 0 < float(delta) <= MOST_DELTA:
+        text = f"{delta!r} must be above 0 and at most {MOST_DELTA}: well below 1 / images of a node"
+        raise refusal("delta", text)
+    return float(delta)
+
+
+def terms_of(config: RunConfig, image_shape: Sequence[int]) -> Terms:
+    """Returns the terms of a settled config that has its number of classes."""
+    assert config.epsilon is not None
+    secure = config.d_nodes if config.secure_sums else 0
+    return Terms(tuple(image_shape), config.num_classes, config.epsilon, config.delta, secure)
 
 
 def check_private(config: RunConfig) -> None:
@@ -50,22 +82,31 @@ def check_private(config: RunConfig) -> None:
 
 def promise(config: RunConfig) -> dict[str, Any]:
     """Returns what metrics.jsonl and summary.json say of a run's privacy."""
-    assert config.epsilon is not None
-    factor = math.exp(min(config.epsilon, 700.0))
+    terms = terms_of(config, ())
+    factor = math.exp(min(terms.epsilon, 700.0))
     assumed = [
         "no two nodes hold the same image",
         "the machines that hold the images are trusted",
         "no other run has used the images, not even one that broke off; several add up",
+        "image size, channels, the list of classes, timing and errors are public",
     ]
-    if config.secure_sums:
-        assumed += ["the hub follows the protocol", "no more than a third of the nodes tell it their noise"]
+    if not is_private(config):
+        assumed.append(f"{config.data} is public: it is split, evaluated on and shown without protection")
+    elif config.public_test:
+        assumed.append("the images evaluated on were marked as public: the results reveal them")
+    if terms.secure:
+        assumed += [
+            "neither the hub nor the network has replaced a key: all nodes printed the same key_fingerprint",
+            "at most a third of the nodes reveal their keys or noise",
+            f"if one of these two fails, a node's own noise gives epsilon {terms.own_epsilon:.3g}",
+        ]
     return {
-        "epsilon": config.epsilon,
-        "delta": config.delta,
+        "epsilon": terms.epsilon,
+        "delta": terms.delta,
         "privacy": (
-            f"Everything that left a node is ({config.epsilon:g}, {config.delta:g})-differentially private "
-            "for each image and its label: whether an image took part changes the probability of whatever "
-            f"somebody concludes by a factor of at most {factor:.3g}, but for a chance of {config.delta:g}."
+            f"Under privacy_assumes the nodes' messages are ({terms.epsilon:g}, {terms.delta:g})-"
+            "differentially private for each image and its label: if one is added or removed, the "
+            f"probability of any outcome grows at most {factor:.3g}-fold, plus {terms.delta:g}."
         ),
         "privacy_assumes": assumed,
     }
