@@ -337,6 +337,7 @@ def page(found: Findings) -> str:
     return "\n\n".join(
         (
             heading(found),
+            "From a simulator, with a copy of the method and not `LocalSGD` itself. "
             "Seconds to the accuracy, geometric means over the links:",
             table(columns, rows, left=1),
             f"The best single choice is {best}; last column: the best fixed one for that link, in hindsight.",
