@@ -2,8 +2,8 @@
 
     python -m benchmarks.race_ranks      about five minutes; 4 and 8 processes on this machine
 
-Both see the same batches, take as many steps and send packets with the same seeds, so only the order of
-additions differs.
+Both train with Muon, see the same batches, take as many steps and send packets with the same seeds, so only
+the order of additions differs.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import LOOPBACK, Parent, at_rank, bed_of, trial
 
 MODULE = "benchmarks.race_ranks"
-_PROCESSES = "dance, processes"
+_PROCESSES = "LocalSGD, processes"
 _COLUMNS = ("", "accuracy", "of DDP's gain", "KB sent")
 
 
@@ -62,7 +62,7 @@ def _lines(found: Findings) -> list[list[str]]:
             accuracy = statistics.fmean(each["accuracy"] for each in own)
             lines.append(
                 [
-                    f"{way}, {ranks} workers",
+                    f"{way}{'' if way == _PROCESSES else ', simulated'}, {ranks} workers",
                     f"{accuracy:.1%}",
                     f"{share:.0%}",
                     f"{own[0]['bytes'] / 1e3:,.0f}",

@@ -253,7 +253,7 @@ COMMANDS = {
     "sample": Command(summary="draw images from the generator of a run", run=gans.sample),
     "by-hand": Command(summary="train by files that people send, without open ports", run=_by_hand),
     "compare": Command(summary="train with several algorithms, one table at the end", run=gans.compare),
-    "race": Command(summary="train over a slow link in every way, and see who is first", run=_race),
+    "race": Command(summary="simulate training strategies over a slow link", run=_race),
     "data": Command(
         summary="list or fetch data sets; see what was told of private ones",
         run=lambda arguments: _dispatch("dance data", _DATA_COMMANDS, arguments),

@@ -13,15 +13,16 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from dance.base.files import plain, write_atomic
-from dance.base.write_text import in_terminal
+from dance.base.write_text import in_terminal, print_whole, visible
 
 if TYPE_CHECKING:
     from dance.race import Point, Strategy
     from dance.race.outcome import Outcome
 
-DESCRIPTION = """Train a small model over a slow link, with every way of sending less, and see which one
-is as accurate as DDP first. Workers, packets and training are real and live in this process; only the time of
-a step and of a message is modelled. Digits take less than a minute, all tasks about ten.
+DESCRIPTION = """Simulate training over a slow link with each communication strategy, and see which one is as
+accurate as DDP first. All workers run in this process with the same optimizer, and time is modelled. Training
+and packets are real, but the strategies are copies of the methods: "dance" is not LocalSGD itself. Digits
+take a minute or two, all tasks about half an hour.
 
 examples:
   dance race
@@ -36,10 +37,7 @@ _EVERY_S = 0.2  # between pictures of the live table
 
 TaskName = Literal["digits", "fashion-mnist", "text"]
 # All would take too long.
-_BY_CLASS = (
-    *("alone", "DDP", "averaging", "SparseLoCo", "dance, AdamW", "dance"),
-    *("averaging, fitted", "dance, fitted"),
-)
+_BY_CLASS = ("alone", "DDP", "averaging", "SparseLoCo", "dance", "averaging, fitted", "dance, fitted")
 _FULL: tuple[tuple[TaskName, bool], ...] = (
     ("digits", False),
     ("fashion-mnist", False),
@@ -54,6 +52,8 @@ class RaceConfig:
 
     task: TaskName = "digits"
     """Handwritten digits; clothes, by a convolutional network; or Python's source code, by a transformer."""
+    optimizer: Literal["muon", "adamw"] = "muon"
+    """Optimizer of the workers, the same for all strategies."""
     workers: int = 4
     """Number of workers, each with its own part of the data."""
     by_class: bool = False
@@ -72,8 +72,8 @@ class RaceConfig:
     seeds: int = 1
     """Runs of each strategy, whose means count."""
     only: tuple[str, ...] = ()
-    """Strategies that take part, by their names in the table; none given: all that suit the task,
-    for digits without 'DDP, Muon' and 'dance, rarely'."""
+    """Strategies that take part, by their names in the table; none given: all that suit the task.
+    'alone, Muon', 'DDP, Muon' and 'dance, AdamW' keep their optimizer and take part only if named here."""
     add: tuple[Path, ...] = ()
     """Python files with more strategies."""
     out: Path = Path("race.svg")
@@ -123,7 +123,7 @@ def race(config: RaceConfig) -> list[Outcome]:
             for kind in some:
                 curves[kind.title()].append([])
             train_all(
-                [tuned(kind, config.task) for kind in some],
+                [tuned(kind, config.task, config.optimizer) for kind in some],
                 task,
                 network,
                 steps=config.steps or task.steps,
@@ -134,16 +134,16 @@ def race(config: RaceConfig) -> list[Outcome]:
             )
     found = outcomes(curves)
     data = f"{task.name}{', by class' if config.by_class else ''}"
-    title = f"Wrong answers in %: {data}, {config.workers} workers, {config.mbps:g} Mbit/s"
+    setting = f"{config.workers} workers, {config.optimizer}, {config.mbps:g} Mbit/s"
+    title = f"Simulated test error in %: {data}, {setting}"
     write_atomic(config.out, svg_of(curves, title).encode())
-    figures = {"config": plain(asdict(config)), "results": plain([asdict(each) for each in found])}
+    figures = plain({"simulated": True, "config": asdict(config), "results": [*map(asdict, found)]})
     write_atomic(config.out.with_suffix(".json"), (json.dumps(figures, indent=1) + "\n").encode())
     return found
 
 
 def print_table(config: RaceConfig, found: Sequence[Outcome]) -> None:
     """Prints the table at the end, and the result in one sentence."""
-    from rich.console import Console
     from rich.table import Table
 
     from dance.race.outcome import COLUMNS, cells, last_line
@@ -155,9 +155,9 @@ def print_table(config: RaceConfig, found: Sequence[Outcome]) -> None:
     for each in found:
         name, reached, *rest = map(in_terminal, cells(each))
         table.add_row(name, reached if has_target else "-", *rest)
-    console = Console(highlight=False)
-    console.print(table)
-    console.print(in_terminal(f"{config.out} shows the curves\n{last_line(found)}", lines=True))
+    print_whole(table)
+    note = f"simulated, with --optimizer {config.optimizer}: copies of the methods, not LocalSGD itself"
+    print(visible(f"{note}\n{config.out} shows the curves\n{last_line(found)}", lines=True))
 
 
 def _check(config: RaceConfig) -> None:
@@ -191,7 +191,7 @@ def _named(strategy: Strategy) -> Iterator[None]:
 
 def _chosen(config: RaceConfig) -> list[type[Strategy]]:
     """Returns the strategies that take part. Raises ValueError for a name or a file without any."""
-    from dance.race.strategies import STRATEGIES
+    from dance.race.strategies import OWN_OPTIMIZER, STRATEGIES
 
     known = {each.title(): each for each in STRATEGIES}
     for path in config.add:
@@ -207,7 +207,7 @@ def _chosen(config: RaceConfig) -> list[type[Strategy]]:
     if config.only:
         return [known[name] for name in known if name in config.only]
     quick = [each for each in known.values() if config.task != "digits" or not each.slow]
-    return [each for each in quick if config.by_class or not each.skewed]
+    return [each for each in quick if each not in OWN_OPTIMIZER and (config.by_class or not each.skewed)]
 
 
 def _is_strategy(value: Any) -> bool:

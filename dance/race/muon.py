@@ -30,7 +30,8 @@ class Muon(torch.optim.AdamW):
         rows = (self._workers.matrices(each, inner=True) for each in (self._weights.detach(), before, steps))
         for weights, old, step in zip(*rows, strict=True):
             length = 0.2 * max(step.shape[1:]) ** 0.5
-            weights[:] = (1 - rate * _DECAY) * old - rate * length * orthogonal(step)
+            distinct = step[:1] if torch.equal(step[1:], step[:-1]) else step  # as after a mean of gradients
+            weights[:] = (1 - rate * _DECAY) * old - rate * length * orthogonal(distinct)
 
 
 def orthogonal(matrices: Tensor) -> Tensor:

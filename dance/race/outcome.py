@@ -45,11 +45,11 @@ def target_of(curves: Curves) -> float | None:
 
 
 def seconds_to(points: Sequence[Point], target: float) -> float | None:
-    """Returns when the mean of three tests in a row first reaches ``target``."""
+    """Returns when the mean of three tests in a row first reaches ``target``, or else the last test."""
     for last in range(_SMOOTHED, len(points) + 1):
         if statistics.fmean(each.accuracy for each in points[last - _SMOOTHED : last]) >= target:
             return points[last - 1].seconds
-    return None
+    return points[-1].seconds if points and points[-1].accuracy >= target else None
 
 
 def outcomes(curves: Curves) -> list[Outcome]:

@@ -57,8 +57,8 @@ def svg_of(curves: Curves, title: str) -> str:
         f".title{{font-weight:bold;font-size:15px}}{rules}"
     )
     return (
-        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 700 390" width="1050" height="585">'
-        f'<style>{style}</style><rect width="700" height="390" fill="#fff"/>'
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 390" width="1080" height="585">'
+        f'<style>{style}</style><rect width="720" height="390" fill="#fff"/>'
         f'<text class="title" x="58" y="24">{in_html(title)}</text>'
         f'<svg x="0" y="36" width="520" height="340"{inner.removeprefix("<svg")}{names}</svg>\n'
     )

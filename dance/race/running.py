@@ -126,6 +126,7 @@ class _Run:
 
     def __init__(self, strategy: Strategy, workers: Workers, link: Link) -> None:
         self.strategy, self.workers, self._link = strategy, workers, link
+        strategy.workers = workers
         with torch.no_grad():
             strategy.start(workers, link)
         self._optimizer = strategy.optimizer(workers.weights)

@@ -3,20 +3,23 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import ClassVar
+from typing import ClassVar, Literal
 
 import torch
 from torch import Tensor
 
 from dance.race.link import Link
+from dance.race.muon import Muon
 from dance.race.workers import Workers
+
+Inner = Literal["muon", "adamw"]
 
 
 class Strategy:
     """Trains workers that send nothing; a strategy overrides what it does otherwise.
 
-    Tensors have a row for each worker, and `Link` sends rows. ``rate`` is that of AdamW, which takes the
-    steps of all workers: try some, as those of the built-in strategies were tuned.
+    Tensors have a row for each worker, and `Link` sends rows. `dance race` gives all strategies the same
+    ``inner`` optimizer. ``rate`` is its learning rate: try some, as the built-in strategies were tuned.
 
         class EveryTenth(Strategy):
             "Averages the weights every ten steps, in 8 bits."
@@ -29,8 +32,10 @@ class Strategy:
     name: ClassVar[str] = ""  # in tables; by default that of the class
     slow: ClassVar[bool] = False  # `dance race` leaves it out for digits, unless it is named
     skewed: ClassVar[bool] = False  # it takes part, unless it is named, only where workers lack classes
+    inner: Inner = "adamw"
     rate = 2e-3
     tries: ClassVar[Mapping[str, Sequence[float]]] = {}  # other settings, and what the sweep tries for them
+    workers: Workers  # set before `start`
 
     @classmethod
     def title(cls) -> str:
@@ -41,7 +46,9 @@ class Strategy:
         """Makes the state, before the first step. All rows are equal."""
 
     def optimizer(self, weights: Tensor) -> torch.optim.Optimizer:
-        """Returns the inner optimizer; it changes each element by its own gradient."""
+        """Returns the inner optimizer; it changes each row by its own gradient."""
+        if self.inner == "muon":
+            return Muon(weights, self.workers, self.rate)
         return torch.optim.AdamW([weights], self.rate, betas=(0.9, 0.99), weight_decay=0.01, fused=True)
 
     def after_backward(self, gradients: Tensor, link: Link) -> None:

@@ -1,46 +1,46 @@
 """The settings of each strategy, found for all in one way: settings.json keeps them.
 
-    python -m dance.race.sweep [TASK...]    some minutes for each task
+    python -m dance.race.sweep [TASK...] [muon|adamw]    some minutes for each task and optimizer
 
-For digits each strategy doubles or halves the rate of its inner optimizer as long as that helps, and then
-tries the `tries` for its other settings, one after another. For the other tasks, whose runs are slow, it
-begins with what is best for digits and changes the rate alone. The seed is one that no race uses; the least
-loss at the end wins.
+From its present settings each strategy doubles, then halves the rate of its inner optimizer as long
+as that helps. For digits it then tries the `tries` for its other settings, one after another. The seed is one
+that no race uses; the least loss at the end wins. A strategy without settings for Muon has those for AdamW,
+whose steps are as long.
 """
 
 from __future__ import annotations
 
 import json
 import math
+import re
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
+from itertools import product
 from operator import itemgetter
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from dance.race.running import Network, train
-from dance.race.strategies import STRATEGIES
-from dance.race.strategy import Strategy
+from dance.race.strategies import OWN_OPTIMIZER, STRATEGIES
+from dance.race.strategy import Inner, Strategy
 from dance.race.tasks import TASKS, Task
 
 _FILE = Path(__file__).with_name("settings.json")
 _SEED = 1000
-_RATE = 4e-3  # the first
 
 Settings = dict[str, Any]
 
 
-def tuned(kind: type[Strategy], task: str) -> Strategy:
-    """Returns a strategy with the settings that the sweep found for it or, where it is yours, for its base.
+def tuned(kind: type[Strategy], task: str, inner: Inner = "muon") -> Strategy:
+    """Returns a strategy with the optimizer ``inner`` and the settings that the sweep found for it.
 
-    What a class of yours sets itself stays.
+    A class of yours gets those of its base; what it sets itself stays.
     """
-    found = json.loads(_FILE.read_text()).get(task, {})
-    settings: Settings = {}
-    for base in kind.__mro__:
-        if base in STRATEGIES and base.title() in found:
-            settings = found[base.title()]
-            break
+    inner = kind.inner if kind in OWN_OPTIMIZER else inner
+    known = json.loads(_FILE.read_text())
+    found = known["adamw"].get(task, {}) | known[inner].get(task, {})
+    titles = (OWN_OPTIMIZER.get(base, base).title() for base in kind.__mro__ if base in STRATEGIES)
+    settings = {"inner": inner} | next((found[title] for title in titles if title in found), {})
     own = {
         name
         for each in kind.__mro__
@@ -57,52 +57,57 @@ def with_settings(kind: type[Strategy], settings: Settings) -> Strategy:
     return strategy
 
 
-def best(kind: type[Strategy], loss: Callable[[Settings], float], known: Settings | None = None) -> Settings:
-    """Returns the settings with the least loss that were tried; of ``known`` ones only the rate changes."""
+def best(
+    loss: Callable[[Settings], float], first: Settings, tries: Mapping[str, Sequence[float]]
+) -> Settings:
+    """Returns the settings with the least loss: ``first`` with another rate, and with some of ``tries``."""
     tried: list[tuple[float, Settings]] = []
 
     def is_best(settings: Settings) -> bool:
         tried.append((loss(settings), settings))
         return min(tried, key=itemgetter(0))[1] is settings
 
-    first = known or {"rate": _RATE}
     is_best(first)
     for factor in (2.0, 0.5):
         rate = first["rate"] * factor
         while is_best({**first, "rate": rate}):
             rate *= factor
-        if len(tried) > 2:  # a higher rate was better, so a lower one is not
-            break
-    for name, values in {} if known else kind.tries.items():
+    for name, values in tries.items():
         settings = min(tried, key=itemgetter(0))[1]
         for value in values:
             is_best({**settings, name: value})
     return min(tried, key=itemgetter(0))[1]
 
 
-def sweep(task: Task, kind: type[Strategy]) -> None:
+def sweep(task: Task, kind: type[Strategy], inner: Inner) -> None:
     """Writes the best settings of a strategy into the file."""
 
     def loss(settings: Settings) -> float:
-        end = train(with_settings(kind, settings), task, Network(), steps=task.steps, seed=_SEED)[-1].loss
-        print(f"{task.name}: {kind.title()}, {settings}: {end:.4f}", file=sys.stderr, flush=True)
+        strategy = with_settings(kind, settings | {"inner": inner})
+        end = train(strategy, task, Network(), steps=task.steps, seed=_SEED)[-1].loss
+        print(f"{task.name}, {inner}: {kind.title()}, {settings}: {end:.4f}", file=sys.stderr, flush=True)
         return math.inf if math.isnan(end) else end
 
+    tries = kind.tries if task.name == "digits" else {}
+    first = {"rate": kind.rate} | vars(tuned(kind, task.name, inner))
+    del first["inner"]
     known = json.loads(_FILE.read_text())
-    found = best(kind, loss, None if task.name == "digits" else known["digits"][kind.title()])
-    settings = known | {task.name: known.get(task.name, {}) | {kind.title(): found}}
-    _FILE.write_text(json.dumps(settings, indent=1) + "\n")
+    known[inner].setdefault(task.name, {})[kind.title()] = best(loss, first, tries)
+    text = json.dumps(known, indent=1)
+    _FILE.write_text(re.sub(r"\n {4}|\n {3}(?=})", " ", text) + "\n")  # a line for each strategy
 
 
 def main() -> None:
-    """Sweeps the tasks that were named, or all."""
+    """Sweeps the tasks and optimizers that were named, or all."""
     import torch
 
     torch.set_num_threads(1)
-    for name in sys.argv[1:] or TASKS:
+    inners = [each for each in get_args(Inner) if each in sys.argv] or get_args(Inner)
+    for name in [each for each in sys.argv[1:] if each not in inners] or TASKS:
         task = TASKS[name]()
-        for kind in STRATEGIES:
-            sweep(task, kind)
+        for inner, kind in product(inners, STRATEGIES):
+            if kind not in OWN_OPTIMIZER:
+                sweep(task, kind, inner)
 
 
 if __name__ == "__main__":

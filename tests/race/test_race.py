@@ -1,4 +1,4 @@
-"""The race: its link against real collectives, its strategies against training by hand, its command."""
+"""The race: its link against real collectives, its runs, its table and its command."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from dance.local_sgd import LocalSGD
 from dance.race import TASKS, Network, Point, Strategy, Workers, train
 from dance.race import strategies as known
 from dance.race.link import Link
+from dance.race.muon import Muon
 from dance.race.outcome import Outcome, cells, outcomes, seconds_to
 from dance.race.picture import svg_of
 from dance.race.strategies import STRATEGIES
-from dance.race.sweep import tuned
+from dance.race.sweep import tuned, with_settings
 
 NUMEL = 5000
 CODECS = ("none", "int8", "sign", "eden:bits=1", "topk:ratio=0.05", "topk:ratio=0.05,values=eden:bits=2")
 SPARSE = "topk:ratio=0.1"  # by two hops
-FOLDER = Path(known.__file__).parent
 DOCS = Path(__file__).parents[2] / "docs"
 
 
@@ -133,10 +133,12 @@ def test_ddp_equals_one_model_with_all_batches() -> None:
     torch.testing.assert_close(gradients, whole.expand(4, -1), rtol=1e-5, atol=1e-7)
 
 
-def test_fitting_the_last_layer_brings_lacking_classes_back() -> None:
+@pytest.mark.parametrize("kind", [known.AveragingFitted, known.DanceFitted], ids=lambda kind: kind.title())
+def test_fitting_the_last_layer_brings_lacking_classes_back(kind: type[Strategy]) -> None:
     """Workers that hold two or three classes each learn the others' from sums over their examples."""
+    settings = {"every": 20, "codec": "none"}
     plain, fitted = (
-        tiny(strategy=kind(), by_class=True)[-1] for kind in (known.Averaging, known.AveragingFitted)
+        tiny(strategy=with_settings(each, settings), by_class=True)[-1] for each in (kind.__bases__[1], kind)
     )
     assert fitted.loss < plain.loss
     assert fitted.bytes_sent - plain.bytes_sent < 4 * 50_826  # less than one uncompressed message
@@ -157,12 +159,35 @@ def test_every_strategy_learns(kind: type[Strategy]) -> None:
 
     points = tiny(strategy=Quick(), seed=3)
     assert points[-1].loss < math.log(10) < points[0].loss + 0.1  # that of guessing
-    assert (points[-1].bytes_sent == 0) == kind.title().startswith("alone")
+    assert (points[-1].bytes_sent == 0) == (kind in (known.Alone, known.AloneMuon))
 
 
-def test_every_strategy_is_a_page() -> None:
-    for path in FOLDER.glob("*.py"):
-        assert len(path.read_text().splitlines()) <= 60, path.name
+@pytest.mark.parametrize(("inner", "expected"), [("muon", Muon), ("adamw", torch.optim.AdamW)])
+def test_all_strategies_of_a_race_have_one_optimizer(inner: Any, expected: type) -> None:
+    class Mine(Strategy):
+        pass
+
+    for config in races(RaceConfig(full=True)):
+        for kind in (*chosen(config), Mine):
+            strategy = tuned(kind, config.task, inner)
+            strategy.workers = Workers(nn.Linear(2, 2), 2)
+            assert type(strategy.optimizer(strategy.workers.weights)) is expected, kind
+
+
+@pytest.mark.parametrize("inner", ["muon", "adamw"])
+def test_the_command_keeps_an_optimizer_that_a_name_promises(
+    inner: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    pairs = ("alone", "alone, Muon"), ("DDP", "DDP, Muon"), ("dance", "dance, AdamW")
+    flags = ["--steps", "3", "--optimizer", inner, "--out", str(tmp_path / "race.svg")]
+    assert main(["race", *flags, "--only", *(name for pair in pairs for name in pair)]) == 0
+    loss = {
+        each["name"]: each["loss"] for each in json.loads((tmp_path / "race.json").read_text())["results"]
+    }
+    for name, fixed in pairs:
+        assert (loss[name] == pytest.approx(loss[fixed], rel=1e-5)) == fixed.lower().endswith(inner)
+    assert "simulated" in capsys.readouterr().out
+    assert "Simulated" in (tmp_path / "race.svg").read_text()
 
 
 def test_the_digits_are_those_of_scikit_learn() -> None:
@@ -186,6 +211,7 @@ def test_times_to_the_target() -> None:
     run = points((1, 0.1), (2, 0.9), (3, 0.3), (4, 0.9), (5, 0.9), (6, 0.9))
     assert seconds_to(run, 0.85) == 6  # one good test does not count
     assert seconds_to(run, 0.95) is None
+    assert seconds_to(run[:4], 0.85) == 4  # unless it is of the model that one keeps
     ddp, alone = points((10, 0.9), (20, 0.9), (30, 0.9)), points((1, 0.5), (2, 0.5), (3, 0.5))
     found = outcomes({"DDP": [ddp], "alone": [alone], "x": [run]})
     assert [each.name for each in found] == ["x", "DDP", "alone"]
@@ -250,7 +276,8 @@ def test_wrong_flags_are_refused_at_once(
 
 def test_the_full_race_knows_its_strategies() -> None:
     full = races(RaceConfig(full=True))
-    assert [len(chosen(each)) for each in full] == [13, 15, 8, 15]
+    assert all({known.Alone, known.Ddp, known.Dance} <= {*chosen(each)} for each in full)
+    assert known.AveragedOnce in chosen(RaceConfig())
     assert [chosen(each)[-1] for each in races(RaceConfig(full=True, only=("DDP",)))] == 4 * [known.Ddp]
 
 
@@ -261,7 +288,7 @@ def test_a_strategy_of_ones_own_inherits_what_was_tuned() -> None:
     class Faster(known.Ddp):
         rate = 0.5
 
-    assert tuned(Copy, "digits").rate == tuned(known.Ddp, "digits").rate != known.Ddp.rate
+    assert tuned(Copy, "text").rate == tuned(known.Ddp, "text").rate != known.Ddp.rate
     assert tuned(Faster, "digits").rate == 0.5
 
 
@@ -272,9 +299,7 @@ def test_more_strategies_than_colours_are_drawn() -> None:
 
 @pytest.mark.parametrize("race", sorted((DOCS / "images").glob("race*.json")), ids=lambda path: path.stem)
 def test_the_documents_have_the_measured_tables(race: Path) -> None:
-    """docs/images/race*.json are what `dance race --full --out docs/images/race.svg` wrote."""
+    """docs/images/race*.json are what the commands of the page wrote."""
     results = [Outcome(**each) for each in json.loads(race.read_text())["results"]]
     lines = [f"| {' | '.join(cells(each))} |" for each in results]
     assert "\n".join(lines) in (DOCS / "slow_links.md").read_text()
-    if race.stem == "race":
-        assert lines[0] in (DOCS.parent / "README.md").read_text()

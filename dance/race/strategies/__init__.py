@@ -1,8 +1,8 @@
-"""The strategies of the race, a file for each idea, none longer than 60 lines."""
+"""The strategies of the race, a file for each idea."""
 
 from dance.race.strategies.ddp import Ddp, DdpInt8, DdpTopK
 from dance.race.strategies.demo import DeMo
-from dance.race.strategies.diloco import Averaging, DiLoCo
+from dance.race.strategies.diloco import AveragedOnce, Averaging, DiLoCo
 from dance.race.strategies.fitted import AveragingFitted, DanceFitted
 from dance.race.strategies.local_sgd import DanceAdamW
 from dance.race.strategies.muon import AloneMuon, Dance, DanceRarely, DdpMuon
@@ -20,6 +20,7 @@ class Alone(Strategy):
 
 STRATEGIES: tuple[type[Strategy], ...] = (
     Alone,
+    AveragedOnce,
     Ddp,
     DdpInt8,
     DdpTopK,
@@ -37,5 +38,8 @@ STRATEGIES: tuple[type[Strategy], ...] = (
     AveragingFitted,
     DanceFitted,
 )
+
+OWN_OPTIMIZER: dict[type[Strategy], type[Strategy]] = {AloneMuon: Alone, DdpMuon: Ddp, DanceAdamW: Dance}
+"""Strategies that keep the optimizer in their name, with what they are a variant of. They race if named."""
 
 __all__ = ["STRATEGIES", *(each.__name__ for each in STRATEGIES)]

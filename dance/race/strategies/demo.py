@@ -16,7 +16,10 @@ _CHUNK = 64
 
 
 class DeMo(Strategy):
-    """Sends the largest cosine coefficients of the momentum, and steps by the sign of their mean."""
+    """Sends the largest cosine coefficients of the momentum.
+
+    Their mean goes to the inner optimizer, as with all strategies; the paper steps by its sign.
+    """
 
     name = "DeMo"
     rate = 1e-3
@@ -31,9 +34,6 @@ class DeMo(Strategy):
         self.cosines = torch.cos(math.pi / _CHUNK * (n + 0.5) * k) * math.sqrt(2 / _CHUNK)
         self.cosines[0] /= math.sqrt(2)
 
-    def optimizer(self, weights: Tensor) -> torch.optim.Optimizer:
-        return torch.optim.SGD([weights], self.rate)
-
     def after_backward(self, gradients: Tensor, link: Link) -> None:
         self.momentum *= self.decay
         self.momentum[:, : self.numel] += gradients
@@ -41,5 +41,4 @@ class DeMo(Strategy):
         kept = found.clone()  # after the mean: what was not sent
         mean = link.mean(torch.zeros_like(found), self.codec, kept)
         self.momentum = (kept.view(link.workers, -1, _CHUNK) @ self.cosines).flatten(1)
-        step = (mean.view(-1, _CHUNK) @ self.cosines).flatten()[: self.numel]
-        gradients[:] = step.sign()
+        gradients[:] = (mean.view(-1, _CHUNK) @ self.cosines).flatten()[: self.numel]

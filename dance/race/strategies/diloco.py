@@ -43,3 +43,17 @@ class Averaging(DiLoCo):
     name = "averaging"
     outer_rate, momentum = 1.0, 0.0
     tries: ClassVar = {}
+
+
+class AveragedOnce(Strategy):
+    """The trivial rival: workers train alone and average their changes after the last step."""
+
+    name = "alone, averaged once"
+    codec = "int8"
+
+    def start(self, workers: Workers, link: Link) -> None:
+        self.first = workers.weights[0].detach().clone()
+
+    def after_step(self, weights: Tensor, link: Link) -> None:
+        if link.steps == link.total:
+            weights[:] = self.first + link.mean(weights - self.first, self.codec, two_hops=True)

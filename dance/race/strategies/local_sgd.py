@@ -14,7 +14,7 @@ from dance.race.workers import Workers
 
 
 class DanceAdamW(Strategy):
-    """`LocalSGD(model, every=48, codec="eden:bits=1")`, with the decay and the rate that fit its codec."""
+    """A copy of `LocalSGD(model, every=48, codec="eden:bits=1")`, with the decay and rate of its codec."""
 
     name = "dance, AdamW"
     every = 48

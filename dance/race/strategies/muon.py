@@ -1,12 +1,10 @@
-"""Ways that train with Muon in place of AdamW, among them `dance`, with and without its messages."""
+"""Strategies whose optimizer is Muon unless the race chooses another, among them `dance`."""
 
 from __future__ import annotations
 
-import torch
 from torch import Tensor
 
 from dance.race.link import Link
-from dance.race.muon import Muon
 from dance.race.strategies.ddp import Ddp
 from dance.race.strategies.local_sgd import DanceAdamW
 from dance.race.strategy import Strategy
@@ -17,24 +15,21 @@ class AloneMuon(Strategy):
     """Each worker trains with its own data and Muon; nothing is sent."""
 
     name = "alone, Muon"
+    inner = "muon"
 
     def start(self, workers: Workers, link: Link) -> None:
         self.workers = workers
         super().start(workers, link)
-
-    def optimizer(self, weights: Tensor) -> torch.optim.Optimizer:
-        return Muon(weights, self.workers, self.rate)
 
 
 class DdpMuon(AloneMuon, Ddp):
     """DDP with Muon."""
 
     name = "DDP, Muon"
-    slow = True
 
 
 class Dance(AloneMuon, DanceAdamW):
-    """`dance.local_sgd` with Muon as the optimizer of each worker."""
+    """A copy of the outer step of `LocalSGD`, for workers in one process."""
 
     name = "dance"
 
