@@ -11,6 +11,7 @@ import codecs
 import importlib
 import io
 import json
+import os
 import re
 import sys
 from collections.abc import Iterator, Sequence
@@ -53,7 +54,7 @@ def blocks_of_lines(path: str | Path, largest: int = LARGEST_TABLE) -> Iterator[
     """
     rest, size = "", 0
     try:
-        with open(path, "rb") as raw:
+        with open(os.path.expanduser(path), "rb") as raw:
             if raw.seekable() and raw.seek(0, io.SEEK_END) > largest:
                 raise ValueError(_too_large(path, largest))
             if raw.seekable():

@@ -57,7 +57,9 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 
 def _at_home(word: str) -> str:
-    """Expands `--out=~/runs`: shells leave a ~ behind = as it is, and a folder of that name would be made."""
+    """Expands `--out=~/runs` and a quoted "~/runs", which shells leave as they are."""
+    if word.startswith("~/"):
+        return os.path.expanduser(word)
     flag, _, value = word.partition("=")
     if flag.startswith("--") and value.startswith("~"):
         return f"{flag}={os.path.expanduser(value)}"

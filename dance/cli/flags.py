@@ -18,8 +18,8 @@ import shtab
 
 from dance.codecs import CODECS
 from dance.data.sources import SOURCES, names
-from dance.gan.config import EXPERIMENTAL, HEADINGS, MOST_USED, Algorithm, RunConfig
-from dance.gan.settings import DEFAULT_CODECS
+from dance.gan.config import EXPERIMENTAL, HEADINGS, MOST_USED, RunConfig
+from dance.gan.specs import CODEC_KINDS, Algorithm
 
 _OWN, _FIRST, _LAST = "options", "most used", "for experiments"
 # Flags that the help only names, at its end.
@@ -43,10 +43,9 @@ _LAYOUTS = """Layouts that make sense; other combinations of these flags are for
 
 # What the help calls the value of a flag, and values that the type of its field does not name.
 _CODECS = ["auto", *(codec.name for codec in CODECS)]
-_KINDS = dict.fromkeys(kind for defaults in DEFAULT_CODECS.values() for kind in defaults)
 _VALUES = {
     "codec": ("CODEC", _CODECS),
-    "codecs": ("KIND=CODEC", [f"{kind}={codec}" for kind in _KINDS for codec in _CODECS]),
+    "codecs": ("KIND=CODEC", [f"{kind}={codec}" for kind in CODEC_KINDS for codec in _CODECS]),
     "methods": ("METHOD", list(get_args(Algorithm))),
     "name": (None, list(SOURCES)),
 }
@@ -164,7 +163,7 @@ def _flags(
 
 def _default(field: Field[Any]) -> str:
     """Returns the default as the end of a text; texts explain None, and flags without a value need none."""
-    if _is_required(field):
+    if _is_required(field) or field.name == "algorithm":  # whose text says how it is chosen
         return ""
     value = field.default if field.default_factory is MISSING else field.default_factory()
     words = " ".join(map(str, value)) if isinstance(value, (tuple, Mapping)) else str(value)

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import difflib
 import os
+import re
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
@@ -39,25 +40,19 @@ examples:
   dance train --config runs/first/config.json --seed 1 --out runs/second
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
     arguments = joined(arguments, ("--codecs", "--lose"))
-    default, named = None, {word.partition("=")[0][2:].replace("-", "_") for word in arguments}
+    flags = [word.partition("=")[0] for word in arguments if word.startswith("--")]
+    default, named = None, {re.sub(r"\bno_", "", flag[2:].replace("-", "_")) for flag in flags}
     if (file := _value_of("--config", arguments)) is not None:
         path = Path(file).expanduser()
         default = TrainConfig(config=file, run=config_file(path))
         named |= named_in(path)
     config = parse(TrainConfig, "dance train", description, arguments, default).run
-    if "algorithm" in named:
-        from dance.gan.algorithms.moments.terms import check_private
-
-        check_private(config)
-    from dance.gan.default_algorithm import suited
+    if default is not None:  # a flag changes the codecs that it names, and keeps the file's others
+        config = replace(config, codecs={**default.run.codecs, **config.codecs})
     from dance.gan.engine import run
     from dance.gan.output.progress import mute
-    from dance.gan.processes.resuming import begun
 
-    if begun(config).resume is None:  # a run that goes on keeps its algorithm
-        config = suited(config, named)
-
-    result = run(config, named=named)
+    result = run(config, named=named, choose=True)
     mute()  # a terminal that was closed
     if result.summary:  # under torchrun only node 0 has it
         _print_end(result.summary, result.folder, result.interrupted)

@@ -11,8 +11,6 @@ from pathlib import Path
 from typing import Any, Literal, get_args
 
 from dance.gan.settings import (
-    DEFAULT_CODECS,
-    EARLIER_CODECS,
     MESSAGE_NAMES,
     AcganConfig,
     AlgorithmSettings,
@@ -20,10 +18,10 @@ from dance.gan.settings import (
     FlganConfig,
     GossipganConfig,
     MdganConfig,
-    Optimizer,
+    one_of,
 )
+from dance.gan.specs import SPECS, Algorithm, AlgorithmSpec, Optimizer
 
-Algorithm = Literal["ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone"]
 Layout = Literal["model-parallel", "data-parallel", "adaptive"]
 Loss = Literal["non-saturating", "minimax", "lsgan", "hinge", "wgan-gp", "d2gan"]
 Norm = Literal["none", "spectral", "layer"]
@@ -61,6 +59,7 @@ EXPERIMENTAL = (
 )
 
 AUTO = "auto"  # as the folder to resume: that of `out`, if there is something to go on with
+_PATHS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 steps of int4 are too few.
 POINT = 2
 # The bounds that the block of an int8 or sign packet has (docs/format.md).
@@ -74,9 +73,10 @@ class RunConfig:
     """Settings of one training run. In a round every node makes `local_steps` D steps and one G step."""
 
     algorithm: Algorithm = "ac-gan"
-    """Algorithm that trains: experts (each node a generator of its own, sent once), moments (noisy sums, with
-    a guarantee of privacy), ac-gan, its rivals md-gan, fl-gan and gossip-gan, or standalone, which has all
-    data in one place. `dance train` without it takes experts, unless a setting is for another one."""
+    """Algorithm that trains: experts (each node trains a generator of its own), moments (noisy sums, with a
+    guarantee of privacy), ac-gan, its rivals md-gan, fl-gan and gossip-gan, or standalone, which has all data
+    in one place. Without it `dance train` takes experts with --experts.previews, or says which of the given
+    settings needs another one. In Python the default is ac-gan."""
     d_nodes: int = 4
     """Discriminator nodes, each with a private part of the data; standalone multiplies its batch by them."""
     rounds: int = 2000
@@ -281,8 +281,19 @@ class RunConfig:
     """Earlier name of --codecs gossip=CODEC."""
     image_codec: str | None = None
     """Earlier name of --codecs image=CODEC, for ac-gan."""
-    feedback_codec: str = DEFAULT_CODECS["ac-gan"]["feedback"]
+    feedback_codec: str = SPECS["ac-gan"].codecs["feedback"]
     """Earlier name of --codecs feedback=CODEC, for ac-gan."""
+
+    def __post_init__(self) -> None:
+        for name in _PATHS:  # no shell has seen those of a file or of a program
+            if isinstance(path := getattr(self, name), (str, Path)):
+                object.__setattr__(self, name, os.path.expanduser(path))
+
+    @property
+    def spec(self) -> AlgorithmSpec:
+        """The facts of the run's algorithm. Raises ValueError for an unknown one."""
+        one_of("algorithm", self.algorithm, ALGORITHMS)
+        return SPECS[self.algorithm]
 
     def codec_of(self, kind: str, image_numel: int = 64) -> str:
         """Returns the codec of one kind of message as text, or "auto"; `codec_text` fills in `block=image`.
@@ -293,15 +304,14 @@ class RunConfig:
         if kind == "g-gradient" and self.acgan.g_sync == "exact":
             return "none"
         name = MESSAGE_NAMES.get(kind, kind)
-        earlier = EARLIER_CODECS.get(self.algorithm, {}).get(name)
-        default = "int8" if name == "image" and image_numel <= POINT else DEFAULT_CODECS[self.algorithm][name]
+        earlier = self.spec.earlier_codecs.get(name)
+        default = "int8" if name == "image" and image_numel <= POINT else self.spec.codecs[name]
         return self.codec or self.codecs.get(name) or (earlier and attrgetter(earlier)(self)) or default
 
     def choose_d_optimizer(self, *, averages: bool = False) -> Optimizer:
         """Returns the optimizer of discriminators. averages: all of them step along one averaged gradient."""
-        own = getattr(self, self.algorithm.replace("-", ""), None)
-        alone = averages or self.algorithm == "experts"  # no second moment is shared
-        default: Optimizer = getattr(own, "d_optimizer", "adam" if alone else "block-adam")
+        own = getattr(self, self.spec.group or "", None)
+        default: Optimizer = getattr(own, "d_optimizer", "adam" if averages else self.spec.d_optimizer)
         return self.d_optimizer or default
 
     @property
@@ -316,7 +326,7 @@ class RunConfig:
     def follows_recipes(self) -> bool:
         """True if the hub chooses codecs and gossip period together, for all nodes (dance.gan.auto)."""
         return (
-            self.algorithm == "ac-gan"
+            "table" in self.spec.settings
             and self.topology == "hub"
             and self.layout != "data-parallel"
             and self.aggregation == "parameters"
@@ -334,17 +344,14 @@ class RunConfig:
     @property
     def num_nodes(self) -> int:
         """Number of nodes, which are processes unless the run is simulated; standalone is one node."""
-        if self.algorithm == "standalone":
+        if self.spec.pooled:
             return 1
         return self.d_nodes + (self.g_nodes if self.has_hub else 0)
 
     @property
     def has_hub(self) -> bool:
         """True if node 0 is no D-Node. Workers that send everything to each other need no hub."""
-        if self.algorithm == "gossip-gan":
-            return False
-        gossips = self.acgan.g_sync == "choco" and self.topology != "hub"
-        return not (self.algorithm == "ac-gan" and self.layout == "data-parallel" and gossips)
+        return self.spec.has_hub(self)
 
     @property
     def folder(self) -> Path:

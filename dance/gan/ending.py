@@ -27,7 +27,7 @@ class Budget:
         self._most_s = config.virtual_seconds
         # Under torchrun no node knows what the others have spent, and all evaluate together.
         self._marks = sorted(config.evaluate_megabytes) if config.simulate else []
-        first = 0 if config.algorithm == "standalone" else exchange.num_nodes - config.d_nodes
+        first = 0 if config.spec.pooled else exchange.num_nodes - config.d_nodes
         self._d_nodes = [node for node in exchange.nodes if node >= first]
         self._next = bisect_right(self._marks, self.spent_mb())
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import json
+import logging
 import os
 import tempfile
 from collections.abc import Callable, Collection, Mapping, Sequence
@@ -28,36 +29,29 @@ from dance.data.sources import names
 from dance.distributed.exchange import Exchange, ProcessGroupExchange, SimulatedExchange
 from dance.distributed.same import Gather
 from dance.errors import DanceError, NonFiniteError, PeerError
-from dance.gan.algorithms.acgan import acgan
-from dance.gan.algorithms.base import Algorithm
-from dance.gan.algorithms.experts import Experts
-from dance.gan.algorithms.flgan import Flgan
-from dance.gan.algorithms.gossipgan import Gossipgan
-from dance.gan.algorithms.mdgan import Mdgan
-from dance.gan.algorithms.moments import Moments
+from dance.gan.algorithms.base import build as build
 from dance.gan.algorithms.moments.covered import check_before_reading, check_limits, covered, own_name
-from dance.gan.algorithms.moments.terms import settled
-from dance.gan.algorithms.standalone import Standalone
-from dance.gan.config import AUTO, RunConfig, under_torchrun
+from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.models import Models
 from dance.gan.models.build import check_models
 from dance.gan.models.custom import is_here_only, registered
 from dance.gan.output import checkpoint
 from dance.gan.output.following import Follower, OnEvaluation, check_tensorboard
 from dance.gan.output.progress import say, silent
-from dance.gan.parts import FOLDERS, Folders, NodeData, RunData, fit_of, run_data, with_classes
+from dance.gan.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
 from dance.gan.processes.agreement import RUN, agreed, check_data
 from dance.gan.processes.crew import Crew, HubLostError, MissedEndError
-from dance.gan.processes.resuming import Start, begun, last_common, restarted, resumed, sound
+from dance.gan.processes.resuming import Start, last_common, sound
 from dance.gan.processes.sharing import shared
 from dance.gan.processes.stopping import Stop, stopping
-from dance.gan.regrouping import OWN_MODELS
+from dance.gan.resolving import Resolution, resolve
 from dance.gan.simulation.computing import parse_computing
 from dance.gan.torch_defaults import plain_torch
 from dance.gan.trained import PROGRAM, export, load_generator
 from dance.gan.training import Training, in_words, introduce
 from dance.gan.validation import validate
 
+_LOG = logging.getLogger("dance.gan")
 # How often a node is started again that the system has killed.
 _RESTARTS = 3
 _Run = Training  # the name that programs written for 0.1.0 know
@@ -102,6 +96,7 @@ def run(
     on_evaluation: OnEvaluation | None = None,
     progress: bool = True,
     named: Collection[str] = (),
+    choose: bool = False,
 ) -> Result:
     """Trains as `config` says and writes the run's folder, at its end with the generator as a file.
 
@@ -111,12 +106,19 @@ def run(
     and under torchrun in that of node 0. What it raises ends the run. progress: whether to print it.
     Under torchrun an initialised process group is used, and kept: a script that trains several GANs should
     make one. named: settings such as "d_nodes" that a resumed run takes over even at their defaults.
+    choose: choose the algorithm and its defaults as `dance train` does, unless "algorithm" is named.
     Other runs over several nodes start local processes, unless they are simulated. Raises
     ValueError for a bad value and DanceError for missing data, both before any process starts, and DanceError
     for a failed node.
     """
     with silent(not progress):
-        result = train(config, data=data, models=models, on_evaluation=on_evaluation, named=named)
+        resolution = resolve(config, named, choose=choose)
+        if os.environ.get("LOCAL_RANK", "0") == "0":  # once at each machine
+            if resolution.reason:
+                say(resolution.reason)
+            for text in resolution.warnings:
+                _LOG.warning("warning: %s", text)
+        result = _train(resolution, data, models, on_evaluation)
         _export(result, models)
     return result
 
@@ -133,7 +135,6 @@ def _export(result: Result, models: Models | None) -> None:
             say(f"{result.folder / PROGRAM} is not written")
 
 
-@plain_torch()
 def train(
     config: RunConfig,
     *,
@@ -143,11 +144,14 @@ def train(
     named: Collection[str] = (),
 ) -> Result:
     """Does what `run` does, without the generator as a file, whose export takes seconds."""
-    auto = config.resume == AUTO or restarted() is not None
-    config = begun(config)
-    if config.resume is not None:
-        config = resumed(config, named)
-    config = settled(config)
+    return _train(resolve(config, named), data, models, on_evaluation)
+
+
+@plain_torch()
+def _train(
+    resolution: Resolution, data: Any, models: Models | None, on_evaluation: OnEvaluation | None
+) -> Result:
+    config, auto = resolution.config, resolution.auto
     given = data
     if data is not None and not isinstance(data, (ImageData, Folders)):
         given = from_dataset(data, fit=fit_of(config))
@@ -344,7 +348,7 @@ def _prepare(
     with claimed(config.folder, name, say):
         found = run_data(config, data, everyone)
         if found.real is not None and config.partition != FOLDERS:
-            private = config.algorithm == "moments" and config.data not in names()
+            private = config.spec.private and config.data not in names()
             check_data(found.real, everyone, private=private)
     return _Prepared(_checked(config, found), name, found)
 
@@ -368,7 +372,7 @@ def _with_others(
 def _start(config: RunConfig, node: int, auto: bool, everyone: Gather) -> Start | None:
     """Returns where all nodes go on, or None: where there is nothing, "auto" begins."""
     d_nodes = range(config.num_nodes - config.d_nodes, config.num_nodes)
-    joining = () if config.algorithm in OWN_MODELS else d_nodes
+    joining = () if config.spec.own_models else d_nodes
     try:
         return last_common(Path(config.resume or config.folder), node, everyone, joining)
     except DanceError as error:
@@ -387,22 +391,6 @@ def _everyone(values: Tensor) -> Tensor:
     except RuntimeError as error:
         raise PeerError("another node ended before the first round; its own terminal says why") from error
     return torch.stack(rows)
-
-
-_ALGORITHMS: dict[str, Callable[[RunConfig, Exchange, Sequence[NodeData]], Algorithm]] = {
-    "ac-gan": acgan,
-    "md-gan": Mdgan,
-    "fl-gan": Flgan,
-    "gossip-gan": Gossipgan,
-    "experts": Experts,
-    "moments": Moments,
-    "standalone": Standalone,
-}
-
-
-def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
-    """Returns the nodes of this process, with the rounds of the config's algorithm."""
-    return _ALGORITHMS[config.algorithm](config, exchange, parts)
 
 
 def _run(

@@ -15,7 +15,7 @@ from typing import Any
 
 from dance.base.read_text import read_json, read_toml
 from dance.gan.config import RunConfig
-from dance.gan.settings import DEFAULT_CODECS
+from dance.gan.specs import CODEC_KINDS
 
 _KINDS = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
 _OWN_FILE = "config.json"  # that a run writes
@@ -48,8 +48,7 @@ def _walk(kind: Any, prefix: str) -> Iterator[tuple[str, Any]]:
         if dataclasses.is_dataclass(hint):
             yield from _walk(hint, f"{prefix}{name}.")
         elif name == "codecs":
-            kinds = sorted({kind for codecs in DEFAULT_CODECS.values() for kind in codecs})
-            yield from ((f"codecs.{kind}", str) for kind in kinds)
+            yield from ((f"codecs.{kind}", str) for kind in sorted(CODEC_KINDS))
         elif name in {each.name for each in dataclasses.fields(kind)}:
             yield prefix + name, hint
 

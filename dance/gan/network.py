@@ -63,7 +63,7 @@ class Network:
         self.g_ids = list(range(config.num_nodes - config.d_nodes))
         self.all_d_ids = list(range(len(self.g_ids), config.num_nodes))
         self.d_ids = [node for node in self.all_d_ids if node not in exchange.lost]
-        self.texts = {kind: config.codec_of(kind, image_numel) for kind in _kinds(config)}
+        self.texts = {kind: config.codec_of(kind, image_numel) for kind in config.spec.kinds(config)}
         self.fixed = {
             kind: codec_named(text, image_numel) for kind, text in self.texts.items() if text != "auto"
         }
@@ -77,7 +77,7 @@ class Network:
             for kind in self.texts
         }
         # Messages that follow each other share a round's time equally.
-        self.budget_s = (config.round_ms or _ROUND_MS) / 1e3 / _phases(config)
+        self.budget_s = (config.round_ms or _ROUND_MS) / 1e3 / config.spec.phases(config)
         self._outlier = config.outlier
         self.policies: dict[int, Auto] = {}
         self.used: dict[int, dict[str, str]] = {}
@@ -314,28 +314,3 @@ def content(packet: Packet) -> Tensor:
 def codec_named(text: str, image_numel: int) -> Codec:
     """Returns the codec of a text in which `block=image` may stand."""
     return dance.codec(codec_text(text, image_numel))
-
-
-def _kinds(config: RunConfig) -> Sequence[str]:
-    """Returns the kinds of messages that the run's algorithm may compress."""
-    if config.algorithm == "fl-gan":
-        return ("delta", "step") if config.flgan.deltas else ("model", "average")
-    if config.algorithm == "gossip-gan":
-        return ("model",) if config.gossipgan.variant == "a" else ("generator", "discriminator")
-    return {
-        "ac-gan": (
-            *("image", "feedback", "gossip", "delta", "g-gossip"),
-            *("d-gradient", "g-gradient", "d-factor-p", "d-factor-q"),
-        ),
-        "md-gan": ("image", "feedback", "model"),
-        "experts": ("centre", "expert"),
-    }.get(config.algorithm, ())
-
-
-def _phases(config: RunConfig) -> int:
-    """Returns the number of messages of a round that follow each other."""
-    if config.algorithm != "ac-gan":
-        return {"md-gan": 3, "fl-gan": 2}.get(config.algorithm, 1)
-    # Images, what D-Nodes average up and down, feedback.
-    averages = {"parameters": 2, "gradient": 2 * config.local_steps, "low-rank": 4 * config.local_steps}
-    return 2 + averages[config.aggregation]

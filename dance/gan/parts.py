@@ -94,7 +94,7 @@ def run_data(
     if config.partition == FOLDERS:
         if isinstance(data, ImageData):
             raise ValueError("partition folders: the data is read from folders; drop data=, give their path")
-        if config.algorithm == "standalone":  # which trains on the folders of all D-Nodes
+        if config.spec.pooled:  # which trains on the folders of all D-Nodes
             found = _pooled(_from_folders(replace(config, algorithm="md-gan"), None, data))
         else:
             found = _from_folders(config, gather, data)
@@ -112,7 +112,7 @@ def run_data(
         lines = (f"{visible(name)}: {in_a_line(data)}",) if here is None or 0 in here else ()
         found = RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)
     labelled = all(part.labels is not None for part in found.parts)
-    fegan = config.algorithm == "fl-gan" and config.flgan.weights == "fegan"
+    fegan = config.spec.group == "flgan" and config.flgan.weights == "fegan"
     if fegan and not labelled:
         raise ValueError(
             f"flgan.weights: fegan needs labelled data, {name} has none; use --flgan.weights images"
@@ -173,7 +173,7 @@ def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = N
 
     here: the nodes whose images are needed; None: all.
     """
-    alone = config.algorithm == "standalone"
+    alone = config.spec.pooled
     labels: Any = data.labels if data.labels is not None else len(data.images)
     num_parts, spec = (1, "iid") if alone else (config.d_nodes, config.partition)
     if is_one_node(config):
@@ -198,7 +198,7 @@ def _first_d(config: RunConfig) -> int:
 
 
 def _check_sizes(config: RunConfig, counts: Sequence[int], what: str) -> None:
-    batch = config.batch_size * (config.d_nodes if config.algorithm == "standalone" else 1)
+    batch = config.batch_size * (config.d_nodes if config.spec.pooled else 1)
     smallest = min(range(len(counts)), key=lambda n: counts[n])
     if counts[smallest] < batch:
         raise ValueError(
@@ -221,7 +221,7 @@ def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | No
     mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(config.num_nodes)])
     if failure is not None:
         mine[here, 0] = _UNREAD
-    if config.algorithm == "moments":  # how many there are is private
+    if config.spec.private:  # how many there are is private
         mine[:, 0] = torch.where(mine[:, 0] > 0, config.batch_size, mine[:, 0])
     # Every process has set its own rows; the others' are zero.
     rows = mine if gather is None else gather(mine.flatten()).view(-1, *mine.shape).sum(0)

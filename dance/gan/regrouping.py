@@ -29,8 +29,6 @@ JOINING = "joining"  # the kind of messages with a peer's state
 _HEAD = 64  # characters of the first message
 _MOST_TEXT = 1 << 22
 _KINDS = {"int64": torch.int64, "float64": torch.float64}
-# Algorithms whose nodes have models of their own: who comes back goes on with the one that it had.
-OWN_MODELS = ("experts",)
 
 
 def regrouped(

@@ -1,4 +1,4 @@
-"""Settings that only one algorithm has, nested in RunConfig, and the default codecs of each algorithm."""
+"""Settings that only one algorithm has, nested in RunConfig."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-Optimizer = Literal["block-adam", "adam", "sgd"]
+from dance.gan.specs import SPECS, Optimizer
+
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
 
@@ -28,43 +29,6 @@ BY_HAND = (
     *("g_learning_rate", "d_decay_rounds", "g_decay_rounds", "beta1", "beta2", "loss", "gradient_penalty"),
     *("r1", "r1_every", "ema", "augment", "mirror", "codecs", "experts"),
 )
-# The codec of each kind of message, by algorithm, for those that `RunConfig.codecs` does not name. A model is
-# what nodes exchange whole or as a difference, an average what a server sends back.
-DEFAULT_CODECS: Mapping[str, Mapping[str, str]] = {
-    "ac-gan": {
-        "image": "int4",  # int8 for points in the plane
-        "feedback": "sign:block=image",
-        "gossip": "sign",
-        "model": "sign",
-        "gradient": "int4",
-        "factor": "int8",
-    },
-    "md-gan": {"image": "none", "feedback": "none", "model": "none"},
-    "fl-gan": {"model": "none", "average": "none"},
-    "gossip-gan": {"model": "none"},
-    "experts": {"model": "int4", "centre": "int8"},
-    "moments": {},
-    "standalone": {},
-}
-# The settings of dance 0.2 and earlier that name one codec each. They still hold where `codecs` names none.
-EARLIER_CODECS: Mapping[str, Mapping[str, str]] = {
-    "ac-gan": {
-        "image": "image_codec",
-        "feedback": "feedback_codec",
-        "gossip": "gossip_codec",
-        "model": "acgan.sync_codec",
-        "gradient": "acgan.gradient_codec",
-        "factor": "acgan.factor_codec",
-    },
-    "md-gan": {
-        "image": "mdgan.image_codec",
-        "feedback": "mdgan.feedback_codec",
-        "model": "mdgan.swap_codec",
-    },
-    "fl-gan": {"model": "flgan.up_codec", "average": "flgan.down_codec"},
-    "gossip-gan": {"model": "gossipgan.codec"},
-    "standalone": {},
-}
 # Messages whose kind has another name in a run's files, for example in bytes_sent_by_kind.
 MESSAGE_NAMES = {
     **dict.fromkeys(("delta", "g-gossip", "generator", "discriminator", "expert"), "model"),
@@ -141,11 +105,11 @@ class AcganConfig(AlgorithmSettings):
     switch_after: int = 800
     """Adaptive: the first exchange after this many rounds, at the earliest the third, decides whether the
     run goes model parallel."""
-    factor_codec: str = DEFAULT_CODECS["ac-gan"]["factor"]
+    factor_codec: str = SPECS["ac-gan"].codecs["factor"]
     """Earlier name of --codecs factor=CODEC."""
-    gradient_codec: str = DEFAULT_CODECS["ac-gan"]["gradient"]
+    gradient_codec: str = SPECS["ac-gan"].codecs["gradient"]
     """Earlier name of --codecs gradient=CODEC."""
-    sync_codec: str = DEFAULT_CODECS["ac-gan"]["model"]
+    sync_codec: str = SPECS["ac-gan"].codecs["model"]
     """Earlier name of --codecs model=CODEC."""
 
     def validate(self) -> None:
@@ -170,11 +134,11 @@ class MdganConfig(AlgorithmSettings):
     """Epochs between two swaps of discriminators (E), which reset their optimizers; 0: never swap."""
     d_optimizer: Optimizer = "adam"
     """Earlier name of --d-optimizer."""
-    image_codec: str = DEFAULT_CODECS["md-gan"]["image"]
+    image_codec: str = SPECS["md-gan"].codecs["image"]
     """Earlier name of --codecs image=CODEC."""
-    feedback_codec: str = DEFAULT_CODECS["md-gan"]["feedback"]
+    feedback_codec: str = SPECS["md-gan"].codecs["feedback"]
     """Earlier name of --codecs feedback=CODEC."""
-    swap_codec: str = DEFAULT_CODECS["md-gan"]["model"]
+    swap_codec: str = SPECS["md-gan"].codecs["model"]
     """Earlier name of --codecs model=CODEC."""
 
 
@@ -194,9 +158,9 @@ class FlganConfig(AlgorithmSettings):
     every worker tells the server how many images of each class it has)."""
     d_optimizer: Optimizer = "adam"
     """Earlier name of --d-optimizer."""
-    up_codec: str = DEFAULT_CODECS["fl-gan"]["model"]
+    up_codec: str = SPECS["fl-gan"].codecs["model"]
     """Earlier name of --codecs model=CODEC."""
-    down_codec: str = DEFAULT_CODECS["fl-gan"]["average"]
+    down_codec: str = SPECS["fl-gan"].codecs["average"]
     """Earlier name of --codecs average=CODEC."""
 
     def validate(self) -> None:
@@ -221,7 +185,7 @@ class GossipganConfig(AlgorithmSettings):
     """Rounds between two exchanges (T); None: an epoch of the mean worker."""
     d_optimizer: Optimizer = "adam"
     """Earlier name of --d-optimizer."""
-    codec: str = DEFAULT_CODECS["gossip-gan"]["model"]
+    codec: str = SPECS["gossip-gan"].codecs["model"]
     """Earlier name of --codecs model=CODEC."""
 
 

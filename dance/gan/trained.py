@@ -23,6 +23,7 @@ from dance.base.files import write_atomic, writing
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
+from dance.gan.algorithms.base import build
 from dance.gan.config import RunConfig
 from dance.gan.models import Models
 from dance.gan.models.build import generator as built_generator
@@ -198,8 +199,6 @@ def _config_beside(newest: Path) -> Mapping[str, Any]:
 
 def _restored(config: RunConfig, shape: Sequence[int], saved: checkpoint.Checkpoint) -> Any:
     """Returns the algorithm of a run with node 0 alone, as it was saved."""
-    from dance.gan.engine import build
-
     config = dataclasses.replace(config, stack="off", simulate=True, device="cpu")
     exchange = SimulatedExchange(saved.num_nodes)
     exchange.nodes = (0,)
@@ -207,7 +206,7 @@ def _restored(config: RunConfig, shape: Sequence[int], saved: checkpoint.Checkpo
     count = config.batch_size * config.d_nodes
     images = torch.empty(count, *shape, device="meta")
     part = NodeData(images=images, labels=torch.zeros(count, dtype=torch.int64))
-    parts = [part] * (1 if config.algorithm == "standalone" else config.d_nodes)
+    parts = [part] * (1 if config.spec.pooled else config.d_nodes)
     with silenced():  # the run has been trained already
         algorithm = build(config, exchange, parts)
         algorithm.restore(0, saved.tensors, saved.meta["algorithm"])

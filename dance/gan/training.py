@@ -40,7 +40,7 @@ from dance.gan.processes.crew import Crew, HubLostError
 from dance.gan.processes.resuming import Start
 from dance.gan.processes.stopping import Stop
 from dance.gan.processes.survival import Survival
-from dance.gan.regrouping import OWN_MODELS, State, regrouped
+from dance.gan.regrouping import State, regrouped
 from dance.gan.simulation.losing import parse_losses
 from dance.gan.trained import about_images
 
@@ -75,7 +75,7 @@ class Training:
         self.algorithm = algorithm
         self.parts = data.parts
         # The sums of "moments" need every node.
-        self.survival = None if crew is None or config.algorithm == "moments" else Survival(self, crew)
+        self.survival = None if crew is None or config.spec.private else Survival(self, crew)
         self.losses = parse_losses(config) if config.lose else None
         self._away: dict[int, State] = {}  # of simulated nodes that are lost and keep a model of their own
         self.stop = stop
@@ -270,7 +270,7 @@ class Training:
         assert isinstance(exchange, SimulatedExchange)
         gone, back = lost - exchange.lost, exchange.lost - lost
         states = {node: algorithm.state(node) for node in algorithm.network.local_nodes}
-        if self.config.algorithm in OWN_MODELS:
+        if self.config.spec.own_models:
             self._away |= {node: states[node] for node in gone}
             states |= {node: self._away.pop(node) for node in back if node in self._away}
         exchange.lost = lost
@@ -347,7 +347,7 @@ class Training:
 
     def _accuracy(self) -> dict[str, float]:
         """Returns, at the end, what a classifier that learned from generated images knows of real ones."""
-        wanted, private = self.config.evaluate_accuracy, self.config.algorithm == "moments"
+        wanted, private = self.config.evaluate_accuracy, self.config.spec.private
         wanted = wanted if wanted != "auto" else "on" if self.done >= _ACCURACY_ROUNDS or private else "off"
         if not self.ending or wanted == "off" or self.evaluator is None or self.real is None:
             return {}

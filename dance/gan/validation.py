@@ -14,16 +14,16 @@ from dance.bandwidth import parse_links
 from dance.gan.config import CONVOLUTIONAL, MODELS, RunConfig, codec_text, under_torchrun
 from dance.gan.device import check_device
 from dance.gan.settings import (
-    DEFAULT_CODECS,
-    EARLIER_CODECS,
     NEED_ODDS,
     AcganConfig,
+    AlgorithmSettings,
     check_fields,
     one_of,
     refusal,
 )
 from dance.gan.simulation.computing import parse_computing
 from dance.gan.simulation.losing import parse_losses
+from dance.gan.specs import SPECS
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
 _LEAST = {
@@ -45,17 +45,18 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
     """
     check_fields(config, _LEAST)
     _check_numbers(config)
-    for group in (config.acgan, config.mdgan, config.flgan, config.gossipgan, config.experts):
-        group.validate()
+    for group in vars(config).values():
+        if isinstance(group, AlgorithmSettings):
+            group.validate()
+    for name, text in config.spec.refuses.items():
+        if getattr(config, name) != getattr(RunConfig(), name):
+            raise refusal(name, text)
     check_device(config.device)
     _check_networks(config)
     check_partition(config.partition)
-    if config.algorithm == "ac-gan":
+    if "layout" in config.spec.settings:
         _check_topology(config)
         _check_layout(config)
-    elif config.algorithm == "experts" and config.conditional:
-        text = "experts train without labels, as a node may lack some classes; drop it, or use ac-gan"
-        raise refusal("conditional", text)
     elif config.g_nodes > 1:
         text = f"{config.algorithm} has one generator, got {config.g_nodes}; use --g-nodes 1"
         raise refusal("g_nodes", text)
@@ -126,19 +127,15 @@ def _misfits(config: RunConfig) -> Iterator[tuple[str, object, str]]:
     own = next((text for text in both if ":" in text), None)
     weights = config.acgan.feedback_weights
     unfit: object
-    for name in ("attention", "grow_rounds", "mixture"):
-        yield name, config.algorithm == "moments", "moments trains no networks; drop it"
     text = "only dcgan and sngan have maps for it; add --model dcgan or sngan, or drop --attention"
     yield "attention", not {*both} & {*CONVOLUTIONAL}, text
     for unfit, text in (
         (both != ["sngan"] * 2, "only networks of sngan grow; use --model sngan, or drop --grow-rounds"),
         (config.attention, "growing networks have no attention; drop --attention or --grow-rounds"),
-        (config.algorithm == "experts", "experts do not send how far they have grown; use standalone"),
         (config.stack == "on", "a stack keeps its size; use --stack off"),
     ):
         yield "grow_rounds", unfit, text
     for unfit, text in (
-        (config.algorithm == "experts", "experts are several generators already; drop it"),
         (config.conditional, "generators are given a class or their number, not both; drop --conditional"),
         (own, f"{own} has no classifier of generators; use --model mlp, dcgan or sngan for both"),
         (config.loss == "d2gan", "d2gan has no discriminator that could tell them apart; use another --loss"),
@@ -232,14 +229,14 @@ def _gossip_settings(config: RunConfig) -> Iterator[tuple[str, object]]:
 
 
 def _check_codecs(config: RunConfig) -> None:
-    kinds = DEFAULT_CODECS[config.algorithm]
+    kinds = config.spec.codecs
     for kind in config.codecs:
         if kind not in kinds:
             sent = f"choose from {', '.join(kinds)}" if kinds else "drop --codecs"
             raise refusal("codecs", f"{config.algorithm} sends no messages of the kind {kind!r}; {sent}")
     texts = {"codec": config.codec, **{f"codecs {kind}": text for kind, text in config.codecs.items()}}
-    for earlier in EARLIER_CODECS.values():
-        texts |= {name: attrgetter(name)(config) for name in earlier.values()}
+    for spec in SPECS.values():
+        texts |= {name: attrgetter(name)(config) for name in spec.earlier_codecs.values()}
     for name, text in texts.items():
         if text not in (None, "auto"):
             try:
@@ -261,7 +258,7 @@ def _check_recipes(config: RunConfig) -> None:
         return
     if config.table is None:
         return
-    through_hub = config.algorithm == "ac-gan" and config.topology == "hub"
+    through_hub = "table" in config.spec.settings and config.topology == "hub"
     if not through_hub or config.layout == "data-parallel" or config.aggregation != "parameters":
         raise refusal(
             "table",
@@ -286,12 +283,10 @@ def _check_simulation(config: RunConfig) -> None:
         raise refusal("stack", "labels are not supported in a stack; use --stack off or drop --conditional")
     if config.stack == "on" and (config.augment or config.mirror):
         raise refusal("stack", "a stack changes no images; use --stack off, or drop --augment and --mirror")
-    if config.megabytes is not None and config.algorithm == "standalone":
-        raise refusal("megabytes", "standalone sends nothing; limit it by --rounds")
     if config.outlier is not None and (config.simulate or not config.outlier > 1.0):
         raise refusal("outlier", f"expected more than 1, and nodes of their own, got {config.outlier:g}")
     needed = ["virtual_seconds", "evaluate_megabytes", "lose"]
-    if config.algorithm != "standalone":
+    if not config.spec.pooled:
         needed += ["links", "compute", "stack"]
     for name in needed:
         value = getattr(config, name)

@@ -20,13 +20,13 @@ from dance import cli
 from dance.base import launch
 from dance.gan.config import MOST_USED, RunConfig
 from dance.gan.settings import (
-    EARLIER_CODECS,
     AcganConfig,
     ExpertsConfig,
     FlganConfig,
     GossipganConfig,
     MdganConfig,
 )
+from dance.gan.specs import SPECS
 
 COMMANDS = ["info", "bench", "train", "compare", "data list", "data fetch"]
 
@@ -100,7 +100,7 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     fields = {field.name for field in dataclasses.fields(RunConfig)} - {*nested}
     for name, kind in nested.items():
         fields |= {f"{name}.{field.name}" for field in dataclasses.fields(kind)}
-    earlier = {name for names in EARLIER_CODECS.values() for name in names.values()}
+    earlier = {name for spec in SPECS.values() for name in spec.earlier_codecs.values()}
     earlier |= {"mdgan.d_optimizer", "flgan.d_optimizer", "gossipgan.d_optimizer"}
     shown = [name.replace("-", "_") for names in flags.values() for name in names]
     assert sorted(shown) == sorted({*fields - earlier, "config"})

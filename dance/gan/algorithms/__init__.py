@@ -1,1 +1,1 @@
-"""The training algorithms: a file for each, which holds its round; AC-GAN has one for each layout."""
+"""The training algorithms, a file or a package for each; `dance.gan.specs` lists them."""

@@ -6,6 +6,7 @@ import logging
 import math
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Mapping, Sequence
+from importlib import import_module
 from typing import Any, Literal, Protocol
 
 from torch import Tensor, nn
@@ -194,6 +195,13 @@ class Algorithm(ABC):
             for node, part in zip(ids, parts, strict=True)
             if node in self.network.local_nodes
         }
+
+
+def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
+    """Returns the nodes of this process, with the rounds of the config's algorithm."""
+    module, _, name = config.spec.builder.partition(":")
+    built: Algorithm = getattr(import_module(f"{__package__}.{module}"), name)(config, exchange, parts)
+    return built
 
 
 def epoch_rounds(config: RunConfig, parts: Sequence[NodeData]) -> int:

@@ -139,7 +139,7 @@ def planned_of(config: CompareConfig) -> list[PlannedRun]:
 
 def _ending(one: PlannedRun) -> PlannedRun:
     """Returns a run that bytes are to end; one that sends nothing between rounds has the default number."""
-    if one.config.algorithm not in ("experts", "standalone"):
+    if one.config.spec.sends_while_training:
         return one
     return replace(one, config=replace(one.config, rounds=_GIVEN.rounds))
 

@@ -289,7 +289,7 @@ def _classes_drawn(run: Finished) -> float | None:
 
 
 def _bytes(run: Finished) -> float | None:
-    return None if run.config.algorithm == "standalone" else _summary("bytes_per_node")(run)
+    return None if run.config.spec.pooled else _summary("bytes_per_node")(run)
 
 
 def _factor(run: Finished) -> float | None:

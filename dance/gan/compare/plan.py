@@ -82,9 +82,9 @@ def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: 
     for seed in seeds:
         for method in methods:
             config = method.config(base, seed=seed, out=str(out / method.slug / f"seed-{seed}"))
-            if config.algorithm == "standalone":  # it has no bytes to be limited by
+            if config.spec.pooled:  # it has no bytes to be limited by
                 config = dataclasses.replace(config, megabytes=None, evaluate_megabytes=())
-            if config.algorithm != "moments":  # the only one that a common --epsilon can be for
+            if not config.spec.private:  # the only one that a common --epsilon can be for
                 config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
             config = settled(config)
             validate(config)
@@ -117,7 +117,7 @@ def parse_methods(texts: Sequence[str]) -> list[Method]:
             raise ValueError(
                 f"compare: {text!r}: expected an algorithm, or a list of methods as TOML or JSON"
             )
-        tables = enumerate(_tables(Path(text)), start=1)
+        tables = enumerate(_tables(Path(text).expanduser()), start=1)
         methods += [_from_table(table, f"{text}, method {number}") for number, table in tables]
     if not methods:
         raise ValueError("compare: --methods: expected at least one, for example ac-gan md-gan")

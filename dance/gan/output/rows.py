@@ -77,7 +77,7 @@ def line(rows: Sequence[Mapping[str, Any]], config: RunConfig, evaluation: Evalu
             codecs.setdefault(kind, {})[text] = None
     losses = [row["losses"] for row in rows if row["losses"] is not None]
     first_d = config.num_nodes - config.d_nodes
-    d_rows = [row for row in rows if row["node"] >= first_d] if config.algorithm != "standalone" else []
+    d_rows = [row for row in rows if row["node"] >= first_d] if not config.spec.pooled else []
     touched = [sent + received for row in d_rows for sent, received, _ in row["counts"].values()]
     return {
         "round": 0,

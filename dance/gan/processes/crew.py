@@ -24,7 +24,6 @@ from dance.distributed.members import Group, Members, OutlierError
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.output.progress import say
-from dance.gan.regrouping import OWN_MODELS
 
 # A node that waits for its peers prints so after this time.
 _SILENT_S = 10.0
@@ -52,7 +51,7 @@ class Crew:
     def __init__(self, config: RunConfig) -> None:
         self.timeout_s = config.timeout
         self.node, self.num_nodes = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        self._keep_own = config.algorithm in OWN_MODELS
+        self._keep_own = config.spec.own_models
         self._d_ids = {*range(self.num_nodes - config.d_nodes, self.num_nodes)}
         with _said_late(self.num_nodes):
             try:

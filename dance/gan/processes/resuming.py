@@ -25,8 +25,6 @@ from dance.gan.settings import WHERE_AND_WHEN
 # Settings that may change: also hardware, simulation, and the remedy for a run that has diverged.
 _FREE = {*WHERE_AND_WHEN, "simulate", "links", "compute", "stragglers", "lose", "stack", "table", "threads"}
 _FREE |= {"device", "g_learning_rate", "d_learning_rate", "timeout"}
-# Algorithms that can go on with more or fewer D-Nodes.
-_ANY_NUMBER = ("ac-gan", "md-gan", "gossip-gan")
 
 
 def restarted() -> str | None:
@@ -113,7 +111,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
         if value == before.get(name) or (value == default.get(name) and name not in named):
             continue
         moved = name == "data" and not {value, before[name]} & {*names()}
-        moved = moved or (name == "d_nodes" and saved.algorithm in _ANY_NUMBER)
+        moved = moved or (name == "d_nodes" and saved.spec.resizable)
         if name not in _FREE and not moved:
             raise ValueError(
                 f"resume: {name} is {before.get(name)!r} in {file}, got {value!r}; "
@@ -122,7 +120,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
         changes[name] = getattr(config, name)
     if node is not None:  # torchrun says how many there are
         spare = int(os.environ["WORLD_SIZE"]) - saved.num_nodes
-        if spare and saved.algorithm in _ANY_NUMBER and saved.d_nodes + spare >= 1:
+        if spare and saved.spec.resizable and saved.d_nodes + spare >= 1:
             changes["d_nodes"] = saved.d_nodes + spare
     changes["device"] = config.device
     changes["out"] = config.out or str(home)  # also where the folder was moved since

@@ -16,7 +16,7 @@ from dance.gan.algorithms.base import Algorithm
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.processes.crew import Crew, HubLostError
-from dance.gan.regrouping import OWN_MODELS, State, Undo, regrouped
+from dance.gan.regrouping import State, Undo, regrouped
 
 if TYPE_CHECKING:
     from dance.gan.training import Training
@@ -134,7 +134,7 @@ class Survival:
 
     def _keeps_own(self) -> bool:
         """Returns whether every node has a model of its own, which no peer can give it."""
-        return self.training.config.algorithm in OWN_MODELS
+        return self.training.config.spec.own_models
 
     def _own_states(self) -> dict[int, State]:
         """Returns the last saved state of this process's node, if there is one."""

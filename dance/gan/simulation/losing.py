@@ -45,10 +45,10 @@ def parse_losses(config: RunConfig) -> Callable[[int], frozenset[int]]:
 def _check(config: RunConfig, text: str, node: int) -> None:
     """Raises ValueError for a node that cannot be lost."""
     first_d = config.num_nodes - config.d_nodes
-    if config.algorithm == "standalone":
-        raise refusal("lose", f"{text}: standalone has one node; use another --algorithm")
-    if config.algorithm == "moments":
-        text = f"{text}: the sums of moments need every node; use another --algorithm"
+    if config.spec.pooled:
+        raise refusal("lose", f"{text}: {config.algorithm} has one node; use another --algorithm")
+    if config.spec.private:
+        text = f"{text}: the sums of {config.algorithm} need every node; use another --algorithm"
         raise refusal("lose", text)
     if node == 0 and first_d == 0:
         raise refusal("lose", f"{text}: the generator of node 0 is the one that is evaluated; lose another")

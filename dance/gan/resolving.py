@@ -1,0 +1,141 @@
+"""`resolve`: from the settings that were given to those of the run, with the reason for its algorithm."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from dataclasses import dataclass, replace
+from typing import Any
+
+from dance.gan.algorithms.moments.terms import check_private, settled
+from dance.gan.config import AUTO, CONVOLUTIONAL, RunConfig
+from dance.gan.named_settings import flat
+from dance.gan.processes.resuming import begun, restarted, resumed
+from dance.gan.specs import SPECS, Algorithm, AlgorithmSpec
+
+DEFAULT = next(iter(SPECS))
+_SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}
+_BUDGETS = ("megabytes", "evaluate_megabytes")
+
+
+def _networks(config: RunConfig) -> set[str]:
+    return {config.generator or config.model, config.discriminator or config.model}
+
+
+# Settings that have an effect only beside another one: whether that is given, and its flag.
+_NEEDS: Mapping[str, tuple[Callable[[RunConfig], object], str]] = {
+    "num_classes": (lambda c: c.conditional, "--conditional"),
+    "label_shares": (lambda c: c.conditional, "--conditional"),
+    "mixture_weight": (lambda c: c.mixture > 1, "--mixture"),
+    "gradient_penalty": (lambda c: c.loss == "wgan-gp", "--loss wgan-gp"),
+    "round_ms": (lambda c: "auto" in (c.codec_of(kind) for kind in c.spec.kinds(c)), "--codec auto"),
+    "channels": (lambda c: _networks(c) - {"mlp"}, "--model dcgan or sngan"),
+    "g_widths": (lambda c: (c.generator or c.model) not in CONVOLUTIONAL, "--model mlp"),
+    "d_widths": (lambda c: (c.discriminator or c.model) not in CONVOLUTIONAL, "--model mlp"),
+}
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resolution:
+    """The settings of a run, and what its user should be told about them."""
+
+    config: RunConfig
+    reason: str = ""
+    """Why it has its algorithm; empty if that was named, or is that of a resumed run."""
+    warnings: tuple[str, ...] = ()
+    """A sentence for each setting that has no effect."""
+    auto: bool = False
+    """Whether the run resumes what it finds, which may be nothing."""
+
+
+def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = False) -> Resolution:
+    """Returns the settings of the run that `config` starts or resumes.
+
+    Args:
+        config: The settings as they were given.
+        named: The settings that were given explicitly, even at their defaults; those of groups dotted.
+        choose: Apply the defaults of the command line to a new run. Unless "algorithm" is named, that is
+            the first algorithm of `SPECS` that all given settings fit.
+
+    Raises:
+        ValueError: A setting contradicts the resumed run, or a promise of privacy.
+        DanceError: There is no checkpoint to resume.
+    """
+    auto, reason = config.resume == AUTO or restarted() is not None, ""
+    if choose and "algorithm" in named:
+        check_private(config)
+    found = begun(config)
+    if choose and found.resume is None:
+        if "algorithm" not in named:
+            config, reason = _chosen(config, named)
+        found = begun(with_rates(config))  # the default folder is named after the algorithm
+    if found.resume is not None:
+        return Resolution(config=settled(resumed(found, named)), auto=auto)
+    found = settled(found)
+    return Resolution(config=found, reason=reason, warnings=tuple(_without_effect(found)), auto=auto)
+
+
+def with_rates(config: RunConfig) -> RunConfig:
+    """Returns the config of a new run with its algorithm's learning rates, where it names none."""
+    rate = config.spec.dcgan_rate
+    if rate is None or config.model != "dcgan":
+        return config
+    return replace(
+        config, d_learning_rate=config.d_learning_rate or rate, g_learning_rate=config.g_learning_rate or rate
+    )
+
+
+def _chosen(config: RunConfig, named: Collection[str]) -> tuple[RunConfig, str]:
+    """Returns the config with the algorithm that its settings fit, and a line that says why."""
+    if config.epsilon is not None:
+        return config, "algorithm: moments, because of --epsilon"
+    fallback = RunConfig().algorithm
+    misfits = {name: _misfits(spec, config, named) for name, spec in SPECS.items() if not spec.private}
+    chosen: Algorithm = next((name for name, found in misfits.items() if not found), fallback)
+    config = replace(config, algorithm=chosen)
+    if chosen != DEFAULT:
+        flags = ", ".join(dict.fromkeys([*misfits[DEFAULT], *misfits[fallback]]))
+        return config, f"algorithm: {chosen}, because {DEFAULT}, the default, does not fit {flags}"
+    if "experts.previews" not in named:  # so that there are pictures and figures during training
+        config = replace(config, experts=replace(config.experts, previews=True))
+    return config, f"algorithm: {chosen}, the default"
+
+
+def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> list[str]:
+    """Returns the given flags that speak against an algorithm."""
+    changed = _changed(config)
+    foreign = {name for each in SPECS.values() if not each.private for name in each.settings}
+    foreign -= {*spec.settings}
+    unsuited = {*spec.refuses, *(() if spec.sends_while_training else _BUDGETS)}
+    names = [name for name in sorted({*named, *changed}) if name.partition(".")[0] in foreign]
+    found = [_flag(name) for name in (*names, *(name for name in changed if name in unsuited))]
+    found += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
+    # A plan needs several nodes and clusters of images; who names a setting of its own gets it all the same.
+    if spec.own_models and not any(name.startswith(f"{spec.group}.") for name in (*named, *changed)):
+        found += ["--d-nodes 1"] * (config.d_nodes == 1) + ["--data gaussians"] * (config.data == "gaussians")
+    return found
+
+
+def _without_effect(config: RunConfig) -> Iterator[str]:
+    """Yields a sentence for each setting that differs from its default and changes nothing."""
+    spec = config.spec
+    for name in _changed(config):
+        top = name.partition(".")[0]
+        if top in _SPECIFIC and top not in spec.settings:
+            owners = " or ".join(each for each, other in SPECS.items() if top in other.settings)
+            yield f"{_flag(name)} has no effect in {config.algorithm}; drop it, or use --algorithm {owners}"
+        elif name in spec.ignores:
+            yield f"{_flag(name)} has no effect in {config.algorithm}; drop it"
+        elif name in _NEEDS and not _NEEDS[name][0](config):
+            yield f"{_flag(name)} has no effect without {_NEEDS[name][1]}; add that, or drop it"
+        elif top == "codecs" and config.codec is not None:
+            yield f"--codecs {name.partition('.')[2]} has no effect beside --codec {config.codec}; drop one"
+
+
+def _changed(config: RunConfig) -> dict[str, Any]:
+    """Returns the settings that differ from their defaults, by name."""
+    default = flat(RunConfig().to_json())
+    return {name: value for name, value in flat(config.to_json()).items() if value != default.get(name)}
+
+
+def _flag(name: str) -> str:
+    return f"--{name.replace('_', '-')}"

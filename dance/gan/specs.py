@@ -1,0 +1,172 @@
+"""One record for each algorithm: all that code outside of its own package knows about it. Needs no torch."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+from typing import Any, Literal
+
+Algorithm = Literal["ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone"]
+Optimizer = Literal["block-adam", "adam", "sgd"]
+
+
+@dataclass(frozen=True, kw_only=True)
+class AlgorithmSpec:
+    """The facts of one algorithm. Callables take the run's `RunConfig`; settings are named as its fields."""
+
+    builder: str
+    """The callable that builds its nodes, as module:name below `dance.gan.algorithms`."""
+    settings: tuple[str, ...] = ()
+    """Settings, and groups of them, that have no effect in algorithms that do not list them."""
+    ignores: tuple[str, ...] = ()
+    """Common settings that have no effect in it."""
+    refuses: Mapping[str, str] = field(default_factory=dict)
+    """Common settings that must keep their defaults, with reason and remedy."""
+    codecs: Mapping[str, str] = field(default_factory=dict)
+    """The default codec of each kind of message that `RunConfig.codecs` may name."""
+    earlier_codecs: Mapping[str, str] = field(default_factory=dict)
+    """The settings of dance 0.2 and earlier that name one codec each; they hold where `codecs` names none."""
+    kinds: Callable[[Any], Sequence[str]] = lambda _: ()
+    """The kinds of messages that it may compress. They feed seeds and summary.json: never rename them."""
+    phases: Callable[[Any], int] = lambda _: 1
+    """The number of messages of a round that follow each other."""
+    has_hub: Callable[[Any], bool] = lambda _: True
+    """Whether node 0 is no D-Node."""
+    d_optimizer: Optimizer = "block-adam"
+    """The default optimizer of its discriminators, unless its group of settings has one."""
+    dcgan_rate: float | None = None
+    """The learning rate of dcgan in new runs of the command line; None: the model's own."""
+    sends_while_training: bool = True
+    """Whether a budget of bytes limits its rounds."""
+    pooled: bool = False
+    """Whether one node has all images."""
+    own_models: bool = False
+    """Whether every node has a model that no peer can replace."""
+    resizable: bool = False
+    """Whether a run can be resumed with another number of D-Nodes."""
+    private: bool = False
+    """Whether its messages spend a privacy budget, so that none may be sent twice."""
+
+    @property
+    def group(self) -> str | None:
+        """The field of `RunConfig` that holds the settings of this algorithm alone, if it has any."""
+        name = self.builder.partition(":")[0]
+        return name if name in self.settings else None
+
+
+def _acgan_phases(config: Any) -> int:
+    """Returns the phases of a round: images, the discriminators' average up and down, and feedback."""
+    averages: dict[str, int] = {"gradient": 2 * config.local_steps, "low-rank": 4 * config.local_steps}
+    return 2 + averages.get(config.aggregation, 2)
+
+
+def _acgan_has_hub(config: Any) -> bool:
+    gossips = config.acgan.g_sync == "choco" and config.topology != "hub"
+    return not (config.layout == "data-parallel" and gossips)
+
+
+_OF_NETWORKS = (
+    *("model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths", "channels"),
+    *("local_steps", "d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds"),
+    *("g_decay_rounds", "beta1", "beta2", "loss", "r1", "r1_every", "ema", "augment"),
+)
+
+# In the order in which `dance train` tries them where no algorithm is named.
+SPECS: Mapping[Algorithm, AlgorithmSpec] = {
+    "experts": AlgorithmSpec(
+        builder="experts:Experts",
+        settings=("experts",),
+        refuses={
+            "conditional": "experts train without labels, as a node may lack some classes; drop it, or use "
+            "ac-gan",
+            "grow_rounds": "experts do not send how far they have grown; use standalone",
+            "mixture": "experts are several generators already; drop it",
+        },
+        codecs={"model": "int4", "centre": "int8"},
+        kinds=lambda _: ("centre", "expert"),
+        d_optimizer="adam",  # no second moment is shared
+        # On CIFAR-10, after 300 rounds of 64 images, the FID was 40 with it, and 46 with half of it. Other
+        # algorithms have the paper's rate, 2e-4, which is made for hundreds of thousands of rounds.
+        dcgan_rate=1e-3,
+        sends_while_training=False,
+        own_models=True,
+    ),
+    "ac-gan": AlgorithmSpec(
+        builder="acgan:acgan",
+        settings=(
+            *("acgan", "layout", "topology", "g_nodes", "table", "stack"),
+            *("gossip_codec", "image_codec", "feedback_codec"),
+        ),
+        codecs={
+            "image": "int4",  # int8 for points in the plane
+            "feedback": "sign:block=image",
+            "gossip": "sign",
+            "model": "sign",
+            "gradient": "int4",
+            "factor": "int8",
+        },
+        earlier_codecs={
+            "image": "image_codec",
+            "feedback": "feedback_codec",
+            "gossip": "gossip_codec",
+            "model": "acgan.sync_codec",
+            "gradient": "acgan.gradient_codec",
+            "factor": "acgan.factor_codec",
+        },
+        kinds=lambda _: (
+            *("image", "feedback", "gossip", "delta", "g-gossip"),
+            *("d-gradient", "g-gradient", "d-factor-p", "d-factor-q"),
+        ),
+        phases=_acgan_phases,
+        has_hub=_acgan_has_hub,
+        resizable=True,
+    ),
+    "md-gan": AlgorithmSpec(
+        builder="mdgan:Mdgan",
+        settings=("mdgan", "stack"),
+        codecs={"image": "none", "feedback": "none", "model": "none"},
+        earlier_codecs={
+            "image": "mdgan.image_codec",
+            "feedback": "mdgan.feedback_codec",
+            "model": "mdgan.swap_codec",
+        },
+        kinds=lambda _: ("image", "feedback", "model"),
+        phases=lambda _: 3,
+        resizable=True,
+    ),
+    "fl-gan": AlgorithmSpec(
+        builder="flgan:Flgan",
+        settings=("flgan",),
+        codecs={"model": "none", "average": "none"},
+        earlier_codecs={"model": "flgan.up_codec", "average": "flgan.down_codec"},
+        kinds=lambda config: ("delta", "step") if config.flgan.deltas else ("model", "average"),
+        phases=lambda _: 2,
+    ),
+    "gossip-gan": AlgorithmSpec(
+        builder="gossipgan:Gossipgan",
+        settings=("gossipgan",),
+        codecs={"model": "none"},
+        earlier_codecs={"model": "gossipgan.codec"},
+        kinds=lambda config: (
+            ("model",) if config.gossipgan.variant == "a" else ("generator", "discriminator")
+        ),
+        has_hub=lambda _: False,
+        resizable=True,
+    ),
+    "moments": AlgorithmSpec(
+        builder="moments:Moments",
+        settings=("epsilon", "delta", "secure_sums", "public_test"),
+        ignores=_OF_NETWORKS,
+        refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "moments trains no networks; drop it"),
+        private=True,
+    ),
+    "standalone": AlgorithmSpec(
+        builder="standalone:Standalone",
+        ignores=("codec", "round_ms", "outlier"),
+        refuses={"megabytes": "standalone sends nothing; limit it by --rounds"},
+        sends_while_training=False,
+        pooled=True,
+    ),
+}
+# The kinds of messages that `RunConfig.codecs` may name, of all algorithms.
+CODEC_KINDS = tuple(dict.fromkeys(kind for spec in SPECS.values() for kind in spec.codecs))
