@@ -42,7 +42,8 @@ examples:
         allow(place, (config.limit, delta))
     account = Account(place)
     for run in account.runs():
-        print(visible(f"{run.date}  epsilon {run.epsilon:.3g}, delta {run.delta:g}  run {run.run[:14]}"))
+        where = next(place for place, ledger in account.ledgers.items() if run in ledger.runs)
+        print(visible(f"{run.date}  epsilon {run.epsilon:.3g}, delta {run.delta:g}  in {where}"))
     print(f"together: epsilon {account.total(delta):.3g}, delta {delta:g}, for the most used image")
     limits = {place: ledger.limit for place, ledger in account.ledgers.items() if ledger.limit is not None}
     for place, limit in limits.items():

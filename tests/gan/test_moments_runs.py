@@ -22,7 +22,7 @@ from processes import HANGS_S, forkserver
 
 from dance.data import load
 from dance.errors import DanceError
-from dance.gan import RunConfig, by_hand, load_generator, training
+from dance.gan import RunConfig, by_hand, engine, load_generator, training
 from dance.gan.algorithms.moments.account import Account, allow
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.engine import train
@@ -112,15 +112,18 @@ def test_each_way_to_run_is_entered_once_or_refused(way: str, secure: bool) -> N
         assert at_sites(config) == [0] * 4
     elif way == "killed":
         assert at_sites(config, {2: die_at_the_first_answer}) == [1, 1, -signal.SIGKILL, 1]
+        assert "its epsilon is spent; start a new one" in Path("error-0").read_text()
     elif way == "gpu":
         if reason := simulated_gpu.missing():
             pytest.skip(reason)
         assert ended((replace(config, device="cuda:1"), {}, start_gpu)) == [0]
     elif secure:
+        refused = {
+            "offline": lambda: by_hand.private("photos/node-1", "A", "a", config),
+            "one node": lambda: train(replace(config, data="photos/node-1", partition="iid")),
+        }
         with pytest.raises(ValueError, match=r"--secure-sums: .*drop it"):
-            by_hand.private("photos/node-1", "A", "a", config) if way == "offline" else train(
-                replace(config, data="photos/node-1", partition="iid")
-            )
+            refused[way]()
         assert runs() == [0, 0, 0]
         return
     elif way == "offline":
@@ -148,6 +151,17 @@ def test_a_hub_that_reuses_a_name_gets_no_second_run_and_the_other_nodes_spend_n
     assert runs() == [1, 1, 0]
 
 
+def without_reading() -> None:
+    engine.run_data = lambda *_: sys.exit(7)  # type: ignore[assignment]
+
+
+def test_a_node_with_a_limit_sends_not_even_its_count_to_a_run_without_noise() -> None:
+    allow("photos/node-1", (8.0, 1e-5))
+    config = replace(CONFIG, epsilon=None, algorithm="fl-gan", d_nodes=1)
+    assert at_sites(config, {1: without_reading}) == [1, 1]
+    assert "this one adds no noise" in Path("error-1").read_text()
+
+
 def test_local_processes_keep_ledger_and_privacy_of_a_folder_with_the_name_of_a_data_set() -> None:
     os.rename("photos/node-1", "photos/mnist")
     train(replace(CONFIG, data="photos/mnist", partition="iid", simulate=False))
@@ -160,7 +174,6 @@ def test_folders_and_loaded_images_have_a_ledger_under_any_name() -> None:
     train(replace(CONFIG, data="digits"))
     assert not Path("run/real.png").exists()
     train(replace(CONFIG, data="digits", partition="iid"), data=load("digits/node-1"))
-    train(replace(CONFIG, data="digits", partition="iid", evaluate_accuracy="off", evaluate_images=20))
     assert [len(Account(f"digits/{name}").runs()) for name in ("node-1", "node-2", "test")] == [2, 1, 0]
 
 

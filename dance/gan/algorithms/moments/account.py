@@ -190,7 +190,7 @@ def spend(places: Sequence[Path | None], terms: Terms) -> None:
     """
     known = [place for place in places if place is not None]
     if len(known) < len(places):
-        say("no ledger: these images are public or in memory, so runs on them are not added up")
+        say("no ledger: these images were not read from a path, so runs on them are not added up")
     needed: set[str] = set()
     for account in map(Account, known):
         needed |= {*account.entries(), *(each.place for each in account.ledgers.values() if each.limit)}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 
@@ -12,7 +13,7 @@ from dance.data.images import shape_text
 from dance.data.sources import names
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.terms import terms_of
-from dance.gan.config import RunConfig
+from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.parts import FOLDERS, RunData
 from dance.gan.private_data import is_one_node, is_private
 from dance.gan.processes.agreement import RUN
@@ -55,29 +56,42 @@ def covered(config: RunConfig, data: RunData) -> RunData:
     if not is_private(config):
         return data
     test = data.real
-    classes = test.class_names if test else ()  # a hub without images may know them from its test images
+    classes = test.class_names if test and test.num_classes == data.num_classes else ()  # for a hub alone
     parts = [replace(each, class_names=each.class_names or classes) for each in data.parts]
     if test is not None and config.partition != FOLDERS:
         own = test.test_images is not test.images
         test = replace(test, images=test.test_images, labels=test.test_labels) if own else None
-    where = "one node" if is_one_node(config) else f"{len(parts)} nodes"
-    lines = [f"{visible(config.data)}: private images of {where}"]
-    lines.append(unprotected(parts[0].shape[1:], data.num_classes))
-    if test is None:
-        lines.append("no test images: images are drawn, score and FID are not measured")
+    shown = test if config.public_test else None
+    return replace(
+        data, parts=parts, real=shown, lines=tuple(_lines(config, data, has_test=test is not None))
+    )
+
+
+def _lines(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]:
+    """Yields what this process says before the run; of local processes only the hub speaks."""
+    is_hub = not under_torchrun() or os.environ["RANK"] == "0"
+    if not is_hub and RUN in os.environ:
+        return
+    where = f"{len(data.parts)} nodes"
+    if is_one_node(config):
+        where = "node 1 alone; --partition folders gives each node its own"
+    yield f"{visible(config.data)}: private images of {where}"
+    yield unprotected(data.parts[0].shape[1:], data.num_classes)
+    if not is_hub:
+        return
+    if not has_test:
+        yield "no test images: images are drawn, score and FID are not measured"
     elif config.public_test:
-        lines.append("--public-test: the test images count as public; figures and pictures reveal them")
+        yield "--public-test: the test images count as public; figures and pictures reveal them"
     else:
-        lines.append("score and FID are not measured; if anybody may see the test images, add --public-test")
-    lines = lines if data.lines else []
-    if is_one_node(config) and len(parts) > 1 and (lines or RUN not in os.environ):
-        lines.append("node 1 has all images, the others add none; --partition folders gives each its own")
-    return replace(data, parts=parts, real=test if config.public_test else None, lines=tuple(lines))
+        yield "score and FID are not measured; if anybody may see the test images, add --public-test"
+    if not config.public_test and any(config.folder.glob("**/real.png")):
+        yield f"{visible(config.folder)} holds real images of an earlier run; delete them before you share it"
 
 
 def unprotected(shape: tuple[int, ...], classes: int) -> str:
     """Returns a line about what leaves a node without noise."""
     return (
-        f"sent without noise: {shape_text(shape)}, the list of {classes} classes; so that no single image "
-        "decides them, use --image-size, --image-channels, and a folder for each class or --num-classes"
+        f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; "
+        "docs/privacy.md says how to keep single images from deciding them"
     )

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 import dance
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
-from dance.errors import DanceError
+from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.generator import Fitted, MixtureOfNormals
@@ -28,7 +28,7 @@ from dance.gan.network import NONE
 from dance.gan.nodes import shown_labels
 from dance.gan.output.progress import say
 from dance.gan.parts import NodeData
-from dance.gan.private_data import is_one_node
+from dance.gan.private_data import is_one_node, is_private
 from dance.gan.simulation.computing import WHOLE
 
 HUB = 0
@@ -65,6 +65,16 @@ class Moments(Algorithm):
         seed = derive_seed(network.seed, 0, HUB, SUM, "fit")
         hub = Hub(terms, names, seed) if HUB in network.local_nodes else None
         self._spend([self.parts[node] for node in nodes])
+        try:
+            self._stages(hub, nodes, masks)
+        except PeerError as error:
+            text = "a private run needs every node to the end, and its epsilon is spent; start a new one"
+            raise PeerError(f"{error}; {text}") from error.__cause__
+        self.fitted = None if hub is None else hub.fitted
+
+    def _stages(self, hub: Hub | None, nodes: Mapping[int, Node], masks: Mapping[int, Masks]) -> None:
+        """Lets sums and answers travel, for those of the hub and the nodes that live in this process."""
+        network, terms = self.network, self.terms
         # Nodes without images only keep in step; the hub leaves their noise out.
         heard = 1 if is_one_node(self.config) else None
         sizes, stages = None, [stage for stage, _ in terms.noises(1)]
@@ -91,12 +101,11 @@ class Moments(Algorithm):
                 sizes = hub.sizes if hub is not None else next(iter(nodes.values())).sizes
                 assert sizes is not None
                 stages = [stage for stage, _ in terms.noises(sizes.parts)]
-        self.fitted = None if hub is None else hub.fitted
 
     def _spend(self, parts: Sequence[NodeData]) -> None:
         """Enters the run into the ledgers of this process's nodes, once all nodes are ready and allowed."""
         import_module("safetensors.torch")  # without it the result could not be saved
-        places = [part.source for part in parts if len(part)]
+        places = [part.source for part in parts if len(part) and is_private(self.config)]
         account.check(places, self.terms)
         self.network.exchange.any(False)
         account.spend(places, self.terms)
