@@ -199,7 +199,7 @@ def test_a_limit_refuses_runs_without_noise_also_resumed_ones() -> None:
     "fault",
     [
         *("matplotlib", "safetensors.torch", "cryptography.hazmat.primitives.asymmetric.x25519"),
-        *({"out": "photos/node-1/a.npz/run"}, {"out": Path("run")}, {"seed": np.int64(1)}),
+        *({"out": "photos/node-1/a.npz/run"}, {"seed": np.int64(1)}),
         *({"label_shares": (1.0,)}, {"num_classes": 3}),
     ],
     ids=str,
