@@ -174,7 +174,7 @@ class ErrorFeedback(HasRankState):
         From the first call on, residuals and velocities are copied before a step changes them, unless
         ``undo`` is False; this doubles their memory.
         """
-        if self._before is None:
+        if self._before is None or self._before.copies != self.undo:
             self._before = Before(copies=self.undo)
         self._before.begin()
 
@@ -242,11 +242,11 @@ class ErrorFeedback(HasRankState):
         """Counts one more encode of ``key``."""
         self.count_all((key,))
 
-    def count_all(self, keys: Iterable[str | None]) -> None:
-        """Counts one more encode of each of ``keys``."""
+    def count_all(self, keys: Iterable[str | None], more: int = 1) -> None:
+        """Counts ``more`` encodes of each of ``keys``."""
         steps = self._steps
         for key in keys:
-            steps[key] = steps.get(key, 0) + 1
+            steps[key] = max(0, steps.get(key, 0) + more)
 
     def has(self, name: str, keys: Iterable[str | None], arrays: Iterable[Any]) -> bool:
         """Returns whether ``arrays`` are the same objects as the "residual" or "velocity" of ``keys``."""
@@ -291,6 +291,22 @@ class ErrorFeedback(HasRankState):
                 before.copy("velocity", keys, velocity)
         before.keys.update(keys)
         return before.found("residual", keys), before.found("velocity", keys)
+
+    def save_former(self, keys: Sequence[str | None], former: Sequence[Any]) -> bool:
+        """Keeps the residuals that copies have just replaced for `forget_step`, which saves copying again.
+
+        Returns whether it did.
+        """
+        before = self._before
+        if before is None or not before.copies or not former or not before.keys.isdisjoint(keys):
+            return False
+        before.borrow(keys, former)
+        return True
+
+    def free_spare_copies(self) -> None:
+        """Frees the copies of the last step, because the residuals are grouped differently now."""
+        if self._before is not None:
+            self._before.free_spares()
 
     def slot(self, name: str, key: str | None, shape: Sequence[int]) -> Any:
         """Returns the "residual" or "velocity" of ``key`` or None; ValueError if it has another shape."""
@@ -387,6 +403,8 @@ class Before:
     Without ``copies`` only the keys of the changed arrays are kept.
     """
 
+    _borrowed: tuple[tuple[str | None, Any], ...] = ()  # residuals by key that are not used again
+
     def __init__(self, *, copies: bool = True) -> None:
         self.copies = copies
         self.keys: set[str | None] = set()  # those that the step has changed
@@ -395,7 +413,15 @@ class Before:
 
     def begin(self) -> None:
         self.keys.clear()
-        self._spare, self._copies = self._copies, {}
+        self._spare, self._copies, self._borrowed = self._copies, {}, ()
+
+    def free_spares(self) -> None:
+        self._spare = {}
+
+    def borrow(self, keys: Sequence[str | None], residuals: Sequence[Any]) -> None:
+        """Keeps ``residuals``, which nobody changes any more, in place of copies."""
+        self._borrowed += tuple(zip(keys, residuals, strict=True))
+        self.keys.update(keys)
 
     def copy(self, name: str, keys: Sequence[str | None], array: Any) -> None:
         """Copies ``array``, the concatenated "residual" or "velocity" (``name``) of ``keys``."""
@@ -417,6 +443,8 @@ class Before:
         """Yields name, keys and flat copy of each changed array."""
         for (name, _), (keys, copy) in self._copies.items():
             yield name, keys, copy.reshape(-1)
+        for key, residual in self._borrowed:
+            yield "residual", (key,), residual.reshape(-1)
 
 
 def _alike(one: Any, other: Any) -> bool:

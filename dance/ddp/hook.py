@@ -26,6 +26,7 @@ from dance.distributed.verbs import all_reduce_bundles
 
 _UNCOMPRESSED = "with the left factors"
 _SMALL = 1 << 14  # elements; larger matrices are reduced one by one
+_WINDOW_NBYTES = 1 << 23  # holds one of DDP's usual buckets of 25 MB in int8
 _FLOATS = tuple(getattr(torch, name) for name in DTYPES)
 
 
@@ -183,7 +184,9 @@ def _encode(state: CompressionState, batch: Batch, parts: Sequence[BucketPart]) 
             for part, each in zip(some, taken, strict=True)
         ]
         options = state.module.group, True, state.residuals if keeps else None, state.min_bytes, state.seed
-        work = all_reduce_bundles(bundles, dist.ReduceOp.SUM, *options, "zero", two_hops=keeps)
+        work = all_reduce_bundles(
+            bundles, dist.ReduceOp.SUM, *options, "zero", two_hops=keeps, window_nbytes=_WINDOW_NBYTES
+        )
         assert work is not None
         done = work.get_future()
         done.add_done_callback(partial(_count, state, work))  # failed calls too

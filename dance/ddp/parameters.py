@@ -102,6 +102,10 @@ class ModuleRef:
     def _get(self) -> DistributedDataParallel | None:
         return None if self._ddp is None else self._ddp()
 
+    def owns(self, module: object) -> bool:
+        """Returns whether the DDP module that this refers to is ``module``, or is in it."""
+        return self._get() is ddp_in(module)
+
     def has(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Returns whether the module still exists and all ``parameters`` are its own."""
         known = [self._named.get(id(each)) for each in parameters]

@@ -44,7 +44,8 @@ class CompressionState(HasRankState):
     bf16, and everything else ``codec``. The first ``start_step`` steps and buckets of less than ``min_bytes``
     are not compressed. ``feedback`` adds encoding errors to the next gradient of that name; None: for codecs
     with bounded residuals. ``seed`` is the run's, for stochastic codecs. ``undo=False`` saves 4 bytes per
-    parameter, but `forget_step` then drops all residuals.
+    parameter, but `forget_step` then drops all residuals. ``residual_dtype="bfloat16"`` halves their memory;
+    it suits dense codecs, whose residuals are small, and not PowerSGD.
 
     A rank contributes gradient / world size, so residuals are shares of the mean, too: their sum over all
     ranks is what the parameters still have to receive, also after a change of the world size.
@@ -63,6 +64,7 @@ class CompressionState(HasRankState):
         feedback: bool | None = None,
         seed: int = 0,
         undo: bool = True,
+        residual_dtype: str = "float32",
     ) -> None:
         for name, value in (("start_step", start_step), ("min_bytes", min_bytes)):
             if isinstance(value, bool) or not isinstance(value, int) or value < 0:
@@ -70,6 +72,8 @@ class CompressionState(HasRankState):
         self._rules = rules if isinstance(rules, Rules) else Rules(rules)
         self._auto: Auto | None = None  # the policy of "auto"; it keeps its measurements if the codec changes
         self._feedback = feedback
+        # A store: every call names the codec it uses.
+        self.residuals = ErrorFeedback("int8", undo=undo, residual_dtype=residual_dtype)
         self.codec = codec
         self.start_step = start_step
         self.min_bytes = min_bytes
@@ -77,7 +81,6 @@ class CompressionState(HasRankState):
         self.step = 0
         self.module = ModuleRef()
         self.layout = Layout()
-        self.residuals = ErrorFeedback("int8", undo=undo)  # a store: every call names the codec it uses
         self.factors = LowRank(PowerSGD())
         self._rank = self._world = 0  # of the residuals; world 0: there are none yet
         self._unchecked: _Snapshot | None = None  # loaded before there was a module to check it
@@ -108,6 +111,7 @@ class CompressionState(HasRankState):
             "feedback": self._feedback,
             "seed": self.seed,
             "undo": self.residuals.undo,
+            "residual_dtype": self.residuals.residual_dtype,
         }
         snapshot = restored(self.state_dict())
         # On the CPU, because copies that only average a model never use them.
@@ -139,6 +143,11 @@ class CompressionState(HasRankState):
         if self._feedback is False and isinstance(parsed, PowerSGD):
             raise ValueError(
                 "CompressionState: PowerSGD does not converge without feedback; pass feedback=None"
+            )
+        if isinstance(parsed, PowerSGD) and self.residuals.residual_dtype != "float32":
+            raise ValueError(
+                f"CompressionState: PowerSGD needs float32 residuals, got {self.residuals.residual_dtype}; "
+                "leave residual_dtype out"
             )
         self._codec = parsed
 

@@ -6,25 +6,27 @@ residual of that shard holds the error of encoding the sum; it sends no part of 
 needs that place.
 
 Both work in chunks (`dance.plan.chunks`): while one is on the wire the next is encoded, and a chunk that has
-arrived from all ranks is added up while others still arrive.
+arrived from all ranks is added up while others still arrive. A large call may be divided into windows that
+reuse one piece of memory for their packets, at the cost of two round trips each.
 """
 
 from __future__ import annotations
 
 import time
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 import torch
 
 from dance.codecs import coding
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.wire import Incoming, Outgoing, PacketSpec
-from dance.distributed.wire_call import WireCall
+from dance.distributed.wire import Incoming, Outgoing, PacketSpec, layout
+from dance.distributed.wire_call import MAX_MESSAGES, WireCall
 from dance.plan import Span, adds_again, chunks, for_two_hops, shards, two_shot
 
 _MESSAGE_NBYTES = 1 << 17  # packets of several buffers share a message up to this size
+_WINDOWS = 8  # at most, unless they would have more messages than a phase can
 
 
 @dataclass
@@ -59,7 +61,8 @@ def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool) -> lis
             numel = buffer.values.numel()
             dtype = str(buffer.values.dtype).removeprefix("torch.")
             # Uncompressed buffers are included: in a coalesced call they are sent in packets too.
-            if numel == 0 or two_shot(buffer.codec, numel, world, dtype, two_hops=two_hops) is not sharded:
+            shared = not buffer.gathers and two_shot(buffer.codec, numel, world, dtype, two_hops=two_hops)
+            if numel == 0 or shared is not sharded:
                 continue
             if sharded and adds_again(buffer.codec, world):
                 buffer.codec = for_two_hops(buffer.codec, world)
@@ -85,11 +88,21 @@ def _chunks_of(buffer: EncodeBuffer, parts: Sequence[Span]) -> list[_Chunk]:
     ]
 
 
+def _windows_of(rows: list[_Row], world: int, window_nbytes: int | None) -> list[list[_Row]]:
+    """Divides rows into windows of equal size, in each of which a rank sends about ``window_nbytes``."""
+    if window_nbytes is None or len(rows) < 2:
+        return [rows]
+    total = sum((world - 1) * (1 + row.sharded) * layout([c.spec(0) for c in row.chunks])[1] for row in rows)
+    size = min(MAX_MESSAGES, -(-len(rows) // min(_WINDOWS, -(-total // window_nbytes))))
+    return [rows[first : first + size] for first in range(0, len(rows), size)]
+
+
 class AllReduce:
     """One all-reduce of ``buffers`` in place, at one rank; `run` executes it.
 
     ``two_hops``: owners add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and encode the
-    sum again, so that what a rank sends does not grow with their number.
+    sum again, so that what a rank sends does not grow with their number. ``window_nbytes``: size of a window;
+    None for a single one. Windows change no bit of the result.
 
     With ``output`` it is a reduce-scatter of the only buffer: the sum of part r ends in the output of rank r,
     and residuals of its own part are added there.
@@ -102,6 +115,7 @@ class AllReduce:
         output: torch.Tensor | None = None,
         *,
         two_hops: bool = False,
+        window_nbytes: int | None = None,
     ) -> None:
         self._call = call
         self._buffers = buffers
@@ -113,29 +127,44 @@ class AllReduce:
         else:
             parts = [(rank * output.numel(), (rank + 1) * output.numel()) for rank in range(self._world)]
             self._rows = [_Row(True, [chunk]) for chunk in _chunks_of(buffers[0], parts)]
-        self._received: list[dict[int, list[Packet | None]]] = [{} for _ in self._rows]  # by rank
+        self._windows = _windows_of(self._rows, self._world, window_nbytes)
 
     def run(self) -> None:
+        with self._call.running(self._buffers):
+            for number, rows in enumerate(self._windows):
+                self._rows = rows
+                if number:
+                    self._call.next_window()
+                self._start_window()
+                if not number:
+                    for buffer in self._buffers:
+                        buffer.begin()
+                self._run_window()
+
+    def _start_window(self) -> None:
         call = self._call
-        with call.running(self._buffers):
-            for source in self._peers:
-                for phase, rank in ((0, self._rank), (1, source)):
-                    for index, row in enumerate(self._rows):
-                        specs = [chunk.spec(rank) for chunk in row.of(rank)]
-                        if specs and (phase == 0 or (row.sharded and self._output is None)):
-                            call.expect(source, phase, index, specs)
-            call.start(
-                self._accept, [rank for rank in self._peers if any(row.of(rank) for row in self._rows)]
-            )
-            for buffer in self._buffers:
-                buffer.begin()
-            for index, row in enumerate(self._rows):
-                (self._send_shards if row.sharded else self._send_to_all)(index, row)
-            for index, row in enumerate(self._rows):
-                mine = row.of(self._rank)
-                if mine:
-                    call.wait_for(0, index, len(self._peers))
-                    (self._add_and_send if row.sharded and self._output is None else self._add)(index, mine)
+        self._received: list[dict[int, list[Packet | None]]] = [{} for _ in self._rows]  # by rank
+        for source in self._peers:
+            for phase, rank in ((0, self._rank), (1, source)):
+                for index, row in enumerate(self._rows):
+                    specs = [chunk.spec(rank) for chunk in row.of(rank)]
+                    if specs and (phase == 0 or (row.sharded and self._output is None)):
+                        call.expect(source, phase, index, specs)
+        call.start(self._accept, [rank for rank in self._peers if any(row.of(rank) for row in self._rows)])
+
+    def _run_window(self) -> None:
+        for index, row in enumerate(self._rows):
+            (self._send_shards if row.sharded else self._send_to_all)(index, row)
+        for index, row in enumerate(self._rows):
+            mine = row.of(self._rank)
+            if mine and row.sharded and self._output is None:
+                # This rank's own part joins the sum exactly; its residual is added when that is encoded.
+                self._encode_own(index, mine, self._call.scratch(self._exact(mine)), feedback=False)
+                self._call.wait_for(0, index, len(self._peers))
+                self._add_and_send(index, mine)
+            elif mine:
+                self._call.wait_for(0, index, len(self._peers))
+                self._add(index, mine)
 
     def _accept(self, message: Incoming) -> None:
         if message.phase == 0:
@@ -154,20 +183,26 @@ class AllReduce:
     def _send_shards(self, index: int, row: _Row) -> None:
         """Encodes each rank's part of two-shot chunks and sends it there.
 
-        Everything is encoded before anything is sent, so that all messages carry the non-finite flag.
+        In a reduce-scatter everything is encoded before anything is sent, so that all messages carry the
+        non-finite flag. In an all-reduce the second phase carries it.
         """
         messages = [(rank, self._encoded(row.of(rank), rank)) for rank in self._peers if row.of(rank)]
         own = row.of(self._rank)
-        if own:
-            specs = [chunk.spec(self._rank) for chunk in own]
-            exact = self._call.outgoing([PacketSpec(EXACT, spec.numel, spec.dtype) for spec in specs])
-            for chunk, packet in zip(own, exact.packets, strict=True):
-                # In an all-reduce the residual is added to the sum.
-                chunk.buffer.encode_own(chunk.spans[self._rank], packet, feedback=self._output is not None)
-                self._call.flag_nonfinite(chunk.buffer)
-            self._received[index][self._rank] = list(exact.packets)
+        if own and self._output is not None:
+            self._encode_own(index, own, self._call.outgoing(self._exact(own)).packets, feedback=True)
         for rank, message in messages:
             self._call.send(message, [rank], 0, index)
+
+    def _exact(self, own: Sequence[_Chunk]) -> list[PacketSpec]:
+        return [replace(chunk.spec(self._rank), codec=EXACT) for chunk in own]
+
+    def _encode_own(
+        self, index: int, own: Sequence[_Chunk], packets: list[Packet], *, feedback: bool
+    ) -> None:
+        for chunk, packet in zip(own, packets, strict=True):
+            chunk.buffer.encode_own(chunk.spans[self._rank], packet, feedback=feedback)
+            self._call.flag_nonfinite(chunk.buffer)
+        self._received[index][self._rank] = list(packets)
 
     def _encoded(self, row: Sequence[_Chunk], rank: int) -> Outgoing:
         message = self._call.outgoing([chunk.spec(rank) for chunk in row])
@@ -182,11 +217,16 @@ class AllReduce:
         for k, chunk in enumerate(row):
             packets = self._packets(index, k)
             if len(packets) == self._world:  # otherwise the call raises at its end
-                start, stop = chunk.spans[self._rank]
-                out, offset = chunk.buffer.values, 0
-                if self._output is not None:
-                    out, offset = self._output, self._rank * self._output.numel()
-                coding.reduce(packets, mean=self._call.mean, out=out[start - offset : stop - offset])
+                span = start, stop = chunk.spans[self._rank]
+                if chunk.buffer.gathers:
+                    chunk.buffer.store_each([coding.decode(packet) for packet in packets])
+                elif self._output is None:
+                    out = chunk.buffer.room(span)
+                    chunk.buffer.store(span, coding.reduce(packets, mean=self._call.mean, out=out))
+                else:
+                    offset = self._rank * self._output.numel()
+                    out = self._output[start - offset : stop - offset]
+                    coding.reduce(packets, mean=self._call.mean, out=out)
         self._call.decode_s.append(time.perf_counter() - start_s)
 
     def _add_and_send(self, index: int, row: Sequence[_Chunk]) -> None:
@@ -210,7 +250,7 @@ class AllReduce:
 
     def _decode(self, chunk: _Chunk, rank: int, packet: Packet) -> None:
         start_s = time.perf_counter()
-        start, stop = chunk.spans[rank]
+        span = chunk.spans[rank]
         weight = 1.0 / self._world if self._call.mean else 1.0
-        coding.decode(packet, out=chunk.buffer.values[start:stop], weight=weight)
+        chunk.buffer.store(span, coding.decode(packet, out=chunk.buffer.room(span), weight=weight))
         self._call.decode_s.append(time.perf_counter() - start_s)

@@ -12,7 +12,7 @@ import math
 import time
 from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
-from typing import Any
+from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
 
 import torch
@@ -21,9 +21,10 @@ from dance.codecs import DTYPES, SPARSE, Codec, Uncompressed, coding
 from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.packet import Packet, derive_seed
+from dance.distributed.pieces import Pieces
 from dance.distributed.wire import PacketSpec
 from dance.errors import NonFiniteError
-from dance.plan import Span
+from dance.plan import CHUNK_NUMEL, Span
 
 EXACT = Uncompressed()
 Keys = Sequence["str | None"]
@@ -117,6 +118,9 @@ class EncodeBuffer:
     The seeds of stochastic codecs follow from ``seed`` (of the run), ``step`` (number of this encode of
     ``key``) and ``rank`` (the sender). ``nonfinite_at``: index of the first NaN or infinite element that was
     found, or -1. ``encode_s``: seconds spent so far.
+
+    An all-reduce over the host touches the vector only through `read`, `room`, `store`, `residual_of` and
+    `keep`. A subclass that overrides them can produce and consume its elements one span at a time.
     """
 
     codec: Codec
@@ -129,6 +133,7 @@ class EncodeBuffer:
     nonfinite_at: int = -1
     encode_s: float = 0.0
     dtype: int = field(init=False)
+    gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_each`, not added up
 
     def __post_init__(self) -> None:
         self.dtype = DTYPES.index(str(self.values.dtype).removeprefix("torch."))
@@ -136,6 +141,29 @@ class EncodeBuffer:
     def spec(self, span: Span) -> PacketSpec:
         """Returns what the packet of ``span`` holds."""
         return PacketSpec(self.codec, span[1] - span[0], self.dtype)
+
+    def read(self, span: Span) -> torch.Tensor:
+        """Returns the input of ``span``; called once for each."""
+        return self.values[span[0] : span[1]]
+
+    def room(self, span: Span) -> torch.Tensor:
+        """Returns the vector that the result of ``span`` is written to."""
+        return self.values[span[0] : span[1]]
+
+    def store(self, span: Span, result: torch.Tensor) -> None:
+        """Takes the result of ``span`` from its `room`; may be called on any thread."""
+
+    def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
+        """Takes the decoded vectors of all ranks, in order, if this buffer `gathers` its single span."""
+
+    def residual_of(self, span: Span) -> torch.Tensor | None:
+        """Returns the residual of ``span`` for an encode to update; None without feedback."""
+        return None if self.residual is None else self.residual.values[span[0] : span[1]]
+
+    def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+        """Takes the updated residual of ``span``. ``sent``: the packet, unless it holds a sum."""
+        if self.residual is not None and sent is not None:
+            self.residual.mask_momentum(span, sent if isinstance(sent.codec, SPARSE) else None)
 
     def begin(self) -> None:
         """Corrects momentum, before the first encode."""
@@ -155,29 +183,30 @@ class EncodeBuffer:
         self._encode(span, packet, EXACT, 0, feedback=feedback)
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
-        start, stop = span
+        x, residual = self.read(span), self.residual_of(span) if feedback else None
         start_s = time.perf_counter()
-        x, residual = self.values[start:stop], self.residual if feedback else None
         try:
             if residual is None:
                 coding.encode(x, codec, seed=seed, out=packet)
             else:
-                coding.encode_feedback(x, residual.values[start:stop], codec, seed=seed, out=packet)
+                coding.encode_feedback(x, residual, codec, seed=seed, out=packet)
         except NonFiniteError as error:
-            self._note_nonfinite(start + error.index)
+            self._note_nonfinite(span[0] + error.index)
         if residual is not None:
-            residual.mask_momentum(span, packet if isinstance(codec, SPARSE) else None)
+            self.keep(span, residual, packet)
         self.encode_s += time.perf_counter() - start_s
 
     def encode_sum(self, packets: Sequence[Packet], span: Span, packet: Packet, seed: int) -> None:
         """Encodes the sum of ``packets``, the elements of ``span`` of all ranks. The residual of ``span`` is
         added, and then holds the error of this encode.
         """
-        residual = None if self.residual is None else self.residual.values[span[0] : span[1]]
+        residual = self.residual_of(span)
         try:
             coding.reduce(packets, codec=self.codec, out=packet, seed=seed, residual=residual)
         except NonFiniteError as error:
             self._note_nonfinite(span[0] + error.index)
+        if residual is not None:
+            self.keep(span, residual, None)
 
     def _note_nonfinite(self, index: int) -> None:
         if self.nonfinite_at < 0:
@@ -189,6 +218,27 @@ class EncodeBuffer:
             return 0
         sender = self.rank if rank is None else rank
         return derive_seed(self.seed, self.step, sender, self.key, f"{phase} {start}")
+
+
+@dataclass(kw_only=True)
+class ScatteredBuffer(EncodeBuffer):
+    """An `EncodeBuffer` of tensors that lie apart in memory; ``values`` is a `placeholder`."""
+
+    pieces: Pieces
+
+    def read(self, span: Span) -> torch.Tensor:
+        return self.pieces.gather(span)
+
+    def room(self, span: Span) -> torch.Tensor:
+        return self.pieces.gather(span, read=False)
+
+    def store(self, span: Span, result: torch.Tensor) -> None:
+        self.pieces.scatter(span, result)
+
+
+def placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
+    """Returns a vector that has a size, a dtype and a device, but takes no memory."""
+    return torch.empty(1, dtype=dtype, device=device).expand(numel)
 
 
 # ---------------------------------------------------------------------------------------------- residuals
@@ -204,13 +254,17 @@ class Residual:
     def __init__(self, feedback: ErrorFeedback, keys: Keys, shapes: Shapes, device: torch.device) -> None:
         self._feedback = feedback
         self._keys = keys
-        self.values = _joined(feedback, "residual", keys, shapes, device)
+        former: list[torch.Tensor] = []
+        self.values = _joined(feedback, "residual", keys, shapes, device, former)
         self.momentum = feedback.momentum
         if self.momentum:
-            self._velocity = _joined(feedback, "velocity", keys, shapes, device)
-        self._before = feedback.save(keys, self.values, self._velocity if self.momentum else None)
+            self.velocity = _joined(feedback, "velocity", keys, shapes, device)
+        self._former: list[torch.Tensor] = []
+        if not self.momentum and feedback.save_former(keys, former):
+            self._former = former
+        self._before = feedback.save(keys, self.values, self.velocity if self.momentum else None)
         start = self._before[0]
-        if start is None and feedback.drops:
+        if start is None and (feedback.drops or self._former):
             start = self.values
         self._sample = None if start is None else _sample(start).float().clone()
 
@@ -218,16 +272,16 @@ class Residual:
         """Corrects the momentum of ``x`` (Lin et al. 2018), before it is encoded."""
         if self.momentum:
             kind = kind_of(self.values, "residual")
-            values, velocity = kind.corrected(self.values, self._velocity, self.momentum, x)
+            values, velocity = kind.corrected(self.values, self.velocity, self.momentum, x)
             kind.assign(self.values, values)
-            kind.assign(self._velocity, velocity)
+            kind.assign(self.velocity, velocity)
 
     def mask_momentum(self, span: Span, sent: Packet | None) -> None:
         """Clears the velocity of what was sent of ``span``: the elements in the sparse packet ``sent``, or
         all of them if it is None.
         """
         if self.momentum and self._feedback.masking:
-            velocity = self._velocity[span[0] : span[1]]
+            velocity = self.velocity[span[0] : span[1]]
             if sent is None:
                 velocity.zero_()
             else:
@@ -243,16 +297,17 @@ class Residual:
         # Per codec, because a coarser one leaves more.
         name = self._keys[0], self.values.numel(), codec
         ordinary = spikes.ordinary(name, torch.linalg.vector_norm(change))
+        if not ordinary.is_cuda and ordinary:
+            return
+        if self._former:
+            before = torch.cat([each.reshape(-1) for each in self._former])
         changed = [(self.values, before)]
         if self.momentum:
-            changed.append((self._velocity, velocity))
+            changed.append((self.velocity, velocity))
         for values, saved in changed:
             if saved is None:
                 saved = values.new_zeros(())
-            if ordinary.is_cuda:
-                torch.where(ordinary, values, saved, out=values)
-            elif not ordinary:
-                values.copy_(saved)
+            torch.where(ordinary, values, saved, out=values)
 
 
 def add_residuals(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, x: torch.Tensor) -> None:
@@ -276,10 +331,12 @@ def add_keeping_rounding_error(x: torch.Tensor, residual: torch.Tensor, scale: f
 
     Where the sum is not finite the residual is unchanged.
     """
-    total = x.float() + residual.float() * scale
-    x.copy_(total)
-    left = (total - x.float()) / scale
-    residual.copy_(torch.where(torch.isfinite(left), left, residual))
+    size = max(1, x.numel()) if x.is_cuda else CHUNK_NUMEL  # of the intermediate results
+    for part, kept in zip(torch.split(x, size), torch.split(residual, size), strict=True):
+        total = part.float() + kept.float() * scale
+        part.copy_(total)
+        left = (total - part.float()) / scale
+        kept.copy_(torch.where(torch.isfinite(left), left, kept))
 
 
 def check_shapes(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, device: torch.device) -> None:
@@ -307,9 +364,17 @@ def _known(
 
 
 def _joined(
-    feedback: ErrorFeedback, name: str, keys: Keys, shapes: Shapes, device: torch.device
+    feedback: ErrorFeedback,
+    name: str,
+    keys: Keys,
+    shapes: Shapes,
+    device: torch.device,
+    former: list[torch.Tensor] | None = None,
 ) -> torch.Tensor:
-    """Returns the arrays of ``keys`` as one vector, and makes them views of it."""
+    """Returns the arrays of ``keys`` as one vector, and makes them views of it.
+
+    If that replaces all of them, the arrays as they were are appended to ``former``.
+    """
     vector = _known(feedback, name, keys, shapes, device)
     feedback.touch(keys)
     if vector is not None:
@@ -322,6 +387,12 @@ def _joined(
             )
     if all(array is not None and array.device == device for array in found):
         vector = as_vector(found)
+        # A part of a larger vector would keep all of it alive.
+        if vector is not None and vector.nbytes < vector.untyped_storage().nbytes():
+            vector = None
+        if vector is None and former is not None:
+            feedback.free_spare_copies()
+            former += found
     if vector is None:
         sizes = [shape.numel() for shape in shapes]
         with torch.inference_mode(False):  # tensors made in inference mode cannot be changed outside it

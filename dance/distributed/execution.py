@@ -19,13 +19,16 @@ from dance.distributed.buffers import (
     EncodeBuffer,
     FlatBuffer,
     Residual,
+    ScatteredBuffer,
     add_residuals,
     as_vector,
     check_shapes,
+    placeholder,
 )
 from dance.distributed.device import DeviceCall
 from dance.distributed.exchange.waiting import why_lost
 from dance.distributed.group import GroupState, group_and_state
+from dance.distributed.pieces import Pieces
 from dance.distributed.request import NONE, Bundle, Request, choose_codecs, dtype_text, join
 from dance.distributed.wire import CallId
 from dance.distributed.wire_call import WireCall
@@ -46,7 +49,7 @@ def run(request: Request) -> Work | None:
     direct = request.direct is not None and (reason or all(bundle.uncompressed for bundle in bundles))
     if direct and _run_plain(request, group, state, bundles, reason):
         return None
-    running = _Running(request, state, bundles, reason)
+    running = Running(request, state, bundles, reason)
     (_run_direct if direct else _run_compressed)(request, group, running, bundles)
     try:
         running.share_figures(group)  # also after an error, which other ranks may not have
@@ -75,7 +78,7 @@ def sum_at_once(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
     return True
 
 
-class _Running:
+class Running:
     """A call under way: its statistics and `Work`, and the policies that chose its codecs.
 
     It holds no reference to the group: callbacks on gloo's threads may be the last to hold this object, and a
@@ -89,6 +92,7 @@ class _Running:
         self.work = Work(self.stats, results if request.outputs is None else request.outputs)
         self.work.codecs = [(bundle.keys, bundle.codec) for bundle in bundles]
         self.chosen = [bundle for bundle in bundles if bundle.policy is not None]
+        self.is_typical = True  # whether its cost tells the policies anything
         self._shared = False
 
     def execute(self, body: Callable[[], torch.cuda.Event | None]) -> None:
@@ -106,7 +110,7 @@ class _Running:
         """Adds the call to the totals, reports its cost to the policies and completes its `Work`."""
         self.state.encoding.pop(self, None)
         self.state.totals.add(self.stats, failed=error is not None)
-        for bundle in self.chosen:
+        for bundle in self.chosen if self.is_typical else ():
             error = error or capture_exception(partial(bundle.report, self.stats))
         self.work.finish(error, event)
 
@@ -182,7 +186,7 @@ def _finish_plain(state: GroupState, start: Callable[[], Any], count: Callable[[
 
 
 def _run_direct(
-    request: Request, group: dist.ProcessGroup, running: _Running, bundles: Sequence[Bundle]
+    request: Request, group: dist.ProcessGroup, running: Running, bundles: Sequence[Bundle]
 ) -> None:
     """Executes torch's own collective, with the residuals added to its input."""
     state, stats, feedback = running.state, running.stats, request.feedback
@@ -201,7 +205,7 @@ def _run_direct(
     start, mean, world = request.direct, request.mean, state.world
     assert start is not None
 
-    # Neither `complete` nor `done` may refer to the request, which holds the group: see _Running.
+    # Neither `complete` nor `done` may refer to the request, which holds the group: see Running.
     def complete() -> None:
         if mean:
             result.values.div_(world)
@@ -261,7 +265,7 @@ def _record_event(device: torch.device) -> torch.cuda.Event:
 
 
 def _run_compressed(
-    request: Request, group: dist.ProcessGroup, running: _Running, bundles: Sequence[Bundle]
+    request: Request, group: dist.ProcessGroup, running: Running, bundles: Sequence[Bundle]
 ) -> None:
     """Encodes the inputs and executes the collective in packets, over the host or on the device."""
     state, stats, feedback = running.state, running.stats, request.feedback
@@ -291,20 +295,24 @@ def _run_compressed(
         for bundle in bundles:
             check_shapes(feedback, bundle.keys, bundle.shapes, device)  # before anything is sent
             feedback.count_all(bundle.keys)
-    inputs = [FlatBuffer(bundle.tensors, device) for bundle in bundles]
+    scattered = request.scattered and state.over_host and request.first.is_cpu
+    inputs = [] if scattered else [FlatBuffer(bundle.tensors, device) for bundle in bundles]
     results = inputs if request.outputs is None else [FlatBuffer(request.outputs, device, read=False)]
 
     def encode_buffers() -> list[EncodeBuffer]:
-        buffers = []
-        for bundle, flat, step in zip(bundles, inputs, steps, strict=True):
-            flat.wait_for_copy()
+        buffers: list[EncodeBuffer] = []
+        for k, (bundle, step) in enumerate(zip(bundles, steps, strict=True)):
             residual, key = None, bundle.keys[0] or ""
             if feedback is not None and request.num_targets != 0:
                 residual = Residual(feedback, bundle.keys, bundle.shapes, device)
-            seed = request.seed or 0
-            buffers.append(
-                EncodeBuffer(bundle.codec, flat.values, residual, key, seed=seed, step=step, rank=state.rank)
-            )
+            rest = residual, key, request.seed or 0, step, state.rank
+            if scattered:
+                pieces = Pieces(tensor.detach() for tensor in bundle.tensors)
+                values = placeholder(pieces.numel, request.first.dtype, device)
+                buffers.append(ScatteredBuffer(bundle.codec, values, *rest, pieces=pieces))
+            else:
+                inputs[k].wait_for_copy()
+                buffers.append(EncodeBuffer(bundle.codec, inputs[k].values, *rest))
         return buffers
 
     def on_host() -> torch.cuda.Event | None:
@@ -313,10 +321,10 @@ def _run_compressed(
         call = CallId(number, request.collective, request.mean, request.source, named)
         try:
             wire_call = WireCall(state.wire, call, stats, request.nonfinite)
-            request.on_host(wire_call, buffers, results[0].values)
+            request.on_host(wire_call, buffers, (results or buffers)[0].values)
         finally:
             events = [result.copy_back() for result in results]
-        return events[-1]
+        return events[-1] if events else None
 
     def on_device() -> torch.cuda.Event | None:
         call = DeviceCall(group, stats, mean=request.mean, timed=device if running.chosen else None)

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping
+import hashlib
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import compress
 from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
 
-from dance.distributed.same import by_value, everyones, gather_over
+from dance.codecs import _native
+from dance.distributed.pieces import Pieces
+from dance.distributed.same import Gather, by_value, everyones, gather_over
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
 
@@ -46,14 +50,20 @@ class ModelTensors:
             raise ValueError(
                 f"{caller}: expected names with tensors; pass module.named_parameters(), or the module"
             )
-        found = _distinct(items)
+        found = distinct(items)
         trained = {name: each for name, each in found.items() if not is_frozen(each)}
         if not trained and not whole:
             trained = found
         if not trained:
             raise ValueError(f"{caller}: expected at least one parameter that requires a gradient, got none")
         frozen = {name: each for name, each in found.items() if name not in trained}
-        return cls(caller=caller, trained=trained, frozen=frozen, buffers=_distinct(buffers.items()))
+        return cls(caller=caller, trained=trained, frozen=frozen, buffers=distinct(buffers.items()))
+
+    def without(self, names: Container[str]) -> ModelTensors:
+        """Returns these tensors except for ``names``."""
+        kinds = {"trained": self.trained, "frozen": self.frozen, "buffers": self.buffers}
+        kept = {kind: {k: v for k, v in each.items() if k not in names} for kind, each in kinds.items()}
+        return ModelTensors(caller=self.caller, **kept)
 
     @property
     def device(self) -> torch.device:
@@ -76,31 +86,80 @@ class ModelTensors:
                     "by itself; make a new one after unfreezing parameters"
                 )
 
-    def synchronize(self, *kinds: Mapping[str, torch.Tensor], group: dist.ProcessGroup | None) -> None:
-        """Copies the values of ``kinds`` from the group's rank 0 to all ranks, in place.
+    def synchronize(
+        self, *kinds: Mapping[str, torch.Tensor], group: dist.ProcessGroup | None
+    ) -> tuple[int, int]:
+        """Gives the tensors of ``kinds`` the values of the group's rank 0, in place.
 
-        Raises ValueError at all ranks, with nothing changed, where they differ in a name, a shape or what is
-        trained.
+        Ranks compare digests and copy only the tensors that differ. Returns the bytes that this rank sent
+        for each. Raises ValueError at all ranks, with nothing changed, where they differ in a name, a shape
+        or what is trained.
         """
         layout = {name: f"{tuple(each.shape)}" for name, each in self.trained.items()}
         for name, each in (self.frozen | self.buffers).items():  # copied as they are, so dtypes count, too
             layout[name] = f"{tuple(each.shape)} {str(each.dtype).removeprefix('torch.')}, not trained"
-        layouts = everyones(layout, gather_over(group, self.device)) or []
-        for name in dict.fromkeys(name for each in layouts for name in each):
-            if values := by_value(layouts, name, "rank"):
-                raise ValueError(
-                    f"{self.caller}: ranks differ in {name!r}: {values}; pass the same model at all ranks"
-                )
-        if dist.get_world_size(group) == 1:
-            return
-        for some in in_groups([each for kind in kinds for each in kind.values()], _BROADCAST_NBYTES):
-            with torch.no_grad():
-                raw = [each.detach().contiguous().reshape(-1).view(torch.uint8) for each in some]
-                message = torch.cat([each.to(self.device) for each in raw])
-                dist.broadcast(message, group=group, group_src=0)
-                for each, part in zip(some, torch.split(message, [len(each) for each in raw]), strict=True):
-                    # Cloned, because a view of another dtype must begin at a multiple of its size.
-                    each.copy_(part.clone().view(each.dtype).view(each.shape))
+        gather = gather_over(group, self.device)
+        check_layouts(self.caller, everyones(layout, gather) or [])
+        world = dist.get_world_size(group)
+        if world == 1:
+            return 0, 0
+        tensors = differing([values_of(each) for kind in kinds for each in kind.values()], gather)
+        for pieces in (Pieces(some) for some in _by_dtype(tensors)):
+            step = _BROADCAST_NBYTES // pieces.tensors[0].element_size()
+            for start in range(0, pieces.numel, step):
+                span = start, min(start + step, pieces.numel)
+                values = pieces.gather(span).to(self.device)
+                dist.broadcast(values.view(torch.uint8), group=group, group_src=0)
+                pieces.scatter(span, values)
+        copies = _broadcast_sends(dist.get_rank(group), world)
+        return gather.bytes_sent, copies * sum(each.nbytes for each in tensors)
+
+
+def check_layouts(caller: str, layouts: Sequence[Mapping[str, Any]]) -> None:
+    """Raises ValueError if the ranks' descriptions of their tensors, by name, differ."""
+    for name in dict.fromkeys(name for each in layouts for name in each):
+        if values := by_value(layouts, name, "rank"):
+            raise ValueError(
+                f"{caller}: ranks differ in {name!r}: {values}; pass the same model at all ranks"
+            )
+
+
+def digest(tensor: torch.Tensor) -> int:
+    """Returns 56 bits that tell tensors with other elements apart; not proof against forgery."""
+    pieces, sums = Pieces([tensor.detach()]), hashlib.sha256()
+    for span in pieces.spans():
+        raw = pieces.gather(span).cpu().view(torch.uint8).numpy()
+        for half in (raw[: len(raw) // 2], raw[len(raw) // 2 :]):  # a checksum has only 32 bits
+            sums.update(_native.crc32c(half).to_bytes(4, "little"))
+    return int.from_bytes(sums.digest()[:7], "little")
+
+
+def differing(tensors: Sequence[torch.Tensor], gather: Gather) -> list[torch.Tensor]:
+    """Returns those of ``tensors`` that are not equal at all ranks."""
+    own = [digest(each) for each in tensors]
+    if everyones({"digests": hashlib.sha256(repr(own).encode()).hexdigest()}, gather) is None:
+        return []
+    digests = gather(torch.tensor(own, dtype=torch.int64, device="cpu"))
+    return list(compress(tensors, (digests != digests[0]).any(0).tolist()))
+
+
+def values_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns ``tensor`` without autograd; of a sharded one (FSDP2), this rank's shard."""
+    detached: Any = tensor.detach()
+    values: torch.Tensor = detached.to_local() if hasattr(detached, "device_mesh") else detached
+    return values
+
+
+def _by_dtype(tensors: Iterable[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
+    found: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
+    for each in tensors:
+        found.setdefault((each.dtype, each.device), []).append(each)
+    return found.values()
+
+
+def _broadcast_sends(rank: int, world: int) -> int:
+    """Returns how many copies ``rank`` sends in a broadcast from rank 0 along gloo's binomial tree."""
+    return sum(rank < 1 << k < world - rank for k in range(world.bit_length()))
 
 
 def is_frozen(tensor: torch.Tensor) -> bool:
@@ -124,13 +183,14 @@ def in_groups(tensors: Iterable[torch.Tensor], most_nbytes: int) -> Iterator[lis
         yield group
 
 
-def _distinct(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
+def distinct(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
     """Sorts tensors by name, without tied weights that ``state_dict()`` has under a second name."""
     seen = set()
     found = {}
     for name, each in sorted(dict(named).items(), key=lambda item: item[0]):
-        place = each.device, each.data_ptr(), each.shape, each.stride(), each.dtype
-        if each.numel() == 0 or place not in seen:
+        values = values_of(each)
+        place = values.device, values.data_ptr(), values.shape, values.stride(), values.dtype
+        if values.numel() == 0 or place not in seen:
             found[name] = each
         seen.add(place)
     return found

@@ -94,7 +94,8 @@ class Request:
 
     ``outputs`` None: the result replaces the inputs. ``op`` None: nothing is reduced. ``source``: the root of
     a broadcast. ``num_targets``: number of ranks that receive this rank's input, if the collective does not
-    determine it. ``two_hops``: that of `AllReduce`.
+    determine it. ``two_hops``: that of `AllReduce`. ``scattered``: an all-reduce of CPU tensors reads and
+    writes them where they lie, instead of a concatenated copy.
     """
 
     group: dist.ProcessGroup | None
@@ -114,6 +115,7 @@ class Request:
     source: int | None = None
     num_targets: int | None = None
     two_hops: bool = False
+    scattered: bool = False
 
     def __post_init__(self) -> None:
         self.first = self.inputs[0].tensors[0]  # all tensors have its dtype and device

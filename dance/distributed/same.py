@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec
+from dance.distributed.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
 
@@ -28,10 +29,9 @@ def everyones(own: Mapping[str, Any], gather: Gather) -> list[dict[str, Any]] | 
     heads = gather(torch.tensor([digest, len(text)], dtype=torch.int64, device="cpu")).tolist()
     if all(head[0] == digest for head in heads):
         return None
-    longest = max(head[1] for head in heads)
-    padded = torch.tensor([*text, *bytes(longest - len(text))], dtype=torch.int64, device="cpu")
-    texts = gather(padded).tolist()
-    return [json.loads(bytes(row[: head[1]])) for row, head in zip(texts, heads, strict=True)]
+    words = -(-max(head[1] for head in heads) // 8)
+    rows = gather(torch.frombuffer(bytearray(text.ljust(8 * words)), dtype=torch.int64)).cpu()
+    return [json.loads(row.numpy().tobytes()) for row in rows]
 
 
 def by_value(given: Sequence[Mapping[str, Any]], name: str, what: str) -> str | None:
@@ -52,28 +52,42 @@ def by_value(given: Sequence[Mapping[str, Any]], name: str, what: str) -> str | 
     )
 
 
-def gather_over(group: dist.ProcessGroup | None, device: torch.device) -> Gather:
-    """Returns the gather function of `everyones` for ``group``, by way of ``device``."""
+class GroupGather:
+    """The gather function of `everyones` for ``group``, by way of ``device``; counts what it sends."""
 
-    def gather(values: torch.Tensor) -> torch.Tensor:
-        rows = [torch.empty_like(values, device=device) for _ in range(dist.get_world_size(group))]
-        dist.all_gather(rows, values.to(device), group=group)
+    def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        self._group, self._device = group, device
+        self.bytes_sent = 0
+
+    def __call__(self, values: torch.Tensor) -> torch.Tensor:
+        world = dist.get_world_size(self._group)
+        rows = [torch.empty_like(values, device=self._device) for _ in range(world)]
+        dist.all_gather(rows, values.to(self._device), group=self._group)
+        self.bytes_sent += gather_nbytes(values.nbytes, world)
         return torch.stack(rows)
 
-    return gather
+
+gather_over = GroupGather
 
 
-def check_same(caller: str, own: Mapping[str, Any], group: dist.ProcessGroup | None) -> None:
-    """Raises ValueError, at all ranks of ``group``, if a setting differs between them.
+def gather_nbytes(num_bytes: int, world: int) -> int:
+    """Returns what a rank sends in torch's all-gather of ``num_bytes``, a ring of two framed halves."""
+    return (world - 1) * (num_bytes + 2 * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES))
+
+
+def check_same(caller: str, own: Mapping[str, Any], group: dist.ProcessGroup | None) -> int:
+    """Raises ValueError, at all ranks of ``group``, if a setting differs; returns the bytes sent.
 
     Groups without gloo are not checked, because that needs a GPU, which may not be chosen yet.
     """
     if dist.get_world_size(group) == 1 or "cpu:gloo" not in dist.get_backend_config(group):
-        return
-    given = everyones(own, gather_over(group, torch.device("cpu"))) or []
+        return 0
+    gather = gather_over(group, torch.device("cpu"))
+    given = everyones(own, gather) or []
     for name in own:
         if values := by_value(given, name, "rank"):
             raise ValueError(f"{caller}: ranks differ in {name}: {values}; pass the same at all ranks")
+    return gather.bytes_sent
 
 
 def codec_in_words(codec: Any) -> str:

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -108,9 +109,17 @@ def all_reduce_coalesced(
 
 
 def all_reduce_bundles(
-    bundles: Sequence[Bundle], op: Any = ReduceOp.SUM, *options: Any, two_hops: bool = False
+    bundles: Sequence[Bundle],
+    op: Any = ReduceOp.SUM,
+    *options: Any,
+    two_hops: bool = False,
+    window_nbytes: int | None = None,
 ) -> Work | None:
-    """Reduces the tensors of ``bundles`` in place; ``two_hops`` is that of `AllReduce`."""
+    """Reduces the tensors of ``bundles`` in place; ``two_hops`` is that of `AllReduce`.
+
+    With ``window_nbytes`` the call takes little memory: see `AllReduce` and `Request.scattered`.
+    """
+    algorithm = partial(AllReduce, two_hops=two_hops, window_nbytes=window_nbytes)
     check_op("all_reduce", op)
     plain = ReduceOp.SUM if op == ReduceOp.AVG else op  # gloo has no AVG
     return run(
@@ -121,7 +130,8 @@ def all_reduce_bundles(
             op=op,
             direct=lambda own, x, out, async_op: dist.all_reduce(x, plain, group=own, async_op=async_op),
             two_hops=two_hops,
-            on_host=lambda call, buffers, out: AllReduce(call, buffers, two_hops=two_hops).run(),
+            scattered=window_nbytes is not None,
+            on_host=lambda call, buffers, out: algorithm(call, buffers).run(),
             on_device=lambda call, buffers, out: call.all_reduce(buffers),
         )
     )

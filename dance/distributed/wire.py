@@ -37,6 +37,8 @@ FLAGS = NONFINITE | REFUSED
 _COLLECTIVE, _MEAN, _DIGEST = 10, 13, 14
 # A prime, because tags repeat after a power of two of calls: two calls with equal tags differ in number.
 _NUMBERS = 1021
+# What gloo adds on the wire: a sender's offer and the preamble of the data; a receiver's request.
+SEND_FRAMING_NBYTES, RECEIVE_FRAMING_NBYTES = 96, 48
 _ALIGN = 8  # packets within a message start at multiples of it: kernels read words
 _NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 _MAX_DELIVERIES = 256  # kept until the meters are read; a meter uses the last 24 of its link
@@ -221,7 +223,7 @@ class Wire:
         self.broken: str | None = None  # why the group cannot be used any more
         self._links = Meters()
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
-        self.sending, self.receiving = Arena(), Arena()
+        self.sending, self.receiving, self.scratch = Arena(), Arena(), Arena()
         self.waiters = Waiters(group)
         self._kept: dict[int, list[Any]] = {}  # by call: buffers that gloo may still read or write
 

@@ -36,7 +36,9 @@ from dance.distributed.members.groups import LOOK_S
 from dance.distributed.wire import (
     FLAGS,
     NONFINITE,
+    RECEIVE_FRAMING_NBYTES,
     REFUSED,
+    SEND_FRAMING_NBYTES,
     CallId,
     Incoming,
     Outgoing,
@@ -76,12 +78,9 @@ class WireCall:
         self.peers = [rank for rank in range(wire.world) if rank != wire.rank]
         if wire.broken is not None:
             raise PeerError(wire.broken)
-        wire.receiving.reset()
-        wire.sending.reset()
         self._number = call.number
         self._call_bits = call.bits()
         self._tag = _FIRST_TAG + self._number % _CALLS * _TAGS_PER_CALL
-        self._deadline_s = time.monotonic() + wire.timeout_s
         self._flags = 0  # NONFINITE, REFUSED: of this rank and of all headers that it has received
         self._nonfinite_ranks: list[int] = []  # ranks whose packets have that flag
         self._errors: dict[int, Exception] = {}  # by source; the first of each
@@ -90,11 +89,6 @@ class WireCall:
         self._failure: Exception | None = None  # the group is unusable
         self._left_behind = False  # threads that wait in gloo for a group that is gone
         self._under_way = False  # from `start` until everything is received and sent
-        self._sends: list[tuple[Any, int]] = []
-        self._announced: set[tuple[int, int]] = set()  # (phase, target)
-        self._expected: dict[int, list[Incoming]] = {}
-        self._held_back: dict[int, list[tuple[torch.Tensor, int]]] = {}  # by target: not to be sent yet
-        self._arrived: dict[tuple[int, int], int] = {}
         self._condition = threading.Condition()
         self._receiving = 0
         self._accepting = 0  # threads that are using what they have received
@@ -103,11 +97,30 @@ class WireCall:
         self._deliveries: list[tuple[int, int, float]] = []  # for the meters: source, bytes, seconds
         self._announced_s: dict[int, float] = {}  # by target: when this rank announced its own payload
         self._bytes_sent = 0
+        self.notes: dict[int, int] = {}  # by source: what its empty header carried
         self._finalize_s = 0.0  # checksums and headers of what is sent
         # Several threads append to these.
         self._bytes_received: list[int] = []
         self.decode_s: list[float] = []
         self._check_s: list[float] = []  # checks of received packets
+        self._begin_window()
+
+    def _begin_window(self) -> None:
+        self._wire.receiving.reset()
+        self._wire.sending.reset()
+        self._deadline_s = time.monotonic() + self._wire.timeout_s
+        self._sends: list[tuple[Any, int]] = []
+        self._announced: set[tuple[int, int]] = set()  # (phase, target)
+        self._expected: dict[int, list[Incoming]] = {}
+        self._held_back: dict[int, list[tuple[torch.Tensor, int]]] = {}  # by target: not to be sent yet
+        self._arrived: dict[tuple[int, int], int] = {}
+
+    def next_window(self) -> None:
+        """Waits for all messages so far; the following ones start with new phases and reuse their memory."""
+        self._finish()
+        if self._mismatched_peers:
+            self._raise_first()
+        self._begin_window()
 
     @contextlib.contextmanager
     def running(self, buffers: Sequence[EncodeBuffer]) -> Iterator[None]:
@@ -121,6 +134,7 @@ class WireCall:
         try:
             yield
             self._finish()
+            self._raise_first()
             for buffer in buffers:
                 if buffer.residual is not None:
                     buffer.residual.drop_spike(buffer.codec)
@@ -162,12 +176,12 @@ class WireCall:
         announced = first or not specs[0].codec.fixed_size
         messages.append(Incoming(source, phase, index, specs, self._tag_at(phase, index, first), announced))
 
-    def start(self, accept: Callable[[Incoming], None], targets: Sequence[int] | None) -> None:
+    def start(self, accept: Callable[[Incoming], None], targets: Sequence[int] | None, note: int = 0) -> None:
         """Starts to receive.
 
         ``targets`` are the ranks that this one sends a message in phase 0. All others are sent an empty
         header, and one is expected from every rank that sends no message in phase 0. None: this collective
-        uses no empty headers.
+        uses no empty headers. They carry the 64 bits of ``note``, which receivers find in `notes`.
         """
         self._under_way = True
         if targets is not None:
@@ -190,7 +204,9 @@ class WireCall:
                 message.buffer = self._wire.receiving.take(layout(message.specs)[1])
         others = [] if targets is None else [rank for rank in self.peers if rank not in targets]
         if others:
-            header = self.outgoing([_EMPTY]).finalize(self.rank, self._call_bits | self._flags)
+            empty = self.outgoing([_EMPTY])
+            empty.packets[0].seed = note
+            header = empty.finalize(self.rank, self._call_bits | self._flags)
             for target in others:
                 self._announced.add((0, target))
                 self._sends.append((self._wire.send(header, target, self._tag), target))
@@ -217,7 +233,7 @@ class WireCall:
             raise self._failure
 
     def _finish(self) -> None:
-        """Waits until everything is received and sent; then raises the first error."""
+        """Waits until everything is received and sent."""
         self._run_inline()
         with self._condition:
             while self._accepting or (self._receiving and not self._left_behind):
@@ -236,6 +252,13 @@ class WireCall:
         if self._failure is not None:
             raise self._failure
         self._under_way = False
+        received = (each for messages in self._expected.values() for each in messages)
+        receives = sum(each.announced + (each.work is not None) for each in received)
+        self._stats.framing_bytes += (
+            SEND_FRAMING_NBYTES * len(self._sends) + RECEIVE_FRAMING_NBYTES * receives
+        )
+
+    def _raise_first(self) -> None:
         for errors in (self._errors, self._errors_reported_by_peers):
             for source in sorted(errors):
                 raise errors[source]
@@ -315,6 +338,7 @@ class WireCall:
                     if message.empty:
                         if head is not None:
                             self._note_flags(head)
+                            self.notes[source] = head.seed
                         self._post(messages[1:])
                         continue
                     if head is not None and len(message.specs) == 1:
@@ -475,6 +499,11 @@ class WireCall:
     def outgoing(self, specs: Sequence[PacketSpec]) -> Outgoing:
         """Returns a message to encode into."""
         return Outgoing(specs, self._wire.sending)
+
+    def scratch(self, specs: Sequence[PacketSpec]) -> list[Packet]:
+        """Returns packets that are not sent, valid until the next call of this method."""
+        self._wire.scratch.reset()
+        return Outgoing(specs, self._wire.scratch).packets
 
     def flag_nonfinite(self, buffer: EncodeBuffer) -> None:
         """Sets `NONFINITE` in all headers sent from now on, if an element of ``buffer`` was not finite."""

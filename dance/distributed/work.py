@@ -22,7 +22,8 @@ class CallStats:
     a coalesced call. ``reason`` says why a call went direct although a codec or policy was given: "policy",
     "under min_bytes", "one rank", "dtype" or "op". ``bytes_sent`` and ``bytes_received`` include headers;
     torch does not report them for direct collectives, so there they are computed (`dance.plan`).
-    ``raw_bytes`` is what the same collective sends uncompressed.
+    ``raw_bytes`` is what the same collective sends uncompressed. ``framing_bytes`` is what gloo adds to
+    packets on the wire.
 
     ``seconds`` is the duration without time in a queue; ``encode_s`` and ``decode_s`` are parts of it, and
     ``check_s`` the part of those that went into headers, checksums and checks. ``wire_s`` is how long
@@ -40,6 +41,7 @@ class CallStats:
     bytes_sent: int = 0
     bytes_received: int = 0
     raw_bytes: int = 0
+    framing_bytes: int = 0
     seconds: float = 0.0
     encode_s: float = 0.0
     decode_s: float = 0.0

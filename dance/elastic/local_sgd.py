@@ -8,6 +8,7 @@ import logging
 import time
 from collections.abc import Mapping, Sequence
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
@@ -52,6 +53,8 @@ class ElasticLocalSGD(LocalSGD):
     ValueError; the others go on.
     """
 
+    _atomic = True
+
     def __init__(
         self,
         parameters: Parameters,
@@ -91,13 +94,13 @@ class ElasticLocalSGD(LocalSGD):
             self._regroup()
         return super().step()
 
-    def sync(self) -> None:
-        """Takes the outer step now, with the nodes that are there; all call it, or `step`, equally often."""
+    def _synchronize(self, codec: Any) -> None:
+        """Takes the outer step now, with the nodes that are there."""
         before = self.round
         while self.round == before:
             self._limit()
             start_s = time.monotonic()
-            error = capture_exception(super().sync)
+            error = capture_exception(partial(super()._synchronize, codec))
             if error is None:
                 self._failures = 0
                 took_s = time.monotonic() - start_s
@@ -155,7 +158,8 @@ class ElasticLocalSGD(LocalSGD):
 
     def _begin(self, settings: Mapping[str, Any]) -> None:
         """Makes the model equal at all nodes: called by the constructor."""
-        kinds = self._model.trained, self._model.frozen, self._model.buffers
+        model = self._model.tensors()
+        kinds = model.trained, model.frozen, model.buffers
         layout = [[name, *each.shape] for kind in kinds for name, each in kind.items()]
         digest = hashlib.sha256(json.dumps(layout).encode()).hexdigest()
         self._settings = {**{name: str(value) for name, value in settings.items()}, "model": digest[:16]}
@@ -184,7 +188,8 @@ class ElasticLocalSGD(LocalSGD):
         if newest < 0:
             if self._members.joins:
                 _LOG.warning("no node has the model of the former run any more: it begins anew")
-            self._model.synchronize(self._model.trained, self._model.frozen, self._model.buffers, group=group)
+            model = self._model.tensors()
+            model.synchronize(model.trained, model.frozen, model.buffers, group=group)
         elif own["round"] < newest:
             self._take(_receive(group, source, most=self._most_nbytes()))
         elif company.nodes.index(self._members.node) == source:
@@ -202,7 +207,7 @@ class ElasticLocalSGD(LocalSGD):
         """Returns what another node needs to go on from the last outer step."""
         return {
             "start": self._start,
-            "still": {**self._model.frozen, **self._model.buffers},
+            "still": {**self._model.frozen, **self._model.tensors().buffers},
             "outer": self.outer_optimizer.state_dict(),
             "round": self.round,
             "since": self._since,
@@ -210,19 +215,20 @@ class ElasticLocalSGD(LocalSGD):
 
     def _most_nbytes(self) -> int:
         """Returns more than `_given` takes, with an outer optimizer that has two vectors, as Adam has."""
-        model = self._model
+        model = self._model.tensors()
         tensors = [*model.trained.values(), *model.frozen.values(), *model.buffers.values()]
         return sum(12 * each.numel() + each.nbytes + 4096 for each in tensors) + (1 << 20)
 
     def _take(self, state: Mapping[str, Any]) -> None:
         """Goes on from what `_given` returned at another node."""
-        with self._model.inference_mode():
+        with self._inference_mode():
             copy(self._model.trained, state["start"])
-            copy({**self._model.frozen, **self._model.buffers}, state["still"])
+            copy({**self._model.frozen, **self._model.tensors().buffers}, state["still"])
             if not hasattr(self, "outer_optimizer"):
                 self._taken = state  # the constructor goes on
                 return
             copy(self._start, state["start"])
+            self._model.agree_on_all()
         self.outer_optimizer.load_state_dict(state["outer"])
         self.round, self._since = int(state["round"]), int(state["since"])
 

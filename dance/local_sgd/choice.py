@@ -14,11 +14,11 @@ from functools import lru_cache
 from typing import Any
 
 from dance.bandwidth import LinkInfo
-from dance.codecs import Codec, Uncompressed
+from dance.codecs import HEADER_NBYTES, Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
+from dance.distributed.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.local_sgd.limits import LONGEST
-from dance.local_sgd.message import in_parts
 from dance.plan import adds_again, for_two_hops, plan
 from dance.policy.candidates import relative_error
 
@@ -38,6 +38,7 @@ _LATE, _REST = 5.0, 0.3
 _APART, _COARSE, _ALONE, _UNEVEN = 2.5, 0.45, 0.3, 0.5
 _BEGINNING = 50  # steps after which a run counts as begun
 _CALL_S = 3e-4  # of the training's own thread, for a message
+_ROW_NBYTES = 512  # of the measurements that may go along, framed
 _GAIN = 0.1  # that a change has to promise
 _EVEN = 1.01  # a delay has to gain so much, as it costs memory and leaves ranks unequal between rounds
 
@@ -61,7 +62,8 @@ class Situation:
     sizes: elements of the parameters. link: of a phase, in which every rank waits for the others once; None
     before anything is measured. spread: by how much the changes of ranks differ, 1 for those that differ by
     chance alone. A rank may send ``credit_nbytes`` at once, and ``income_nbytes`` more with each step.
-    spare_s: what messages may add to a step so that a run of known length ends in time.
+    spare_s: what messages may add to a step so that a run of known length ends in time. work_s: what
+    subtracting, copying and applying take for an element.
     """
 
     sizes: tuple[int, ...]
@@ -74,6 +76,7 @@ class Situation:
     credit_nbytes: float = math.inf
     income_nbytes: float = math.inf
     spare_s: float = math.inf
+    work_s: float = 0.0
 
 
 def candidates(codec: Any) -> tuple[Codec, ...]:
@@ -113,7 +116,10 @@ def choose(
 
 def message_nbytes(codec: Codec, now: Situation) -> int:
     """Returns the most bytes that a rank sends in a round."""
-    return plan("all_reduce", codec, sum(now.sizes), now.world, two_hops=True).bytes_sent
+    parts = plan("all_reduce", codec, sum(now.sizes), now.world, two_hops=True)
+    frames = 1 + parts.phases * (1 + parts.chunks)  # the note; in each phase a header and the chunks
+    framing = HEADER_NBYTES + _ROW_NBYTES + frames * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES)
+    return parts.bytes_sent + (now.world - 1) * framing
 
 
 def least_every(codec: Codec, now: Situation) -> int:
@@ -148,11 +154,12 @@ def _cost(choice: Choice, now: Situation) -> tuple[bool, float]:
 
 def waiting(choice: Choice, now: Situation) -> float:
     """Returns the seconds that messages add to a step."""
-    if not choice.delay:
-        return (_CALL_S + seconds_of(choice.codec, sum(now.sizes), now)) / choice.every
-    parts = largest_parts(now.sizes, max(1, choice.every // choice.delay))
-    waits = (max(0.0, seconds_of(choice.codec, n, now) - choice.delay * now.step_s) for n in parts)
-    return sum(_CALL_S + each for each in waits) / choice.every
+    parts = max(1, choice.every // choice.delay) if choice.delay else 1
+    numel = -(-sum(now.sizes) // parts)
+    # The training thread does the arithmetic, or with a delay about as much: it copies and applies.
+    own_s = _CALL_S + numel * now.work_s
+    waits_s = max(0.0, seconds_of(choice.codec, numel, now) - choice.delay * now.step_s)
+    return parts * (own_s + waits_s) / choice.every
 
 
 def setback(choice: Choice, now: Situation) -> float:
@@ -178,13 +185,6 @@ def seconds_of(codec: Codec, numel: int, now: Situation) -> float:
     speed = now.speeds.get(codec)
     coding_s = 0.0 if speed is None else parts.encoded * speed.encode_s + parts.decoded * speed.decode_s
     return parts.phases * wire_s + coding_s
-
-
-@lru_cache(maxsize=256)
-def largest_parts(sizes: tuple[int, ...], most: int) -> tuple[int, ...]:
-    """Returns the elements of each part in which `LocalSGD` sends parameters of ``sizes``."""
-    parts = in_parts({str(k): size for k, size in enumerate(sizes)}, most)
-    return tuple(sum(sizes[int(name)] for name in names) for names in parts)
 
 
 @lru_cache(maxsize=256)

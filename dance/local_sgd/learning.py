@@ -27,8 +27,8 @@ from dance.local_sgd.message import Message
 from dance.plan import plan
 
 _SKETCH = 16  # sums of changes with random signs; their squares estimate lengths
-_SAMPLE = 1 << 16  # most elements of a sketch
-_OWN = ("choice", "step_s", "mean_s", "pace_s", "passed_s", "left_s", "sent", "call_s", "byte_s")
+SKETCH_NUMEL = 1 << 16  # most elements of a sketch
+_OWN = ("choice", "step_s", "mean_s", "pace_s", "passed_s", "left_s", "sent", "call_s", "byte_s", "work_s")
 _SHARE = 0.01  # of the time, which rows may take
 _CALL_S = 3e-4  # of the training's own thread, for sending a row
 _MOST_ROUNDS = 32  # between two rows
@@ -50,9 +50,16 @@ class Learning:
     """Figures of one rank and of all, and the `choice` that follows.
 
     ``clock`` gives seconds since 1970, ``copied_s`` is the time in which all parameters were copied to
-    all ranks, ``speed_of`` that of a codec for an element at this rank. Call `entered` and `left` at the
-    beginning and end of what a training step spends in `LocalSGD`.
+    all ranks (None: the first message measures the link), ``speed_of`` that of a codec for an element at this
+    rank, ``sent`` the bytes of the start. Call `entered` and `left` at the beginning and end of what a
+    training step spends in `LocalSGD`.
     """
+
+    # Defaults, also for pickles of earlier versions.
+    limits_are_new = False
+    """Whether `agree_on_limits` is due, because a snapshot was loaded."""
+    _other_limits = False
+    _own_work_s = _work_s = 0.0  # for an element: at this rank, and agreed
 
     def __init__(
         self,
@@ -62,22 +69,23 @@ class Learning:
         delay: int | None,
         limits: Limits,
         clock: Callable[[], float],
-        copied_s: float,
+        copied_s: float | None,
         speed_of: SpeedOf | None = None,
+        sent: int = 0,
     ) -> None:
         self._sizes, self._world, self._codecs, self._delay = tuple(sizes), world, tuple(codecs), delay
         self._limits, self._clock = limits, clock
         self._speed_of = speed_of or partial(CodecSpeeds().of, feedback=True)
         self._speeds: dict[Codec, Speed] = {}
         self.steps = 0
-        self.sent = 0  # bytes
+        self.sent = sent  # bytes
         self._started_s = self._left_s = clock()
         self._steps_s: deque[float] = deque(maxlen=_LATEST)
         self._computed_s = 0.0  # sum over all steps
         self._row_at = (0, self._started_s)  # the steps and the time of the latest row
         copied = plan("broadcast", "none", sum(sizes), world).bytes_sent
-        # Of the latest message: the bytes of a phase, what it took beside them, and a byte.
-        self._latest = copied, 0.0, copied_s / max(1, copied)
+        # Of the latest message: the bytes of a phase, what it took beside them, and a byte (-1: unknown).
+        self._latest = copied, 0.0, -1.0 if copied_s is None else copied_s / max(1, copied)
         self._calls_s: deque[float] = deque(maxlen=_MESSAGES)  # agreed, like all below
         self._byte_s = 0.0
         self._rounds = 0  # since the latest row
@@ -96,11 +104,11 @@ class Learning:
         limits = self._limits
         if limits.nbytes is None or limits.period_s is not None or self._world == 1:
             return
-        least = 2 * min(message_nbytes(each, self._now()) for each in self._codecs)
+        least = self.sent + 2 * min(message_nbytes(each, self._now()) for each in self._codecs)
         if least > limits.nbytes:
             raise ValueError(
-                f"local_sgd: a budget of {limits.nbytes:,.0f} bytes is less than a message and the last one "
-                f"take; give at least {least:,}, or a sparser codec"
+                f"local_sgd: a budget of {limits.nbytes:,.0f} bytes is less than the start, a message and "
+                f"the last one take; give at least {least:,}, or a sparser codec"
             )
 
     def entered(self) -> None:
@@ -140,6 +148,7 @@ class Learning:
             "sent": self.sent,
             "call_s": self._latest[1],
             "byte_s": self._latest[2],
+            "work_s": self._own_work_s,
         }
         speeds = [self._speed_of(each) for each in self._codecs]
         coding = [seconds for each in speeds for seconds in (each.encode_s, each.decode_s)]
@@ -154,7 +163,8 @@ class Learning:
             return
         speed = self._speeds.get(codec, Speed(encode_s=0.0, decode_s=0.0))
         coding_s = parts.encoded * speed.encode_s + parts.decoded * speed.decode_s
-        seconds = max(message.seconds - coding_s, 0.1 * message.seconds)
+        self._own_work_s = message.work_s / numel
+        seconds = max(message.seconds - coding_s - message.work_s, 0.1 * message.seconds)
         wire_s = message.wire_s
         if wire_s is None:  # torch's own collective is timed as a whole
             wire_s = max(seconds - parts.phases * median(self._calls_s or [0.0]), 0.5 * seconds)
@@ -177,11 +187,9 @@ class Learning:
         coding = [[row[len(_OWN) + k] for row in values] for k in range(2 * len(self._codecs))]
         for k, codec in enumerate(self._codecs):
             self._speeds[codec] = Speed(encode_s=max(coding[2 * k]), decode_s=max(coding[2 * k + 1]))
-        self._calls_s.append(min(of["call_s"]))  # whoever comes last waits the least
-        # A small message arrives with the grain of a clock: it only bounds the time of a byte.
-        most_s, grain_s = min(of["byte_s"]), max(_GRAIN_S, median(self._calls_s) / 4)
-        least_s = most_s - grain_s / max(1, self._latest[0])
-        self._byte_s = min(max(self._byte_s, least_s), most_s) if self._rows > 1 else most_s
+        if min(of["byte_s"]) >= 0.0:
+            self._learn_link(min(of["call_s"]), min(of["byte_s"]))  # whoever comes last waits the least
+        self._work_s = max(of["work_s"])
         self._step_s, self._pace_s = max(of["step_s"]), max(of["pace_s"])
         self._mean_s, self._passed = max(of["mean_s"]), (at, min(of["passed_s"]))
         self.sent = int(max(of["sent"]))  # rounded, but equal at all ranks
@@ -190,6 +198,28 @@ class Learning:
         self._end(at, left_s)
         self.choice = self._choose(left_s)
         self._gap = self._rounds_between_rows(rows.shape[1] * 4 * (self._world - 1))
+
+    def _learn_link(self, call_s: float, most_s: float) -> None:
+        first = not self._calls_s
+        self._calls_s.append(call_s)
+        # A small message arrives with the grain of a clock: it only bounds the time of a byte.
+        least_s = most_s - max(_GRAIN_S, median(self._calls_s) / 4) / max(1, self._latest[0])
+        self._byte_s = most_s if first else min(max(self._byte_s, least_s), most_s)
+
+    def resized(self, sizes: Sequence[int], sent: int) -> None:
+        """Notes that the parameters now have ``sizes``, and that agreeing on them ``sent`` so many bytes."""
+        self._sizes = tuple(sizes)
+        self.sent += sent
+
+    def agree_on_limits(self, most: Callable[[float], float]) -> None:
+        """Finds the last step and the choice of a resumed run; ``most`` gives the maximum over all ranks."""
+        self.limits_are_new, end_s = False, self._limits.end_s
+        left_s = math.inf if end_s is None else -most(self._clock() - end_s)
+        if self._rows:
+            self._end(self.steps, left_s)
+        if self._other_limits:
+            self.sent = int(most(self.sent))
+            self.choice = choose(self._codecs, self._now(left_s), None, self._delay)
 
     def _learn_spread(self, sketches: list[list[float]]) -> None:
         mean = sum(fmean(each) ** 2 for each in zip(*sketches, strict=True))
@@ -202,7 +232,7 @@ class Learning:
     def _rounds_between_rows(self, num_bytes: int) -> int:
         row_s = _CALL_S
         if not self.choice.delay:  # else nobody waits for it
-            row_s += median(self._calls_s) + num_bytes * self._byte_s
+            row_s += median(self._calls_s or [0.0]) + num_bytes * self._byte_s
         round_s = self.choice.every * self._pace_s
         return max(1, min(_MOST_ROUNDS, math.ceil(row_s / max(1e-9, _SHARE * round_s))))
 
@@ -210,7 +240,7 @@ class Learning:
         """Finds the last step that ends before the deadline, with a last message after it."""
         if math.isinf(left_s):
             return
-        last_s = seconds_of(self.choice.codec, sum(self._sizes), self._now(left_s))
+        last_s = seconds_of(self.choice.codec, sum(self._sizes), self._now(left_s)) if self._calls_s else 0.0
         fits = at + math.floor(max(0.0, left_s - last_s) / max(1e-9, self._pace_s))
         self.last = max(self.steps, fits if self._limits.steps is None else min(fits, self._limits.steps))
 
@@ -248,6 +278,7 @@ class Learning:
             credit_nbytes=credit,
             income_nbytes=income,
             spare_s=spare_s,
+            work_s=self._work_s,
         )
 
     def _choose(self, left_s: float = math.inf) -> Choice:
@@ -259,6 +290,8 @@ class Learning:
         return {
             **state,
             "last": self.last,
+            "limits": self._given(),
+            "work_s": [self._own_work_s, self._work_s],
             "passed": list(self._passed),
             "latest": list(self._latest),
             "passed_s": self._clock() - self._started_s,
@@ -267,12 +300,20 @@ class Learning:
             "choice": as_list(self.choice),
         }
 
+    def _given(self) -> list[Any]:
+        """Returns the arguments that a choice depends on, the budget first."""
+        limits = self._limits
+        return [limits.nbytes, limits.period_s, limits.steps, self._delay, *map(str, self._codecs)]
+
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Goes on from a snapshot; limits stay those that were given here."""
         for name in _SAVED:
             setattr(self, name, state[name])
-        if self._limits.end_s is not None:  # until ranks have agreed on another one
-            self.last = state["last"]
+        self.last, given = self._limits.steps, self._given()
+        saved = list(state.get("limits", given))
+        self._other_limits = saved != given
+        self.limits_are_new = self._other_limits or self._limits.end_s is not None
+        self._own_work_s, self._work_s = state.get("work_s", (0.0, 0.0))
         self._passed, self._latest = tuple(state["passed"]), tuple(state["latest"])
         self._left_s = self._clock()
         self._started_s = self._left_s - state["passed_s"]
@@ -280,6 +321,8 @@ class Learning:
         self._calls_s = deque(state["calls_s"], maxlen=_MESSAGES)
         self._speeds = {to_codec(text): Speed(encode_s=a, decode_s=b) for text, a, b in state["speeds"]}
         self.choice = from_list(state["choice"])
+        if saved[:2] != given[:2] and self._limits.period_s is not None:  # a new allowance begins now
+            self.sent, self._passed, self._started_s = 0, (self.steps, 0.0), self._left_s
 
 
 def as_list(choice: Choice) -> list[Any]:
@@ -293,7 +336,7 @@ def from_list(values: Sequence[Any]) -> Choice:
 
 def sketch(changes: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns sums of the elements of ``changes`` with random signs, which are the same at all ranks."""
-    stride = max(1, sum(each.numel() for each in changes) // _SAMPLE)
+    stride = max(1, sum(each.numel() for each in changes) // SKETCH_NUMEL)
     none = torch.zeros(0, dtype=torch.float32, device="cpu")
     some = torch.cat([none, *(each.detach().flatten()[::stride].float().cpu() for each in changes)])
     chance = torch.Generator().manual_seed(0)

@@ -12,15 +12,27 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.local_sgd.outer import averaging
 
-_UNITS = {"": 1.0, "k": 1e3, "M": 1e6, "G": 1e9, "T": 1e12, "Ki": 2.0**10, "Mi": 2.0**20, "Gi": 2.0**30}
+_UNITS = {
+    "": 1.0,
+    "k": 1e3,
+    "K": 1e3,
+    "M": 1e6,
+    "G": 1e9,
+    "T": 1e12,
+    "Ki": 2.0**10,
+    "Mi": 2.0**20,
+    "Gi": 2.0**30,
+}
 _PERIODS_S = {"second": 1.0, "minute": 60.0, "hour": 3600.0, "day": 86400.0, "week": 604800.0}
 _PERIODS_S |= {"s": 1.0, "min": 60.0, "h": 3600.0, "month": 30 * 86400.0}
 _BUDGET = re.compile(
-    r"(?P<number>\d+(?:\.\d*)?|\.\d+)\s*(?P<unit>[kMGT]?|[KMG]i)B"
+    r"(?P<number>\d+(?:\.\d*)?|\.\d+)\s*(?P<unit>[kKMGT]?|[KMG]i)B"
     r"(?:\s*(?:/|an?\s|per\s|each\s|every\s)\s*(?P<period>[a-z]+))?"
 )
+_TIMESTAMP_S = 1e9  # 32 years: a larger deadline is in seconds since 1970
 
 LONGEST = 1024
 """The longest interval that is chosen for learning's sake; a budget may want a longer one."""
@@ -58,10 +70,12 @@ class Limits:
 
 def _end_s(deadline: Any, now_s: float) -> float:
     end = _time_of(deadline, now_s) if isinstance(deadline, str) else deadline
-    if isinstance(end, datetime):
+    if isinstance(end, timedelta):
+        end_s = now_s + end.total_seconds()
+    elif isinstance(end, datetime):
         end_s = end.timestamp()  # without a time zone it is local time
     elif isinstance(end, (int, float)) and not isinstance(end, bool) and math.isfinite(end):
-        end_s = now_s + end
+        end_s = end if end > _TIMESTAMP_S else now_s + end
     else:
         raise ValueError(
             "local_sgd: expected deadline to be seconds from now, a datetime, or a text such as '18:00' or "
@@ -76,7 +90,7 @@ def _time_of(text: str, now_s: float) -> datetime | None:
     """Returns the next time of day, or the date and time, that ``text`` names; None if it does not."""
     for kind in (time_of_day, datetime):
         try:
-            found = kind.fromisoformat(text.strip())
+            found = kind.fromisoformat(re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.strip()))
         except ValueError:
             continue
         if isinstance(found, datetime):
@@ -135,6 +149,26 @@ def check_arguments(
         raise ValueError(
             "local_sgd: every='auto' has an outer step for each codec, which needs feedback; leave "
             "outer_optimizer and feedback out, or pass a number as every"
+        )
+
+
+def check_low_memory(decay: Any, outer_optimizer: Any, feedback: Any, *, atomic: bool) -> None:
+    """Raises ValueError for options that need the vectors which ``low_memory`` does without."""
+    needs = {"decay": decay is not None, "outer_optimizer": outer_optimizer is not None}
+    needs |= {"an ErrorFeedback": not isinstance(feedback, bool), "recovery from lost nodes": atomic}
+    for name, given in needs.items():
+        if given:
+            raise ValueError(f"local_sgd: {name} needs float32 copies of the model; leave low_memory out")
+
+
+def check_low_rank(rank: Any, every: Any, codec: Any) -> None:
+    """Raises ValueError unless factors of ``rank`` can be sent with these arguments."""
+    if isinstance(rank, bool) or not isinstance(rank, int) or not 1 <= rank <= 4096:
+        raise ValueError(f"local_sgd: expected low_rank to be a number from 1 to 4096, got {rank!r}")
+    if every == "auto" or not isinstance(codec, Codec) or isinstance(codec, (*SPARSE, Uncompressed)):
+        raise ValueError(
+            f"local_sgd: low_rank needs a number as every and a dense codec, got every={every!r} and "
+            f"{codec}; pass codec='eden:bits=2', say"
         )
 
 

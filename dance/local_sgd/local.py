@@ -1,4 +1,4 @@
-"""`LocalSGD`: what a rank does between two messages, and the outer step that follows from them.
+"""`LocalSGD`: when ranks send, and what they save.
 
 After H inner steps each rank sends its pseudo-gradient theta_start - theta, compressed. The mean over all
 ranks is the gradient of an outer optimizer, whose step every rank takes from theta_start. That is one
@@ -8,11 +8,9 @@ message per H steps instead of one per step, and a codec makes it smaller.
 from __future__ import annotations
 
 import time
-import warnings
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from copy import deepcopy
-from datetime import datetime
-from itertools import islice
+from datetime import datetime, timedelta
 from typing import Any, Literal
 
 import torch
@@ -20,70 +18,94 @@ import torch.distributed as dist
 
 import dance.distributed as dd
 from dance.base.snapshot import HasRankState, check_group, check_place, rank_and_world, restored, with_whole
-from dance.codecs import DTYPES, SPARSE, Codec
+from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.model_tensors import ModelTensors, Parameters, in_groups, is_frozen
-from dance.distributed.request import one_bundle
-from dance.distributed.same import check_same, codec_in_words
-from dance.distributed.verbs import all_reduce_bundles
-from dance.errors import NonFiniteError
+from dance.distributed.model_tensors import ModelTensors, Parameters, digest
+from dance.distributed.same import GroupGather, check_same, codec_in_words, gather_nbytes
+from dance.local_sgd import checks
+from dance.local_sgd.averager import SAMPLE_NUMEL, Averager, as_codec
 from dance.local_sgd.choice import Choice, candidates
-from dance.local_sgd.learning import Learning, as_list, from_list
-from dance.local_sgd.limits import Limits, check_arguments, check_group_is_ready
-from dance.local_sgd.message import Message, in_parts
-from dance.local_sgd.outer import GROUP_NBYTES, averaging
-from dance.local_sgd.rule import decay_of, rate_of
-from dance.local_sgd.snapshot import reshard
-from dance.local_sgd.vectors import copy, go_on, statistics, vectors
-from dance.plan import adds_again, for_two_hops
+from dance.local_sgd.learning import SKETCH_NUMEL, Learning, as_list, from_list
+from dance.local_sgd.limits import (
+    Limits,
+    check_arguments,
+    check_group_is_ready,
+    check_low_memory,
+    check_low_rank,
+)
+from dance.local_sgd.message import Message
+from dance.local_sgd.model import TrackedModel
+from dance.local_sgd.outer import averaging, is_elementwise, rebind
+from dance.local_sgd.snapshot import VERSION, for_model, upgraded_message
+from dance.local_sgd.vectors import Spans, copy, count, even_parts, pieces_of, sample, whole_parts
 
-# Attributes that `LocalSGD._make_vectors` sets.
-_VECTORS = ("_start_flat", "_start", "_delta", "_buffers_flat", "_buffer_views")
+_REMADE = ("_start_vector", "_room", "_parts")  # attributes that a copy makes anew
 
 
-class LocalSGD(HasRankState):
+class LocalSGD(Averager, HasRankState):
     """Averages a model over the ranks of ``group`` every ``every`` steps.
 
-        local = dance.local_sgd.LocalSGD(model, every=100, codec="int8")
-        for batch in data:
-            ...; optimizer.step()
-            local.step()
+    Example:
+        >>> local = dance.local_sgd.LocalSGD(model, every=20, codec="int8")
+        >>> for batch in data:
+        ...     loss(model, batch).backward(); optimizer.step(); optimizer.zero_grad()
+        ...     local.step()
+        >>> local.sync()
 
-    ``parameters``: a module, ``module.named_parameters()``, or a mapping of names to tensors, in float32,
-    float16 or bfloat16, with equal names and shapes at all ranks. The constructor copies all of them from the
-    group's rank 0 to all ranks, with all buffers of a module. After each `sync` the trained parameters have
-    the same bits at all ranks. Frozen parameters are not sent again; one that is unfrozen later raises
-    ValueError. A module's persistent floating-point buffers (the statistics of batch norm) are averaged,
-    uncompressed and in float32; counters count at each rank.
+    The constructor gives all ranks the parameters and buffers of the group's rank 0, and sends only those
+    that differ. After each `sync` the parameters have the same bits at all ranks. Parameters and persistent
+    floating-point buffers are sent only if they change; buffers are sent uncompressed. Layers may be frozen,
+    unfrozen, replaced, wrapped and loaded at any time. To copy or pickle this object, do so together with
+    the module.
 
-    ``codec``: text, codec or policy, "auto" included, for the pseudo-gradients. ``feedback``: add the
-    encoding errors of a parameter to its next pseudo-gradient; an `ErrorFeedback` is used as it is. A round
-    that is sent uncompressed drops these errors.
+    Args:
+        parameters: A module, ``module.named_parameters()`` or a mapping of names to tensors, with equal names
+            and shapes at all ranks. Trained ones are float32, float16 or bfloat16, on one device.
+        every: Inner steps between two messages. With "auto" the ranks choose the interval, and the delay
+            unless you give one, from the measured link, step time and divergence; the group needs gloo.
+        delay: Inner steps between sending and the outer step, so that no rank waits for the network. The
+            model is sent in ``every // delay`` equal parts, one after another. Ranks then differ until
+            `sync`.
+        codec: Text, codec or policy, "auto" included, for the pseudo-gradients.
+        low_rank: Send each matrix as two factors of this rank, in ``codec``, a dense one such as
+            "eden:bits=2". Every rank sends its factors to all others, so this suits few ranks.
+        sync_codec: The codec of `sync`, which then also sends the residuals in full. By default `sync` is an
+            ordinary message.
+        outer_optimizer: Makes a torch optimizer from a list of float32 tensors, such as `diloco`. By default
+            all ranks go on from the mean; with a sparse codec the step is longer and residuals decay.
+        decay: Factor of the residuals after each round; by default 0.95 for sparse codecs, else 1.
+        feedback: Whether encoding errors are added to the next pseudo-gradient, or the `ErrorFeedback` that
+            does so. A round that is sent uncompressed drops them.
+        low_memory: Keep 2 bytes a parameter instead of 8: the start is bfloat16, and encoding errors stay in
+            each rank's own weights. Ranks then differ until `sync`, whose codec is int8 at least.
+        group: The process group; None for the default one.
+        steps: With ``every="auto"``, the inner steps of the whole run.
+        deadline: With ``every="auto"``, the end of the run: seconds from now, a timedelta, a datetime, or a
+            text such as "18:00".
+        budget: With ``every="auto"``, what a rank may send, the start included: a number of bytes, or a text
+            such as "500 MB" or "2 GB a day".
+        clock: Returns seconds since 1970.
 
-    All ranks go on from the mean of the parameters. With a sparse codec (topk, dgc) the errors are multiplied
-    by 0.95 after each round, or by ``decay``, and the step towards the mean is longer to make up for it.
-    ``outer_optimizer`` replaces this rule: it makes a torch optimizer from a list of float32 tensors, and
-    nothing decays unless ``decay`` is given. `dance.local_sgd.diloco` has Nesterov momentum, which fails with
-    sparse codecs. Memory: two float32 vectors of the model's size (start, pseudo-gradient), one more with
-    momentum, and two more with feedback.
+    Attributes:
+        round: Rounds that have ended.
+        bytes_sent: All that this rank has sent: the start, packets and gloo's framing.
+        raw_bytes: What its outer steps would have sent uncompressed.
+        every, delay, codec: May be set between steps, at all ranks alike.
 
-    ``delay``: inner steps between sending and the outer step, so that nobody waits for the network. With D of
-    them the parameters are divided into every // D parts, which are sent one after another, each once in
-    ``every`` steps; what a rank learns meanwhile is kept. A quarter of ``every`` costs no quality. The ranks'
-    parameters then differ at all times until `sync`: call it before you evaluate the model. Memory: a copy of
-    a part.
-
-    ``every="auto"``: ranks choose the interval while they train, and the delay unless you give one, from the
-    measured link, the time of a step, and how far they pull apart. ``codec="auto"`` then chooses among codecs
-    for every purpose, sparse ones included. Three limits help: ``steps`` is the number of inner steps of the
-    whole run, if it is known; ``deadline`` its end, as seconds from now, a datetime, or a text such as
-    "18:00"; ``budget`` what each rank may send, as a number of bytes or a text such as "500 MB" or "2 GB a
-    day". `done` says when steps or time are over. ``clock`` gives seconds since 1970. A group needs gloo.
-
-    `every` may be set between steps, for example to 1 in a warm-up (post-local SGD, Lin et al. 2020). To copy
-    or pickle it, do so together with the module, whose parameters it changes.
+    Raises:
+        ValueError: For an invalid argument; at all ranks if they differ in settings, names or shapes.
     """
+
+    # Defaults, also for pickles of earlier versions.
+    sync_codec: Any = None
+    _whole_tensors = False  # whether parts hold whole tensors, as in a run that began with version 0.2
+    _checked = _told_unsent = (
+        False  # whether the checks of the first step are done; that of `sync` has warned
+    )
+    _resuming: checks.Resumed | None = None
+    _copied_nbytes = 0  # of tensors that the constructor had to copy
+    _parts: tuple[Any, list[Spans]] = (None, [])  # what they were made for, and the spans of each
 
     def __init__(
         self,
@@ -92,104 +114,95 @@ class LocalSGD(HasRankState):
         every: int | Literal["auto"],
         delay: int | None = None,
         codec: str | Codec | Any = "int8",
+        low_rank: int | None = None,
+        sync_codec: str | Codec | None = None,
         outer_optimizer: Callable[[list[torch.Tensor]], torch.optim.Optimizer] | None = None,
         decay: float | None = None,
         feedback: bool | ErrorFeedback = True,
+        low_memory: bool = False,
         group: dist.ProcessGroup | None = None,
         steps: int | None = None,
-        deadline: float | str | datetime | None = None,
+        deadline: float | str | datetime | timedelta | None = None,
         budget: float | str | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
         limits = Limits.of(steps, deadline, budget, clock())
         check_arguments(every, delay, decay, outer_optimizer, feedback, limits)
+        if low_memory:
+            check_low_memory(decay, outer_optimizer, feedback, atomic=self._atomic)
+        if low_rank is not None:
+            check_low_rank(low_rank, every, as_codec(codec))
         check_group_is_ready(group, automatic=every == "auto")
-        self._model = model = ModelTensors.of("local_sgd", parameters)
-        self._parameters, self._buffers = model.trained, statistics(parameters, model.buffers)
-        for name, each in self._parameters.items():
-            if str(each.dtype).removeprefix("torch.") not in DTYPES or each.device != model.device:
-                raise ValueError(
-                    "local_sgd: expected float32, float16 or bfloat16 on one device, got "
-                    f"{each.dtype} on {each.device} for {name!r}; cast or move it first"
-                )
+        self._model = model = TrackedModel(parameters, ModelTensors.of("local_sgd", parameters))
+        model.check_shards(group)
         self.every, self.delay = 1 if every == "auto" else every, delay or 0
-        self.codec = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
-        if feedback is True:  # residuals fit any codec that a policy may choose
+        self.codec, self.decay, self._low_rank = as_codec(codec), decay, low_rank
+        self.sync_codec = None if sync_codec is None else to_codec(sync_codec)
+        self._low_memory, self._folds = low_memory, low_memory and feedback is True
+        if feedback is True and not low_memory:  # residuals fit any codec that a policy may choose
             feedback = ErrorFeedback(self.codec if isinstance(self.codec, Codec) else "int8")
-        self.feedback = feedback or None
-        if self.feedback is not None:
-            self.feedback.pays_at_once = False
-        self.decay = decay
+            self._owns_feedback = True
+        self.feedback = feedback if isinstance(feedback, ErrorFeedback) else None
         # Ranks that differ in these would wait for each other, or go on from different means.
         settings = {"every": every, "delay": delay, "codec": codec_in_words(self.codec), "decay": decay}
         settings["outer_optimizer"] = "given" if outer_optimizer else "left out"
-        settings["feedback"] = str(self.feedback is not None)
+        settings |= {"feedback": str(bool(feedback)), "low_memory": str(low_memory)}
+        settings |= {"sync_codec": str(self.sync_codec), "low_rank": low_rank}
         settings |= {"steps": steps, "deadline": str(deadline is not None), "budget": budget}
         codecs = candidates(codec) if every == "auto" else ()
-        self.round = 0  # outer steps taken
-        self.bytes_sent = 0
-        self.raw_bytes = 0  # that outer steps would have sent uncompressed
-        self._since = 0  # inner steps of this round
+        self.round = self.bytes_sent = self.raw_bytes = self._since = 0
         self._message: Message | None = None  # that is still on its way
-        self._parts: tuple[int, list[list[str]]] = (0, [])  # how many were asked for, and names of each
-        self._skipped = False  # whether the outer optimizer skipped its last step
-        self._group = group
-        start_s = clock()
-        with model.inference_mode():
+        self._trained, self._group = set(), group
+        self._has_ddp = checks.check_ddp((each for _, each in model.modules()), model.trained.values(), group)
+        with self._inference_mode():
             self._begin(settings)
-            copied_s = clock() - start_s
-            self._make_vectors()
-            copy(self._start, self._parameters)
-        self._trained: set[str] = set()  # since the last outer step; frozen parameters stay as they are
-        self._freezes = any(each.requires_grad for each in self._parameters.values())
+            model.agree_on_all()
+            self._make_start(model.weights())
         self._has_rule = outer_optimizer is None
         self._make_outer = outer_optimizer or averaging
         self.outer_optimizer = self._make_outer(list(self._start.values()))
-        self._warned = False
         if isinstance(self.codec, Codec):
             self._check_momentum(self.codec)
         self._learning: Learning | None = None
         if every == "auto":
-            sizes = [each.numel() for each in self._parameters.values()]
-            world = dist.get_world_size(group)
-            self._learning = Learning(sizes, world, codecs, delay, limits, clock, copied_s)
+            sizes, world = [each.numel() for each in self._start.values()], dist.get_world_size(group)
+            sent = int(self._most(self.bytes_sent)) if budget is not None else self.bytes_sent
+            self._learning = Learning(sizes, world, codecs, delay, limits, clock, None, sent=sent)
             self._follow(self._learning.choice)
 
     def _begin(self, settings: Mapping[str, Any]) -> None:
-        """Compares the settings of all ranks, and copies the model of the first one."""
-        check_same("local_sgd", settings, self._group)
-        model = self._model
-        model.synchronize(model.trained, model.frozen, model.buffers, group=self._group)
+        """Compares the settings of all ranks, and copies what differs from the model of the first one."""
+        self.bytes_sent += check_same("local_sgd", settings, self._group)
+        model = self._model.tensors()
+        compared, self._copied_nbytes = model.synchronize(
+            model.trained, model.frozen, model.buffers, group=self._group
+        )
+        self.bytes_sent += compared + self._copied_nbytes
 
-    def __getstate__(self) -> dict[str, Any]:
-        check_group(self._group, "local_sgd")
-        rest = {name: value for name, value in vars(self).items() if name not in _VECTORS}
-        start = {name: each.clone() for name, each in self._start.items()}
-        outer = deepcopy(self.outer_optimizer.state_dict())
-        return {**rest, "_start": start, "outer_optimizer": outer, "_message": self._saved_message()}
-
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(state)
-        self._make_vectors()
-        copy(self._start, state["_start"])
-        self.outer_optimizer = self._make_outer(list(self._start.values()))
-        self.outer_optimizer.load_state_dict(state["outer_optimizer"])
-        self._load_message(state["_message"])
-
-    def _make_vectors(self) -> None:
-        device = self._model.device
-        self._start_flat, self._start = vectors(self._parameters, device)
-        _, self._delta = vectors(self._parameters, device)
-        self._buffers_flat, self._buffer_views = vectors(self._buffers, device)
+    def _most(self, value: float) -> float:
+        """Returns the largest ``value`` of all ranks."""
+        gather = GroupGather(self._group, torch.device("cpu"))
+        most = float(gather(torch.tensor([value], dtype=torch.float64, device="cpu")).max())
+        self.bytes_sent += gather.bytes_sent
+        return most
 
     def step(self) -> bool:
         """Counts an inner step, and sends and takes outer steps when they are due.
 
-        Returns True after every ``every`` steps, when a round ends: without a delay an outer step was taken.
+        Returns:
+            True after every ``every`` steps, when a round ends; without a delay an outer step was then taken.
+
+        Raises:
+            NonFiniteError: At all ranks, if any rank's weights were not finite; nothing has changed.
+            ValueError: At all ranks, if they were resumed from different rounds or hold different layers.
         """
         if self._learning is None:
             return self._step()
         self._learning.entered()
+        if self._learning.limits_are_new:
+            self._receive()
+            self._learning.agree_on_limits(self._most)
+            self._follow(self._learning.choice)
         ended = self._step()
         self._learning.left()
         return ended
@@ -200,7 +213,7 @@ class LocalSGD(HasRankState):
         return self._learning is not None and self._learning.is_over
 
     def _step(self) -> bool:
-        self._note_trained()
+        self._look()
         if self._message is not None:
             self._message.steps -= 1
             if self._message.steps <= 0:
@@ -213,22 +226,69 @@ class LocalSGD(HasRankState):
         if self.delay:
             self._end_round()
         else:
-            self.sync()
+            self._synchronize(None)
         return True
 
-    def sync(self) -> None:
-        """Takes the outer step now, for example at the end of training. All ranks call it.
-
-        Changes the parameters, and the buffers of a module, in place. With a delay it first takes the outer
-        step of what is on its way. If a pseudo-gradient is not finite at any rank and the codec compresses,
-        all ranks raise NonFiniteError; parameters and residuals are unchanged.
-        """
-        self._receive()
-        self._note_trained()
-        with self._model.inference_mode():
-            self._land(
-                self._send([name for name in self._parameters if name in self._trained], self._buffers)
+    def _look(self) -> None:
+        """Notes which parameters an inner step may have changed; the first time, checks how they are used."""
+        self._trained.update(self._model.active())
+        if self._checked:
+            return
+        self._checked, resuming, self._resuming = True, self._resuming, None
+        if not getattr(self, "_has_ddp", False):
+            self._has_ddp = checks.check_ddp(
+                checks.all_ddp_modules(), self._model.trained.values(), self._group
             )
+        if resuming is not None:
+            resuming.check(self._model.loaded, self._sample_weights())
+        elif not self.round and not self._since and not self._model.loaded and str(self.codec) != "none":
+            checks.check_first_step(self._origin, self._sample_weights())
+
+    def _sample_weights(self) -> torch.Tensor:
+        weights = self._model.weights()
+        return sample(pieces_of(weights, {k: (0, v.numel()) for k, v in weights.items()}), SAMPLE_NUMEL)
+
+    def sync(self) -> None:
+        """Ends the round now and makes the model equal at all ranks; all ranks call it.
+
+        Call it before you evaluate, export or save one model for all ranks, and at the end of training. It
+        changes parameters and buffers in place, and warns once if much of what was learned is still unsent.
+
+        Raises:
+            NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
+        """
+        self._look()
+        codec = self.sync_codec
+        if codec is None and self._folds:  # what this message leaves out is lost
+            int8, numel = to_codec("int8"), count(self._start_vector.spans)
+            finer = isinstance(self.codec, Codec) and self.codec.packet_nbytes(numel) > int8.packet_nbytes(
+                numel
+            )
+            codec = self.codec if finer else int8
+        if codec is not None and self.feedback is not None:
+            self._receive()
+            self._trained.update(filter(self.feedback.has_residual, self._start))
+        self._synchronize(codec)
+        feedback = self.feedback
+        if codec is None and not self._told_unsent and feedback and feedback.has_any_residual(self._start):
+            device = next(each.device for each in map(feedback.residual, self._start) if each is not None)
+            residuals = self._sample(self._residuals(feedback, device)[0])
+            self._told_unsent = checks.check_unsent(
+                self._origin - self._sample(self._start_vector), residuals
+            )
+
+    @property
+    def in_sync(self) -> bool:
+        """Whether all ranks hold the same model, as after `sync`; the same at all ranks."""
+        return not self._since and self._message is None and not (self._folds and self._folded)
+
+    _folded = False  # whether weights hold encoding errors
+
+    def _synchronize(self, codec: Codec | None) -> None:
+        """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
+        self._receive()
+        self._exchange(codec)
+        self._folded = codec is None
         self._end_round()
         if self._learning is not None:
             self._learning.left()
@@ -237,108 +297,98 @@ class LocalSGD(HasRankState):
         self.round += 1
         self._since = 0
 
+    def _exchange(self, codec: Codec | None, *, refused: bool = False) -> None:
+        """Sends the whole model and takes its outer step; first realigns the ranks if they ``refused``."""
+        with self._inference_mode():
+            if not refused:
+                message = self._send_measured(self._start_vector.spans, buffers=True, codec=codec)
+                self._land(message)
+                if not message.refused:
+                    self._learn(message, measures=codec is None)
+                    return
+            before = self.bytes_sent
+            self._realign()
+            message = self._send(self._start_vector.spans, buffers=True, codec=codec)
+            self._land(message)
+        if message.refused:
+            raise ValueError(
+                "local_sgd: the ranks are about to send with different codecs; set codec, every and delay "
+                "alike at all ranks, and call step and sync at all of them"
+            )
+        if self._learning is not None:
+            self._learning.resized([each.numel() for each in self._start.values()], self.bytes_sent - before)
+
     def _send_part(self) -> None:
         """Sends the part of the parameters that is due after this step, if there is one."""
-        count = max(1, self.every // self.delay)
-        due = self._since * count // self.every
-        if not (self._since - 1) * count // self.every < due <= count:
+        most = max(1, self.every // self.delay)
+        due = self._since * most // self.every
+        if not (self._since - 1) * most // self.every < due <= most:
             return
-        if self._parts[0] != count:
-            sizes = {name: each.numel() for name, each in self._parameters.items()}
-            self._parts = count, in_parts(sizes, count)
-        parts = self._parts[1]
-        names = [name for name in parts[due - 1] if name in self._trained] if due <= len(parts) else []
-        buffers = self._buffers if due == count else {}
-        if names or buffers:
-            self._receive()  # which is still on its way if every or delay was made smaller
-            with self._model.inference_mode():
-                self._message = self._send(names, buffers, self.delay)
+        if due > len(self._divided(most)) and due < most:
+            return
+        self._receive()  # which is still on its way if every or delay was made smaller
+        parts = self._divided(most)
+        with self._inference_mode():
+            part = parts[due - 1] if due <= len(parts) else {}
+            self._message = self._send_measured(part, buffers=due == most, delay=self.delay)
+        self._folded = True
+
+    def _divided(self, most: int) -> list[Spans]:
+        # Other outer optimizers than `OuterSGD` may need whole tensors.
+        divide = (
+            even_parts if is_elementwise(self.outer_optimizer) and not self._whole_tensors else whole_parts
+        )
+        key = most, divide, self._start_vector.spans
+        if self._parts[0] != key:
+            self._parts = key, divide(self._start_vector.spans, most)
+        return self._parts[1]
 
     def _receive(self) -> None:
         """Takes the outer step of the message on its way, if there is one."""
         message, self._message = self._message, None
-        if message is not None:
-            with self._model.inference_mode():
-                self._land(message)
-                if self._skipped and self.feedback is not None:
-                    self.feedback.forget_step()
+        if message is None:
+            return
+        with self._inference_mode():
+            self._land(message)
+        if message.refused:
+            self._exchange(None, refused=True)
+            return
+        if self._skipped and self.feedback is not None:
+            self.feedback.forget_step()
+        self._learn(message, measures=True)
 
-    def _send(self, names: Sequence[str], buffers: Mapping[str, torch.Tensor], steps: int = 0) -> Message:
-        """Starts to average the pseudo-gradients of ``names``, and ``buffers``, which are all or none.
-
-        The result lands after ``steps``.
-        """
-        if self.feedback is not None:
-            self.feedback.begin_step()
-        works = []
-        if buffers:
-            copy(self._buffer_views, buffers)
-            works.append(self._average([self._buffers_flat], [None], "none", None))
-        deltas = [self._delta[name] for name in names]
-        with torch.no_grad():
-            copy(dict(zip(names, deltas, strict=True)), self._parameters)
-            left = iter(names)
-            for some in in_groups(deltas, GROUP_NBYTES):
-                # The parameter started from these values, rounded to its dtype.
-                starts = [
-                    self._start[name].to(self._parameters[name].dtype) for name in islice(left, len(some))
-                ]
-                torch._foreach_neg_(some)
-                torch._foreach_add_(some, starts)
-        rows, at = None, 0
-        if deltas and self._learning is not None and self._learning.wants_row():
-            row, at = self._learning.row(deltas), self._learning.steps
-            rows = torch.empty(dist.get_world_size(self._group), len(row), dtype=torch.float32, device="cpu")
-            gathering = dd.all_gather_into_tensor(rows, row, self._group, async_op=True)
-            assert gathering is not None
-            works.append(gathering)
-        if deltas:
-            works.append(self._average(deltas, names, self.codec, self.feedback))
-        self._trained.difference_update(names)
-        kept = {name: self._parameters[name].detach().clone() for name in names} if steps else {}
-        buffers = {name: each.clone() for name, each in buffers.items()}
-        return Message(
-            names, works, late=steps > 0, steps=steps, before=kept, buffers=buffers, rows=rows, at=at
+    def _send_measured(self, part: Spans, **options: Any) -> Message:
+        """Does `_send`; in an automatic run the ranks' measurements go along now and then."""
+        learning = self._learning
+        if learning is None or not part or not learning.wants_row():
+            return self._send(part, **options)
+        weights, world = self._model.weights(), dist.get_world_size(self._group)
+        known = {name: span for name, span in part.items() if self._fits(weights[name], name)}
+        samples = (
+            sample(each, SKETCH_NUMEL)
+            for each in (self._start_vector.pieces(known), pieces_of(weights, known))
         )
+        row = learning.row([torch.sub(*samples).nan_to_num_(0.0, 0.0, 0.0)])
+        rows = torch.empty(world, len(row), dtype=torch.float32, device="cpu")
+        gathering = dd.all_gather_into_tensor(rows, row, self._group, async_op=True)
+        assert gathering is not None
+        message = self._send(part, **options)
+        message.works, message.rows, message.at = [gathering, *message.works], rows, learning.steps
+        message.bytes_sent += gather_nbytes(0, world)
+        return message
 
-    def _land(self, message: Message) -> None:
-        """Waits for the means of ``message`` and takes the outer step of its parameters."""
-        try:
-            message.wait()
-        except NonFiniteError:
-            self._trained.update(message.names)
-            if self.feedback is not None:
-                self.feedback.forget_step()
-            raise
-        self.bytes_sent += message.bytes_sent
-        self.raw_bytes += message.raw_bytes
-        for names, codec in message.codecs:
-            self._follow_rule(names, codec)
-        for name in message.names:
-            self._start[name].grad = self._delta[name]
-        counted = not self._start_flat.is_inference()
-        version = self._start_flat._version if counted else 0
-        self.outer_optimizer.step()
-        self._skipped = counted and self._start_flat._version == version
-        for start in self._start.values():
-            start.grad = None
-        before = message.before if message.late else None
-        go_on(self._parameters, {name: self._start[name] for name in message.names}, before)
-        means = {name: self._buffer_views[name] for name in message.buffers}
-        go_on(self._buffers, means, message.buffers if message.late else None)
-        if self._learning is not None:
-            self._learn(self._learning, message)
-
-    def _learn(self, learning: Learning, message: Message) -> None:
+    def _learn(self, message: Message, *, measures: bool) -> None:
         """Learns from a message that has landed, and changes to the best choice when a round allows it."""
+        learning = self._learning
+        if learning is None:
+            return
         if message.rows is not None:
             learning.learn(message.rows, message.at)
-        numel = sum(self._parameters[name].numel() for name in message.names)
-        assert isinstance(self.codec, Codec)
-        learning.arrived(self.codec, numel, message)
+        learning.arrived(to_codec(self.codec), count(message.spans) if measures else 0, message)
         # All parts of a round are sent equally often, unless the next one is far off.
-        sent = self._since * len(self._parts[1]) // self.every if message.late else 0
-        if not 0 < sent < len(self._parts[1]) or 4 * learning.choice.every <= self.every:
+        late = message.update is not None and message.update.before is not None and self.delay > 0
+        parts = len(self._divided(max(1, self.every // self.delay))) if late else 0
+        if not 0 < self._since * parts // self.every < parts or 4 * learning.choice.every <= self.every:
             self._follow(learning.choice)
 
     def _follow(self, choice: Choice) -> None:
@@ -347,97 +397,53 @@ class LocalSGD(HasRankState):
         if before == (choice.codec, choice.every, choice.delay):
             return
         if isinstance(before[0], SPARSE) and not isinstance(choice.codec, SPARSE) and self.feedback:
-            # A finer codec would pay out at once what sparse ones owe.
-            for name in self._parameters:
+            # A finer codec would apply at once what sparse ones have left out, which undoes progress.
+            for name in self._start:
                 if (residual := self.feedback.residual(name)) is not None:
                     residual.zero_()
         self.codec, self.every, self.delay = choice.codec, choice.every, choice.delay
         self._since = 0
 
-    def _follow_rule(self, names: Sequence[str], codec: Codec) -> None:
-        """Multiplies the means of ``names`` by the rate of their codec, and what it left by the decay."""
-        self._check_momentum(codec)
-        ruled = self._is_ruled()
-        decay = self.decay if self.decay is not None else decay_of(codec) if ruled else 1.0
-        rate = self._rate(codec, decay) if ruled else 1.0
-        with torch.no_grad():
-            if rate != 1.0:
-                torch._foreach_mul_([self._delta[name] for name in names], rate)
-            if decay != 1.0 and self.feedback is not None:
-                torch._foreach_mul_([self.feedback.residual(name) for name in names], decay)
-
-    def _is_ruled(self) -> bool:
-        """Returns whether decay and rate follow from the codec; an older snapshot may bring a momentum."""
-        return self._has_rule and self.feedback is not None and not self._has_momentum()
-
-    def _rate(self, codec: Codec, decay: float) -> float:
-        world = dist.get_world_size(self._group)
-        if adds_again(codec, world) and "cpu:gloo" in dist.get_backend_config(self._group):
-            return rate_of(for_two_hops(codec, world), decay, hops=2)
-        return rate_of(codec, decay, hops=1)
-
-    def _has_momentum(self) -> bool:
-        return any(group.get("momentum") for group in self.outer_optimizer.param_groups)
-
-    def _check_momentum(self, codec: Codec) -> None:
-        """Warns once if ``codec`` is a sparse one and the outer optimizer has momentum."""
-        if self._has_momentum() and isinstance(codec, SPARSE) and not self._warned:
-            self._warned = True
-            warnings.warn(
-                f"local_sgd: {codec} sends what it left out many rounds later, and an outer momentum repeats "
-                "it: training gets worse or diverges; leave outer_optimizer out, or take a dense codec",
-                stacklevel=3,
-            )
-
-    def _note_trained(self) -> None:
-        """Notes the parameters that an inner step may have changed."""
-        self._model.check_frozen()
-        if len(self._trained) < len(self._parameters):
-            self._trained.update(
-                name for name, each in self._parameters.items() if not (self._freezes and is_frozen(each))
-            )
-
     def forget_step(self, applied: float = 0.0) -> None:
         """Takes back what the last outer step added to the residuals, if your outer optimizer skipped it.
 
-        Call it after `sync` or `step`, at all ranks. ``applied`` is the factor of a pseudo-gradient that was
-        clipped. After an inner step this does nothing: inner steps change no residual. With a delay a skipped
-        step is forgotten without a call.
+        Call it after `sync` or `step`, at all ranks. After an inner step it does nothing, because inner steps
+        change no residual. With a delay a skipped step is forgotten without a call.
+
+        Args:
+            applied: The factor of a pseudo-gradient that was clipped.
         """
         landed = not self._since and self._message is None
         if self.feedback is not None and landed and (self._skipped or applied):
             self.feedback.forget_step(applied)
 
-    def _average(
-        self,
-        tensors: Sequence[torch.Tensor],
-        keys: Sequence[str | None],
-        codec: Any,
-        feedback: ErrorFeedback | None,
-    ) -> dd.Work:
-        bundles = [one_bundle(each, codec, key) for each, key in zip(tensors, keys, strict=True)]
-        options = self._group, True, feedback, 0, self.round, "raise"
-        work = all_reduce_bundles(bundles, dist.ReduceOp.AVG, *options, two_hops=self._is_ruled())
-        assert work is not None
-        return work
-
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of this rank: counters, start of the round, outer optimizer and residuals.
 
         The module, the inner optimizer and a policy have their own. Residuals differ between ranks, so every
-        rank saves its own snapshot, or all call `full_state_dict`. Waits for what is on its way.
+        rank saves its own snapshot, or all call `full_state_dict`. Waits for the message on its way.
         """
+        if self._resuming is None:
+            weights = {"digests": self._digests(), "sample": self._sample_weights()}
+        else:  # no step was taken since a snapshot was loaded
+            weights = {"digests": dict(self._resuming.saved), "sample": self._resuming.saved_sample.clone()}
         state = {
+            "version": VERSION,
+            "message": None if self._message is None else self._message.state_dict(),  # first: it waits
             "round": self.round,
             "since": self._since,
             "trained": sorted(self._trained),
+            "frozen": [*self._model.frozen],
             "bytes_sent": self.bytes_sent,
             "raw_bytes": self.raw_bytes,
             "start": {name: start.clone() for name, start in self._start.items()},
+            "origin": self._origin.clone(),
+            "weights": weights,
+            "whole_tensors": self._whole_tensors,
+            "folded": self._folded,
             "outer_optimizer": deepcopy(self.outer_optimizer.state_dict()),
             "rank": dist.get_rank(self._group),
             "world": dist.get_world_size(self._group),
-            "message": self._saved_message(),  # waits for it, and with that for its residuals
             "feedback": None if self.feedback is None else restored(self.feedback.state_dict()),
         }
         if self._learning is not None:
@@ -445,27 +451,8 @@ class LocalSGD(HasRankState):
             state["learning"] = {**self._learning.state_dict(), "used": as_list(used)}
         return with_whole(state)
 
-    def _saved_message(self) -> dict[str, Any] | None:
-        """Waits for the message on its way and returns it with its means, which are not applied yet."""
-        message = self._message
-        if message is None:
-            return None
-        try:
-            message.wait()
-        except NonFiniteError:  # the step in which it lands raises it
-            if self.feedback is not None:
-                self.feedback.forget_step()
-        means = {name: self._delta[name].clone() for name in message.names}
-        buffers = {name: self._buffer_views[name].clone() for name in message.buffers}
-        return {"sent": message.state_dict(), "means": means, "buffers": buffers}
-
-    def _load_message(self, state: Mapping[str, Any] | None) -> None:
-        self._message = None if state is None else Message.of(state["sent"])
-        if state is not None:
-            if self.feedback is not None:
-                self.feedback.begin_step()
-            copy({name: self._delta[name] for name in state["means"]}, state["means"])
-            copy({name: self._buffer_views[name] for name in state["buffers"]}, state["buffers"])
+    def _digests(self) -> dict[str, int]:
+        return {name: digest(each) for name, each in self._model.weights().items()}
 
     def _state_group(self) -> dist.ProcessGroup | None:
         return self._group
@@ -473,37 +460,79 @@ class LocalSGD(HasRankState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot. With those of module and inner optimizer the run continues with equal bits.
 
-        Raises ValueError, with nothing changed, for other parameters, for residuals of another rank or world
-        size (see `reshard`), and for residuals without feedback.
+        Limits given to the constructor override those of the snapshot. The first step warns if the module
+        does not hold this rank's weights, and the first message raises ValueError if ranks have loaded
+        different rounds.
+
+        Raises:
+            ValueError: With nothing changed, for other parameters, for residuals of another rank or world
+                size (see `reshard`), and for residuals without feedback.
         """
-        if isinstance(state, Mapping):
-            if "ranks" in state:
-                state = reshard(state["ranks"], *rank_and_world(self._group))
-            state = restored(state)
-        if not isinstance(state, Mapping) or not {"start", "rank", "world", "feedback"} <= state.keys():
-            raise ValueError("local_sgd: expected what state_dict or reshard gave")
-        shapes = [(name, each.shape) for name, each in self._start.items()]
-        if [(name, each.shape) for name, each in state["start"].items()] != shapes:
-            raise ValueError(
-                "local_sgd: the state is of other parameters; make LocalSGD with the names and shapes "
-                "that it was saved with"
-            )
+        model = self._model
+        model.survey(buffers=False)  # finds tensors that were loaded with assign=True
+        state, trained = for_model(state, model, rank_and_world(self._group))
         if self.feedback is None and state["feedback"] is not None:
             raise ValueError(
-                "local_sgd: the state holds residuals; pass feedback=True, or drop state['feedback']"
+                "local_sgd: the state holds residuals; pass feedback=True and low_memory=False, or drop "
+                "state['feedback']"
             )
-        self._saved_message()  # its residuals must not change any more
+        if self._message is not None:
+            self._message.wait()  # its residuals must not change any more
         if self.feedback is not None and state["feedback"] is not None:
             saved, here = (state["rank"], state["world"]), rank_and_world(self._group)
             check_place(saved, here, "local_sgd", "dance.local_sgd.reshard")
             self.feedback.load_state_dict(state["feedback"])
-        self.outer_optimizer.load_state_dict(state["outer_optimizer"])
-        copy(self._start, state["start"])
+        with self._inference_mode():
+            if trained.keys() != model.trained.keys():  # layers were unfrozen, before or after it was saved
+                model.retrack(trained)
+                self._make_start(state["start"])
+                rebind(self.outer_optimizer, {}, self._start)
+            copy(self._start, state["start"])
+            self.outer_optimizer.load_state_dict(state["outer_optimizer"])
+            self._load_message(state.get("message"))
         self.round, self._since = int(state["round"]), int(state["since"])
         self._trained = set(state.get("trained", ()))
-        self.bytes_sent, self.raw_bytes = int(state["bytes_sent"]), int(state["raw_bytes"])
+        self.bytes_sent, self.raw_bytes = (
+            int(state["bytes_sent"]) + self._copied_nbytes,
+            int(state["raw_bytes"]),
+        )
+        self._origin = state["origin"].cpu() if "origin" in state else self._sample(self._start_vector)
+        self._whole_tensors, self._folded = state.get("whole_tensors", True), state.get("folded", False)
+        self._resumed = digest(self._start_vector.values) + self._since
+        weights = state.get("weights") or {"digests": {}, "sample": self._origin}
+        self._resuming = checks.Resumed(
+            weights["digests"], weights["sample"].cpu(), self._digests(), self._sample_weights()
+        )
+        self._checked, model.loaded = False, {}
         if self._learning is not None and "learning" in state:
             self._learning.load_state_dict(state["learning"])
+            self._learning.sent += self._copied_nbytes
             used = from_list(state["learning"]["used"])
             self.codec, self.every, self.delay = used.codec, used.every, used.delay
-        self._load_message(state.get("message"))
+        self._copied_nbytes = 0
+
+    def _load_message(self, state: Mapping[str, Any] | None) -> None:
+        if state is not None and "spans" not in state["sent"]:
+            state = upgraded_message(state, self._rule, self.feedback)
+        self._message = None if state is None else Message.of(state, self._update())
+        if state is not None and self.feedback is not None:
+            self.feedback.begin_step()
+
+    def __getstate__(self) -> dict[str, Any]:
+        check_group(self._group, "local_sgd")
+        message = None if self._message is None else self._message.state_dict()
+        rest = {name: value for name, value in vars(self).items() if name not in _REMADE}
+        start = {name: each.clone() for name, each in self._start.items()}
+        outer = deepcopy(self.outer_optimizer.state_dict())
+        return {**rest, "_start": start, "outer_optimizer": outer, "_message": message}
+
+    def __setstate__(self, state: Mapping[str, Any]) -> None:
+        vars(self).update({name: value for name, value in state.items() if name not in _REMADE})
+        if isinstance(state["_model"], ModelTensors):  # of version 0.2, which did not keep the module
+            self._model = TrackedModel((), state["_model"], vars(self).pop("_buffers"))
+            self._whole_tensors = self._checked = True
+        self._make_start(state["_start"])
+        self._origin = state.get("_origin", self._origin)
+        self.outer_optimizer = self._make_outer(list(self._start.values()))
+        self.outer_optimizer.load_state_dict(state["outer_optimizer"])
+        self._load_message(state["_message"])

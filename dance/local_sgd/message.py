@@ -9,93 +9,93 @@ from typing import Any
 import torch
 
 import dance.distributed as dd
-from dance.codecs import Codec
-from dance.codecs import codec as to_codec
+from dance.distributed.streamed import NotesDifferError
 from dance.distributed.work import capture_exception
 from dance.errors import NonFiniteError
+from dance.local_sgd.update import Update
+from dance.local_sgd.vectors import Spans, Vector, whole
+
+_NUMBERS = ("steps", "failed", "refused", "bytes_sent", "raw_bytes", "at", "seconds", "wire_s", "work_s")
 
 
 @dataclass
 class Message:
-    """Pseudo-gradients of the parameters ``names``, and buffers, which ``works`` replace by their means.
+    """Pseudo-gradients of ``spans`` of the parameters, and buffers, which ``works`` average.
 
-    ``late``: inner steps are taken until it lands, of which ``steps`` are left. ``before`` and ``buffers``
-    are copies of what was sent; ``before`` is empty if the ranks wait for the means. ``codecs``: those of a
-    compressed call, with the names that were sent so. ``failed``: why there are no means. ``rows``: figures
-    of all ranks after step ``at``. ``seconds``: how long the pseudo-gradients took, ``wire_s`` how long they
-    were on the wire (None: not known).
+    Attributes:
+        steps: Inner steps until it lands.
+        buffers: Copies of the buffers that were sent; ``buffer_means`` takes their means.
+        frozen: Frozen parameters that all ranks have changed alike, if the message is not refused.
+        failed: Why there are no means, if weights were not finite.
+        refused: Whether there are none because the ranks' notes differed.
+        rows: Measurements of all ranks after step ``at``, for automatic choices.
+        seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
+        work_s: Time of the arithmetic around the codec.
     """
 
-    names: Sequence[str]
+    spans: Spans
+    update: Update | None = None
     works: Sequence[dd.Work] = ()
-    late: bool = False
     steps: int = 0
-    before: dict[str, torch.Tensor] = field(default_factory=dict)
     buffers: dict[str, torch.Tensor] = field(default_factory=dict)
-    codecs: Sequence[tuple[Sequence[str], Codec]] = ()
+    buffer_means: Vector | None = None
+    frozen: Sequence[str] = ()
     failed: str = ""
+    refused: bool = False
     bytes_sent: int = 0
     raw_bytes: int = 0
     rows: torch.Tensor | None = None
     at: int = 0
     seconds: float = 0.0
     wire_s: float | None = None
+    work_s: float = 0.0
 
     def wait(self) -> None:
-        """Waits for the means. Raises NonFiniteError, at all ranks, if any rank's input was not finite."""
+        """Waits until the message has arrived, has failed or was refused."""
         for work in self.works:
             error = capture_exception(work.wait)
             if isinstance(error, NonFiniteError):
                 self.failed = str(error)
+            elif isinstance(error, NotesDifferError):
+                self.refused = True
             elif error is not None:
                 raise error
         for work in self.works:
             stats = work.stats()
-            self.bytes_sent += stats.bytes_sent
-            self.raw_bytes += stats.raw_bytes
-            if stats.algorithm != "direct":
-                self.codecs = work.codecs
+            self.bytes_sent += stats.bytes_sent + stats.framing_bytes
+            self.raw_bytes += 0 if self.failed or self.refused else stats.raw_bytes
             self.seconds, self.wire_s = stats.seconds, stats.wire_s  # of the last, the pseudo-gradients
+        if self.works and self.update is not None:
+            self.work_s = sum(self.update.seconds)
         self.works = ()
-        if self.failed:
-            raise NonFiniteError(self.failed)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns everything but the means, which must have arrived."""
-        kept = ("late", "steps", "failed", "bytes_sent", "raw_bytes", "at", "seconds", "wire_s")
-        return {
-            **{name: getattr(self, name) for name in kept},
+        """Waits for the message and returns it, with the means that are not applied yet."""
+        self.wait()
+        assert self.update is not None
+        sent = {
+            **{name: getattr(self, name) for name in _NUMBERS},
+            "spans": {name: list(span) for name, span in self.spans.items()},
+            "infinite": self.update.infinite,
             "rows": None if self.rows is None else self.rows.clone(),
-            "names": list(self.names),
-            "before": {name: each.clone() for name, each in self.before.items()},
+            "before": _copies(self.update.before),
             "buffers": {name: each.clone() for name, each in self.buffers.items()},
-            "codecs": [[list(names), str(codec)] for names, codec in self.codecs],
         }
+        return {"sent": sent, "means": _copies(self.update.means), "buffers": _copies(self.buffer_means)}
 
     @classmethod
-    def of(cls, state: Mapping[str, Any]) -> Message:
-        """Returns the message that `state_dict` described."""
-        codecs = [(names, to_codec(text)) for names, text in state["codecs"]]
-        copies = {kind: {k: v.clone() for k, v in state[kind].items()} for kind in ("before", "buffers")}
-        return cls(**{**state, **copies, "codecs": codecs})
+    def of(cls, state: Mapping[str, Any], update: Update) -> Message:
+        """Returns the message that `state_dict` described, and gives ``update`` its vectors."""
+        sent, device = state["sent"], update.start.values.device
+        spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
+        update.before = Vector.of(spans, sent["before"], device)
+        update.means = Vector.of(spans, state["means"], device) if state["means"] else None
+        update.infinite = sent["infinite"]
+        buffers = {name: each.to(device, copy=True) for name, each in sent["buffers"].items()}
+        means = Vector.of(whole(buffers), state["buffers"], device) if buffers else None
+        numbers = {name: sent[name] for name in _NUMBERS}
+        return cls(spans, update, buffers=buffers, buffer_means=means, rows=sent["rows"], **numbers)
 
 
-def in_parts(sizes: Mapping[str, int], most: int) -> list[list[str]]:
-    """Divides names, in their order, into at most ``most`` parts, the largest of them as small as can be."""
-    low, high = max(sizes.values()), sum(sizes.values())
-    while low < high:
-        middle = (low + high) // 2
-        low, high = (low, middle) if len(_filled(sizes, middle)) <= most else (middle + 1, high)
-    return _filled(sizes, low)
-
-
-def _filled(sizes: Mapping[str, int], limit: int) -> list[list[str]]:
-    parts: list[list[str]] = [[]]
-    total = 0
-    for name, size in sizes.items():
-        if parts[-1] and total + size > limit:
-            parts.append([])
-            total = 0
-        parts[-1].append(name)
-        total += size
-    return parts
+def _copies(vector: Vector | None) -> dict[str, torch.Tensor]:
+    return {} if vector is None else {name: each.clone() for name, each in vector.by_name().items()}

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
+from typing import Any, TypeGuard
 
 import torch
 
@@ -37,20 +38,52 @@ class OuterSGD(torch.optim.Optimizer):
         """Changes the parameters that have a gradient, in place."""
         assert closure is None
         for group in self.param_groups:
-            lr, momentum = group["lr"], group["momentum"]
             for some in in_groups((each for each in group["params"] if each.grad is not None), GROUP_NBYTES):
-                gradients = updates = [each.grad for each in some if each.grad is not None]
-                if momentum:
-                    for each in some:
-                        if "momentum_buffer" not in self.state[each]:
-                            self.state[each]["momentum_buffer"] = torch.zeros_like(each)
-                    updates = [self.state[each]["momentum_buffer"] for each in some]
-                    torch._foreach_mul_(updates, momentum)
-                    torch._foreach_add_(updates, gradients)
-                    if group["nesterov"]:
-                        updates = [*torch._foreach_mul(updates, momentum)]
-                        torch._foreach_add_(updates, gradients)
-                torch._foreach_sub_(some, [*torch._foreach_mul(updates, lr)])
+                gradients = [each.grad for each in some if each.grad is not None]
+                buffers = [self.momentum_buffer(each) for each in some] if group["momentum"] else []
+                torch._foreach_sub_(some, steps_of(gradients, buffers, group))
+
+    def momentum_buffer(self, parameter: torch.Tensor) -> torch.Tensor:
+        """Returns the momentum of ``parameter``, which starts as zeros."""
+        state = self.state[parameter]
+        if "momentum_buffer" not in state:
+            state["momentum_buffer"] = torch.zeros_like(parameter)
+        buffer: torch.Tensor = state["momentum_buffer"]
+        return buffer
+
+
+def steps_of(
+    gradients: list[torch.Tensor], buffers: list[torch.Tensor], settings: Mapping[str, Any]
+) -> list[torch.Tensor]:
+    """Returns what `OuterSGD` subtracts from its parameters, and updates the momentum ``buffers``."""
+    updates, momentum = gradients, settings["momentum"]
+    if momentum:
+        updates = buffers
+        torch._foreach_mul_(updates, momentum)
+        torch._foreach_add_(updates, gradients)
+        if settings["nesterov"]:
+            updates = [*torch._foreach_mul(updates, momentum)]
+            torch._foreach_add_(updates, gradients)
+    return updates if settings["lr"] == 1.0 else [*torch._foreach_mul(updates, settings["lr"])]
+
+
+def is_elementwise(optimizer: torch.optim.Optimizer) -> TypeGuard[OuterSGD]:
+    """Returns whether the step of ``optimizer`` may be taken span by span, with `steps_of`."""
+    hooked = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
+    plain = type(optimizer) is OuterSGD and "step" not in vars(optimizer)
+    return plain and not hooked and len(optimizer.param_groups) == 1
+
+
+def rebind(
+    optimizer: torch.optim.Optimizer, old: Mapping[str, torch.Tensor], new: Mapping[str, torch.Tensor]
+) -> None:
+    """Makes ``optimizer`` update the tensors ``new``, with the group and state of their ``old`` namesakes."""
+    groups = {each: k for k, group in enumerate(optimizer.param_groups) for each in group["params"]}
+    states = {new[name]: optimizer.state[each] for name, each in old.items() if each in optimizer.state}
+    optimizer.state.clear()
+    optimizer.state.update(states)
+    for k, group in enumerate(optimizer.param_groups):
+        group["params"] = [each for name, each in new.items() if groups.get(old.get(name), 0) == k]
 
 
 averaging = partial(OuterSGD, lr=1.0, momentum=0.0)

@@ -1,55 +1,125 @@
-"""Vectors that hold many tensors by name, and how parameters take part in an outer step."""
+"""Vectors that hold spans of named tensors, and the division of tensors into spans."""
 
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import islice
+from itertools import accumulate
 
 import torch
 
-from dance.distributed.model_tensors import Parameters, in_groups
-from dance.local_sgd.outer import GROUP_NBYTES
+from dance.distributed.pieces import Pieces, blocks
+from dance.plan import Span
+
+Spans = dict[str, Span]
+"""For each tensor's name a range of its elements, in the order of its shape."""
 
 
-def statistics(parameters: Parameters, buffers: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
-    """Returns the buffers that training changes: persistent floating-point ones, not masks."""
-    saved = parameters.state_dict() if isinstance(parameters, torch.nn.Module) else {}
-    return {name: each for name, each in buffers.items() if name in saved and each.is_floating_point()}
+def whole(tensors: Mapping[str, torch.Tensor]) -> Spans:
+    """Returns the spans of all elements of ``tensors``."""
+    return {name: (0, each.numel()) for name, each in tensors.items()}
 
 
-def vectors(
-    like: Mapping[str, torch.Tensor], device: torch.device
-) -> tuple[torch.Tensor, dict[str, torch.Tensor]]:
-    """Returns a float32 vector of zeros and its views by name."""
-    flat = torch.zeros(sum(each.numel() for each in like.values()), dtype=torch.float32, device=device)
-    parts = torch.split(flat, [each.numel() for each in like.values()])
-    return flat, {name: part.view(each.shape) for (name, each), part in zip(like.items(), parts, strict=True)}
+def count(spans: Spans) -> int:
+    """Returns the number of elements in ``spans``."""
+    return sum(stop - start for start, stop in spans.values())
+
+
+def cut(spans: Spans, size: int) -> list[Spans]:
+    """Divides ``spans``, in order, into parts of ``size`` elements; the last one may have fewer."""
+    parts: list[Spans] = []
+    free = 0
+    for name, (start, stop) in spans.items():
+        while start < stop:
+            if not free:
+                parts.append({})
+                free = size
+            taken = min(free, stop - start)
+            parts[-1][name] = start, start + taken
+            start, free = start + taken, free - taken
+    return parts
+
+
+def even_parts(spans: Spans, most: int) -> list[Spans]:
+    """Divides ``spans`` into at most ``most`` parts of equal size, across and within tensors."""
+    return cut(spans, -(-count(spans) // most))
+
+
+def whole_parts(spans: Spans, most: int) -> list[Spans]:
+    """Divides ``spans`` into at most ``most`` parts of whole tensors, the largest as small as can be."""
+
+    def filled(limit: int) -> list[Spans]:
+        parts: list[Spans] = [{}]
+        total = 0
+        for name, (start, stop) in spans.items():
+            if parts[-1] and total + stop - start > limit:
+                parts.append({})
+                total = 0
+            parts[-1][name] = start, stop
+            total += stop - start
+        return parts
+
+    low, high = max(stop - start for start, stop in spans.values()), count(spans)
+    while low < high:
+        middle = (low + high) // 2
+        low, high = (low, middle) if len(filled(middle)) <= most else (middle + 1, high)
+    return filled(low)
+
+
+def pieces_of(tensors: Mapping[str, torch.Tensor], spans: Spans) -> Pieces:
+    """Returns ``spans`` of ``tensors`` as one vector."""
+    return Pieces(block for name, span in spans.items() for block in blocks(tensors[name], *span))
+
+
+class Vector:
+    """A contiguous vector ``values`` that holds ``spans``, one after another."""
+
+    def __init__(self, spans: Spans, values: torch.Tensor) -> None:
+        self.spans, self.values = spans, values
+        firsts = accumulate((stop - start for start, stop in spans.values()), initial=0)
+        # Where element 0 of each tensor would lie.
+        self._offsets = {name: at - span[0] for (name, span), at in zip(spans.items(), firsts, strict=False)}
+
+    @classmethod
+    def empty(cls, spans: Spans, device: torch.device, dtype: torch.dtype = torch.float32) -> Vector:
+        return cls(spans, torch.empty(count(spans), dtype=dtype, device=device))
+
+    @classmethod
+    def of(cls, spans: Spans, tensors: Mapping[str, torch.Tensor], device: torch.device) -> Vector:
+        """Returns a float32 copy of ``tensors``, each of which holds only its span."""
+        vector = cls.empty(spans, device)
+        copy(vector.by_name(), {name: each.reshape(-1) for name, each in tensors.items()})
+        return vector
+
+    def pieces(self, spans: Spans) -> Pieces:
+        """Returns ``spans``, which lie within its own, as one vector."""
+        runs: list[Span] = []
+        for name, (start, stop) in spans.items():
+            start, stop = start + self._offsets[name], stop + self._offsets[name]
+            if runs and runs[-1][1] == start:
+                start = runs.pop()[0]
+            runs.append((start, stop))
+        return Pieces(self.values[start:stop] for start, stop in runs)
+
+    def by_name(self) -> dict[str, torch.Tensor]:
+        """Returns a flat view of each span."""
+        parts = torch.split(self.values, [stop - start for start, stop in self.spans.values()])
+        return dict(zip(self.spans, parts, strict=True))
 
 
 def copy(into: Mapping[str, torch.Tensor], source: Mapping[str, torch.Tensor]) -> None:
+    """Copies the tensors of ``source`` to those of the same names in ``into``."""
     if into:
         with torch.no_grad():
             torch._foreach_copy_([*into.values()], [source[name] for name in into])
 
 
-def go_on(
-    values: Mapping[str, torch.Tensor],
-    starts: Mapping[str, torch.Tensor],
-    sent: Mapping[str, torch.Tensor] | None,
-) -> None:
-    """Sets ``values`` to ``starts``, for the names in it, plus what was learned since they were ``sent``.
-
-    If that is nothing, or ``sent`` is None, the result has the bits of the start, at all ranks.
-    """
-    with torch.no_grad():
-        if sent is None:
-            copy({name: values[name] for name in starts}, starts)
-            return
-        names = iter(starts)
-        for some in in_groups(starts.values(), GROUP_NBYTES):
-            group = [*islice(names, len(some))]
-            moved = torch._foreach_sub(
-                [values[name].float() for name in group], [sent[name].float() for name in group]
-            )
-            torch._foreach_add_(moved, some)
-            torch._foreach_copy_([values[name] for name in group], moved)
+def sample(pieces: Pieces, most: int) -> torch.Tensor:
+    """Returns about ``most`` evenly spread elements of ``pieces``, in float32 on the CPU."""
+    if not pieces.numel:
+        return torch.zeros(0, dtype=torch.float32, device="cpu")
+    stride = max(1, pieces.numel // most) | 1  # odd, so that it does not follow the columns of a matrix
+    found, first = [], 0
+    for each in pieces.tensors:
+        found.append(each.reshape(-1)[-first % stride :: stride].float())
+        first += each.numel()
+    return torch.cat(found).cpu()

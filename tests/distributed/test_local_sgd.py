@@ -12,6 +12,7 @@ import pytest
 import torch
 from processes import run_once
 
+import dance.distributed as dd
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, OuterSGD, averaging, diloco, reshard
 
@@ -68,7 +69,7 @@ def conserve(rank: int, codec: str, rounds: int) -> dict[str, Any]:
     """Plain averaging: where it ended, the sum of all pseudo-gradients, and what is still owed."""
     mine = parameters(0)
     local = LocalSGD(mine, every=1, codec=codec, outer_optimizer=averaging)
-    total = np.zeros(NUMEL)
+    total, before = np.zeros(NUMEL), dd.stats()["bytes_sent"]
     for step in range(rounds):
         start = vector(mine)
         add(mine, walk(rank, step))
@@ -81,7 +82,7 @@ def conserve(rank: int, codec: str, rounds: int) -> dict[str, Any]:
         "end": vector(mine),
         "total": total,
         "owed": owed,
-        "sent": local.bytes_sent,
+        "sent": dd.stats()["bytes_sent"] - before,
         "raw": local.raw_bytes,
         "snapshot": saved(local.state_dict()),
     }
@@ -176,10 +177,10 @@ def freeze(rank: int) -> dict[str, Any]:
             common.append(
                 [each.detach().numpy().tobytes() for each in (*model.parameters(), *model.buffers())]
             )
-            sent.append(local.bytes_sent)
+            sent.append(local.raw_bytes)
     model[0].requires_grad_(True)
-    with pytest.raises(ValueError, match=r"'0\.bias' was frozen when this was made and is trained now"):
-        local.step()
+    with pytest.raises(ValueError, match=r"got torch.float64 on cpu for '0\.bias'; cast"):
+        local.sync()
     with pytest.raises(ValueError, match=r"'1.weight': \(2, 3\) at rank 0, \(2, 4\) at rank 1"):
         LocalSGD(torch.nn.Sequential(torch.nn.ReLU(), torch.nn.Linear(3 + rank, 2)), every=1)
     return {"common": common, "sent": np.diff([0, *sent]).tolist()}
@@ -438,7 +439,7 @@ def test_statistics_stay_where_only_parameters_are_passed() -> None:
 def test_frozen_parameters_and_buffers_are_those_of_rank_0_and_stay_off_the_wire() -> None:
     one, two = (answers["freeze"] for answers in ran(2))
     assert one["common"] == two["common"]
-    middle, last = 40 * 30 + 30, 30 * 2 + 2 + 3**3  # with the buffer that may be a statistic
+    middle, last = 40 * 30 + 30, 30 * 2 + 2  # no buffer has changed
     assert one["sent"] == [4 * (middle + last)] * 2 + [4 * last] * 2  # a ring of two sends everything once
     frozen = [each[3] for each in one["common"]]
     assert frozen[1] == frozen[2] == frozen[3] != frozen[0]

@@ -6,7 +6,7 @@ import io
 import math
 import pickle
 from collections.abc import Callable
-from datetime import datetime
+from datetime import datetime, timedelta
 from functools import partial
 from typing import Any
 
@@ -138,7 +138,7 @@ def change_in_the_air(rank: int) -> Any:
     """What ranks learned, and where they end with what residuals still hold, if the interval shrinks."""
     tensor = torch.zeros(4096)
     local = LocalSGD({"a": tensor}, every=16, delay=4, codec=SPARSE, decay=1.0)
-    learned, before = torch.zeros(4096), dd.stats()["bytes_sent"]
+    learned, before = torch.zeros(4096), dd.stats()["raw_bytes"]
     for step in range(40):
         if step in (5, 23):  # a message has been on its way for a step
             local.every, local.delay = (2, 1) if step == 5 else (1, 0)
@@ -150,7 +150,7 @@ def change_in_the_air(rank: int) -> Any:
         local.step()
     local.sync()
     assert local.feedback is not None
-    assert dd.stats()["bytes_sent"] - before == local.bytes_sent  # what was sent has landed
+    assert dd.stats()["raw_bytes"] - before == local.raw_bytes  # what was sent has landed
     return learned.numpy(), tensor.numpy(), local.feedback.residual("a").numpy()
 
 
@@ -289,13 +289,23 @@ def test_what_cannot_be_chosen_from_is_refused() -> None:
     with pytest.raises(ValueError, match="got Auto"):
         candidates(Auto())
     limits = Limits(steps=10, nbytes=1000.0)
-    with pytest.raises(ValueError, match="at least 3,7"):
+    with pytest.raises(ValueError, match="at least 5,7"):
         Learning([10**5], 2, CODECS, None, limits, Clock(), 0.0)
 
 
 def test_limits_as_people_write_them() -> None:
     now_s = datetime(2030, 1, 31, 17, 0).timestamp()
-    for deadline in (3600, "18:00", "2030-01-31 18:00", datetime(2030, 1, 31, 18)):
+    assert Limits.of(None, "6:00", "500 KB/s", now_s) == Limits(
+        end_s=now_s + 13 * 3600, nbytes=5e5, period_s=1.0
+    )
+    for deadline in (
+        3600,
+        now_s + 3600,
+        timedelta(hours=1),
+        "18:00",
+        "2030-01-31 18:00",
+        datetime(2030, 1, 31, 18),
+    ):
         assert Limits.of(None, deadline, None, now_s).end_s == now_s + 3600
     assert Limits.of(None, "16:00", None, now_s).end_s == now_s + 23 * 3600
     for budget in ("2 GB a day", "2GB/day", "2000 MB per day", "2 GB each day"):

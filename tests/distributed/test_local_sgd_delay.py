@@ -16,7 +16,7 @@ from processes import run_once
 
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, reshard
-from dance.local_sgd.message import in_parts
+from dance.local_sgd.vectors import even_parts, whole_parts
 
 F32 = np.float32
 SIZES = {"a": 300, "b": 20, "c": 150, "d": 200, "e": 7}
@@ -51,10 +51,10 @@ def go(local: LocalSGD, tensors: Mapping[str, torch.Tensor], rank: int, steps: r
 
 
 def late(rank: int, every: int, delay: int) -> dict[str, Any]:
-    """Parameters after each step, starts after each round, and after `sync`; the last rank is slow."""
+    """Parameters after each step and after `sync`; the last rank is slow."""
     tensors = parameters()
     local = LocalSGD(tensors, every=every, delay=delay, codec="none")
-    ends, starts = [], []
+    ends = []
     for step in range(3 * every):
         if rank == 1 and step < 4:
             time.sleep(0.05)
@@ -63,13 +63,11 @@ def late(rank: int, every: int, delay: int) -> dict[str, Any]:
         ended = local.step()
         assert ended == ((step + 1) % every == 0)
         ends.append({name: each.numpy().copy() for name, each in tensors.items()})
-        if ended:
-            starts.append({name: each.numpy().copy() for name, each in local.state_dict()["start"].items()})
-    sent = local.bytes_sent
+    sent = local.raw_bytes
     for _ in range(2):
         local.sync()
         ends.append({name: each.numpy().copy() for name, each in tensors.items()})
-    return {"ends": ends, "starts": starts, "sent": sent, "round": local.round}
+    return {"ends": ends, "sent": sent, "round": local.round}
 
 
 def resume(rank: int) -> dict[str, bool]:
@@ -177,54 +175,43 @@ JOBS: dict[int, dict[str, Callable[[int], Any]]] = {
 }
 
 
-def oracle(every: int, delay: int, world: int = 2) -> tuple[list[Any], list[Any]]:
-    """Parameters of all ranks after each step, and the starts after each round."""
-    count = every // delay
-    parts = in_parts(SIZES, count)
-    start = {name: np.zeros(size, F32) for name, size in SIZES.items()}
-    theta = [{name: np.zeros(size, F32) for name, size in SIZES.items()} for _ in range(world)]
+def oracle(every: int, delay: int, world: int = 2) -> list[list[np.ndarray]]:
+    """The parameters of all ranks after each step, as one vector each."""
+    count, numel = every // delay, sum(SIZES.values())
+    size = -(-numel // count)
+    start = np.zeros(numel, F32)
+    theta = [np.zeros(numel, F32) for _ in range(world)]
     under_way: dict[int, Any] = {}
-    ends, starts = [], []
+    ends = []
     for step in range(1, 3 * every + 1):
         for rank, mine in enumerate(theta):
-            for name in SIZES:
-                mine[name] = mine[name] + walk(rank, step - 1, SIZES[name])
+            mine += np.concatenate([walk(rank, step - 1, each) for each in SIZES.values()])
         if step in under_way:
-            names, sent, means = under_way.pop(step)
-            for name in names:
-                start[name] = start[name] - means[name]
-                for mine, before in zip(theta, sent, strict=True):
-                    mine[name] = start[name] + (mine[name] - before[name])
+            part, sent, mean = under_way.pop(step)
+            start[part] -= mean
+            for mine, before in zip(theta, sent, strict=True):
+                mine[part] = start[part] + (mine[part] - before)
         for k in range(count):
             # Part k leaves as soon as (k + 1) / count of the round are over.
-            if (step - 1) % every + 1 == -(-(k + 1) * every // count) and k < len(parts):
-                sent = [dict(mine) for mine in theta]
-                means = {
-                    name: sum(start[name] - mine[name] for mine in sent) / F32(world) for name in parts[k]
-                }
-                under_way[step + delay] = parts[k], sent, means
-        ends.append([dict(mine) for mine in theta])
-        if step % every == 0:
-            starts.append(dict(start))
-    return ends, starts
+            if (step - 1) % every + 1 == -(-(k + 1) * every // count):
+                part = slice(k * size, (k + 1) * size)
+                sent = [mine[part].copy() for mine in theta]
+                under_way[step + delay] = part, sent, sum(start[part] - each for each in sent) / F32(world)
+        ends.append([mine.copy() for mine in theta])
+    return ends
 
 
 @pytest.mark.parametrize(("every", "delay"), SCHEDULES)
 def test_parts_land_later_and_keep_what_was_learned_meanwhile(every: int, delay: int) -> None:
-    ends, starts = oracle(every, delay)
+    ends = oracle(every, delay)
+    numel, count = sum(SIZES.values()), every // delay
     for rank, answers in enumerate(ran(2)):
         got = answers[f"late {every} {delay}"]
         for step, expected in enumerate(ends):
-            for name in SIZES:
-                np.testing.assert_array_equal(got["ends"][step][name], expected[rank][name], f"{step} {name}")
-        for ours, expected in zip(got["starts"], starts, strict=True):
-            for name in SIZES:
-                np.testing.assert_array_equal(ours[name], expected[name])
+            np.testing.assert_array_equal(np.concatenate([*got["ends"][step].values()]), expected[rank], step)
         assert got["round"] == 5
-        # Each rank sends a float32 ring of two: every parameter once a round, but for what is on its way.
-        parts = in_parts(SIZES, every // delay)
-        on_the_way = sum(SIZES[name] for name in parts[-1]) if len(parts) == every // delay else 0
-        assert got["sent"] == 4 * (3 * sum(SIZES.values()) - on_the_way)
+        # Every parameter once a round in float32, but for the last part, which is on its way.
+        assert got["sent"] == 4 * (2 * numel + (count - 1) * -(-numel // count))
 
 
 @pytest.mark.parametrize(("every", "delay"), SCHEDULES)
@@ -263,17 +250,21 @@ def test_parameters_of_16_bits_lose_nothing() -> None:
         assert answers["halves"] == [148.0] * 64
 
 
-def test_parts_are_as_even_as_whole_tensors_allow() -> None:
-    for count, largest in ((1, 677), (2, 357), (3, 300), (4, 300), (9, 300)):
-        parts = in_parts(SIZES, count)
-        assert [name for part in parts for name in part] == [*SIZES]
+@pytest.mark.parametrize(("count", "whole_tensors"), [(1, 677), (2, 357), (3, 300), (4, 300), (9, 300)])
+def test_parts_are_even_or_as_even_as_whole_tensors_allow(count: int, whole_tensors: int) -> None:
+    spans = {name: (0, size) for name, size in SIZES.items()}
+    for divide, largest in ((even_parts, -(-677 // count)), (whole_parts, whole_tensors)):
+        parts = [[(k, i) for k, span in part.items() for i in range(*span)] for part in divide(spans, count)]
+        assert [each for part in parts for each in part] == [
+            (k, i) for k, n in SIZES.items() for i in range(n)
+        ]
         assert len(parts) <= count
-        assert max(sum(SIZES[name] for name in part) for part in parts) == largest
+        assert max(map(len, parts)) == largest
 
 
 def test_another_number_of_ranks_takes_over_what_is_on_its_way() -> None:
     states = [torch.load(io.BytesIO(answers["share"]), weights_only=True) for answers in ran(2)]
-    assert states[0]["message"]["means"].keys() == states[1]["message"]["means"].keys() != set()
+    assert states[0]["message"]["sent"]["spans"] == states[1]["message"]["sent"]["spans"] != {}
     for rank in range(4):
         got, former = reshard(states, rank, 4)["message"], states[rank % 2]["message"]
         for name, each in former["sent"]["before"].items():

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from collective_oracle import all_reduce
 from processes import run_once
 
+import dance.distributed as dd
 from dance.codecs import TopK
 from dance.codecs import codec as to_codec
 from dance.errors import NonFiniteError
@@ -171,12 +172,13 @@ def share(rank: int) -> bytes:
 
 
 def count(rank: int) -> int:
-    """Bytes that a rank sends in a round."""
+    """Bytes of the packets that a rank sends in a round."""
     x = torch.zeros(MANY)
     local = LocalSGD({"x": x}, every=1, codec=SPARSE)
     x += torch.from_numpy(walk(rank, 0, MANY))
+    before = dd.stats()["bytes_sent"]
     local.step()
-    return local.bytes_sent
+    return dd.stats()["bytes_sent"] - before - 64 * (dist.get_world_size() - 1)  # less a note to each peer
 
 
 JOBS: dict[int, dict[str, Callable[[int], Any]]] = {

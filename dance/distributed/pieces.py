@@ -1,0 +1,92 @@
+"""`Pieces`: several tensors as one vector that is read and written in spans, without a copy of the whole."""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import accumulate
+
+import torch
+
+from dance.plan import CHUNK_NUMEL, Span
+
+
+class Pieces:
+    """The elements of ``tensors``, one tensor after another, each in the order of its shape.
+
+    The tensors may differ in dtype and have any strides. Threads may write spans that do not overlap.
+    """
+
+    def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
+        self.tensors = [each for each in tensors if each.numel()]
+        self._ends = [*accumulate(each.numel() for each in self.tensors)]
+        self.numel = self._ends[-1] if self._ends else 0
+
+    def spans(self) -> Iterator[Span]:
+        """Yields spans that cover the vector, each small enough to stay in a CPU's cache."""
+        for start in range(0, self.numel, CHUNK_NUMEL):
+            yield start, min(start + CHUNK_NUMEL, self.numel)
+
+    def views(self, span: Span) -> list[torch.Tensor]:
+        """Returns views of the tensors that hold the elements of ``span``, in order."""
+        start, stop = span
+        found = []
+        k = bisect_right(self._ends, start)
+        while start < stop:
+            tensor, end = self.tensors[k], self._ends[k]
+            first = end - tensor.numel()
+            found += blocks(tensor, start - first, min(stop, end) - first)
+            start, k = end, k + 1
+        return found
+
+    def gather(self, span: Span, dtype: torch.dtype | None = None, *, read: bool = True) -> torch.Tensor:
+        """Returns the elements of ``span`` as a vector: a view if possible, else a copy.
+
+        Call `scatter` after changing it. Without ``read`` a copy is left uninitialised.
+        """
+        views = self.views(span)
+        first = views[0]
+        if len(views) == 1 and dtype in (None, first.dtype) and first.is_contiguous() and not first.is_neg():
+            return first if first.dim() == 1 else first.view(-1)
+        values = first.new_empty(span[1] - span[0], dtype=dtype)
+        if read:
+            torch._foreach_copy_(shaped(values, views), views)
+        return values
+
+    def copy_to(self, vector: torch.Tensor) -> None:
+        """Copies all elements to ``vector``."""
+        torch._foreach_copy_(shaped(vector, self.tensors), self.tensors)
+
+    def scatter(self, span: Span, values: torch.Tensor) -> None:
+        """Writes the vector ``values`` to the elements of ``span``, unless it is a view of them."""
+        k = bisect_right(self._ends, span[0])
+        first = self.tensors[k]
+        offset = (span[0] - self._ends[k] + first.numel()) * first.element_size()
+        if first.data_ptr() + offset == values.data_ptr():
+            return
+        views = self.views(span)
+        if views[0].data_ptr() != values.data_ptr():
+            with torch.inference_mode(views[0].is_inference()):
+                torch._foreach_copy_(views, shaped(values, views))
+
+
+def blocks(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:
+    """Returns views of ``tensor`` that hold its elements ``start`` to ``stop``, in the order of its shape."""
+    if stop - start == tensor.numel():
+        return [tensor]
+    if tensor.dim() == 1:
+        return [tensor[start:stop]]
+    if tensor.is_contiguous():
+        return [tensor.view(-1)[start:stop]]
+    row = tensor.numel() // len(tensor)
+    first, last = -(-start // row), stop // row  # of the whole rows
+    if first > last:
+        return blocks(tensor[last], start - last * row, stop - last * row)
+    before = blocks(tensor[first - 1], start % row, row) if start % row else []
+    after = blocks(tensor[last], 0, stop % row) if stop % row else []
+    return [*before, *([tensor[first:last]] if last > first else []), *after]
+
+
+def shaped(vector: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
+    """Returns consecutive views of ``vector`` with the shapes of ``like``."""
+    return [*torch._utils._unflatten_dense_tensors(vector, like)]  # type: ignore[no-untyped-call]

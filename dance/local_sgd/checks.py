@@ -1,0 +1,103 @@
+"""Warnings about uses of `LocalSGD` that run without an error, but do not do what the user expects."""
+
+from __future__ import annotations
+
+import gc
+import warnings
+from collections.abc import Iterable, Iterator, Mapping
+from dataclasses import dataclass
+
+import torch
+import torch.distributed as dist
+from torch.nn.parallel import DistributedDataParallel
+
+from dance.distributed.model_tensors import digest
+
+_JUMP = 0.5  # of the weights' norm: no optimizer moves that far in one step
+_UNSENT = 0.1  # of what was learned
+
+
+def _warn(text: str) -> None:
+    warnings.warn(f"local_sgd: {text}", stacklevel=5)
+
+
+def all_ddp_modules() -> Iterator[DistributedDataParallel]:
+    """Yields the DDP modules of this process. A parameter does not know the one that wraps it."""
+    kinds: list[type] = [DistributedDataParallel]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    return (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+
+
+def check_ddp(
+    modules: Iterable[object], parameters: Iterable[torch.Tensor], group: dist.ProcessGroup | None
+) -> bool:
+    """Warns, and returns True, if a DDP among ``modules`` reduces ``parameters`` with peers in ``group``."""
+    own = {id(each) for each in parameters}
+    for ddp in modules:
+        if not isinstance(ddp, DistributedDataParallel) or not getattr(
+            ddp, "require_forward_param_sync", False
+        ):
+            continue
+        if "forward" not in vars(ddp) and any(id(each) in own for each in ddp.parameters()):
+            peers = {*dist.get_process_group_ranks(group or dist.group.WORLD)} - {dist.get_rank()}
+            if not peers.isdisjoint(dist.get_process_group_ranks(ddp.process_group)):
+                _warn(
+                    "the model is wrapped in DistributedDataParallel over the same ranks, which still sends "
+                    "all gradients in every step, so nothing is saved; do not wrap it, or with a trainer "
+                    "call dance.integrations.attach(trainer, every=...) instead"
+                )
+                return True
+    return False
+
+
+def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
+    """Warns if samples show that the weights were overwritten between the constructor and the first step."""
+    if start.shape == weights.shape and 0.0 < _JUMP * start.norm() < (weights - start).norm() < torch.inf:
+        _warn(
+            "the weights were replaced after the constructor, and a lossy codec will send them as if they "
+            "had been learned; make LocalSGD after loading them, or pass it the module and use "
+            "load_state_dict"
+        )
+
+
+def check_unsent(moved: torch.Tensor, residuals: torch.Tensor) -> bool:
+    """Warns, and returns True, if samples show that much of what was learned is still in the residuals."""
+    share = float(residuals.norm() / (moved + residuals).norm())
+    if share > _UNSENT:
+        _warn(
+            f"after sync() the model lacks up to {min(share, 1.0):.0%} of what this rank has learned, which "
+            "the codec has not sent yet; pass sync_codec='int8' to send it at one byte a parameter, or train "
+            "longer"
+        )
+    return share > _UNSENT
+
+
+@dataclass
+class Resumed:
+    """The weights that a snapshot was saved with, and those that the model had when it was loaded.
+
+    The model may be loaded before or after the snapshot, so the first step compares them.
+    """
+
+    saved: Mapping[str, int]
+    saved_sample: torch.Tensor
+    found: Mapping[str, int]
+    found_sample: torch.Tensor
+
+    def check(self, loaded: dict[str, torch.Tensor], sample: torch.Tensor) -> None:
+        """Warns if the weights are not this rank's; removes those that are from ``loaded``."""
+        later = {name: digest(each) for name, each in loaded.items()}
+        for name in [name for name, each in later.items() if self.saved.get(name, each) == each]:
+            del loaded[name]
+        foreign = [name for name, each in self.saved.items() if later.get(name, self.found[name]) != each]
+        if not foreign:
+            return
+        comparable = not later and sample.shape == self.saved_sample.shape == self.found_sample.shape
+        if comparable and 2.0 * (sample - self.saved_sample).norm() < (sample - self.found_sample).norm():
+            return  # they were copied in without load_state_dict
+        _warn(
+            f"{foreign[0]!r} is not the weight that this rank's snapshot was saved with, so the run will "
+            "differ from an uninterrupted one; save each rank's own model, or call sync() before saving one "
+            "for all"
+        )

@@ -1,0 +1,92 @@
+"""`Factors`: a matrix of pseudo-gradients sent as the product of two thin ones.
+
+Most of what some steps change in a layer lies in a few directions. Each rank finds those of its own change by
+a randomised SVD (Halko et al. 2011) and sends the factors to all others; the rest is its residual.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Mapping, Sequence
+from itertools import pairwise
+
+import torch
+
+from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.local_sgd.update import Segment
+from dance.local_sgd.vectors import Spans
+from dance.plan import CHUNK_NUMEL, Span
+
+_MATRIX_NUMEL = 1 << 22  # larger matrices are factored in blocks of rows, which bounds memory
+_GRID = 2.0**20  # products of two such integers, and sums of 4096 of them, are exact in float64
+
+
+def matrices(spans: Spans, tensors: Mapping[str, torch.Tensor], rank: int) -> Iterator[tuple[Spans, int]]:
+    """Divides ``spans`` into blocks of whole rows that are worth factoring, and the rest.
+
+    Yields each with the length of its rows, or with 0. A tensor of shape (n, ...) is a matrix of n rows.
+    """
+    for name, (start, stop) in spans.items():
+        columns = math.prod(tensors[name].shape[1:])
+        first, last = -(-start // columns), stop // columns
+        most = min(_MATRIX_NUMEL // columns, CHUNK_NUMEL // rank - columns)  # the factors are one packet
+        count = -(-(last - first) // most) if most > 0 and last > first else 0
+        rows = (last - first) // max(1, count)
+        if not count or 2 * rank * (rows + columns) > rows * columns:
+            yield {name: (start, stop)}, 0
+            continue
+        edges = [(first + (last - first) * k // count) * columns for k in range(count + 1)]
+        yield from (({name: span}, columns) for span in pairwise(edges))
+        yield from (({name: span}, 0) for span in ((start, edges[0]), (edges[-1], stop)) if span[0] < span[1])
+
+
+class Factors(EncodeBuffer):
+    """The factors of rank ``rank`` of ``segment``, a matrix whose rows have ``columns`` elements."""
+
+    gathers = True
+
+    def __init__(self, segment: Segment, columns: int, rank: int) -> None:
+        self._segment, self._span = segment, (0, segment.values.numel())
+        self._rows, self._rank = self._span[1] // columns, rank
+        values = placeholder(rank * (self._rows + columns), torch.float32, segment.values.device)
+        super().__init__(segment.codec, values, None, segment.key, segment.seed, segment.step, segment.rank)
+
+    def _matrix(self) -> tuple[torch.Tensor, torch.Tensor | None]:
+        """Returns the pseudo-gradient plus the residual, and the residual."""
+        delta, residual = self._segment.read(self._span), self._segment.residual_of(self._span)
+        with self._segment.update.computing():
+            return (delta if residual is None else delta.add_(residual)).view(self._rows, -1), residual
+
+    def read(self, span: Span) -> torch.Tensor:
+        matrix, _ = self._matrix()
+        with self._segment.update.computing(), torch.autocast(matrix.device.type, enabled=False):
+            chance = torch.Generator().manual_seed(self.seed)
+            shape = matrix.shape[1], self._rank
+            probes = torch.randn(shape, generator=chance, dtype=torch.float32, device="cpu").to(matrix.device)
+            found = matrix @ probes
+            found /= found.abs().amax().clamp(min=1e-30)  # the next products must not underflow
+            left = torch.linalg.qr(matrix @ (matrix.T @ found)).Q.T
+            right = left @ matrix
+            # Both factors of a direction get the same length, so that a codec's errors weigh alike in them.
+            scale = torch.linalg.vector_norm(right, dim=1, keepdim=True).sqrt().clamp(min=1e-18)
+            return torch.cat([(left * scale).flatten(), (right / scale).flatten()])
+
+    def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
+        matrix, residual = self._matrix()
+        with self._segment.update.computing():
+            mean = torch.zeros_like(matrix)
+            for rank, factors in enumerate(vectors):
+                product = self._product(factors)
+                mean += product
+                if rank == self.rank and residual is not None:
+                    residual.copy_(matrix.sub_(product).view(-1))
+            mean *= 1.0 / len(vectors)
+        if residual is not None:
+            self._segment.keep(self._span, residual, None)
+        self._segment.store(self._span, mean.view(-1))
+
+    def _product(self, factors: torch.Tensor) -> torch.Tensor:
+        """Returns the matrix of ``factors``, with the same bits on all machines: its sums are of integers."""
+        unit = factors.abs().amax().double().clamp(min=1e-30) / _GRID
+        left, right = (factors.double() / unit).round().tensor_split([self._rank * self._rows])
+        return (left.view(self._rank, -1).T @ right.view(self._rank, -1)).mul_(unit * unit).float()

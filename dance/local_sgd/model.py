@@ -1,0 +1,268 @@
+"""`TrackedModel`: the tensors that a model has now, and how they differ from those that the ranks agreed on.
+
+Models change under a running `LocalSGD`: layers are frozen, unfrozen, replaced and wrapped, buffers are
+assigned anew, and weights are loaded. So the model is looked at again before every message.
+"""
+
+from __future__ import annotations
+
+import re
+import weakref
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass
+from operator import itemgetter
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dance.codecs import DTYPES
+from dance.distributed.model_tensors import ModelTensors, Parameters, digest, distinct, is_frozen, values_of
+
+Tensors = dict[str, torch.Tensor]
+_WRAPPERS = re.compile(
+    r"^(module\.)+|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.(module\.)?"
+)
+_PROBES = 64  # elements of a frozen tensor that show a change which autograd has not counted
+
+
+def plain(name: str) -> str:
+    """Returns ``name`` without the parts that DDP, torch.compile and activation checkpointing add."""
+    return _WRAPPERS.sub("", name)
+
+
+@dataclass
+class Survey:
+    """What a model holds now, and what is new about it.
+
+    Attributes:
+        parameters: All of them, trained or frozen, by their present names.
+        former: For each parameter that was known, by its present name, the name that it is known by.
+        fresh: Parameters without a start that need one: new, replaced, resized or unfrozen.
+        moved: Digests of frozen parameters that have changed.
+        buffers: Persistent floating-point buffers that have changed.
+        settled: Whether the model has the same parameters as before, and none is fresh.
+    """
+
+    parameters: Tensors
+    former: dict[str, str]
+    fresh: list[str]
+    moved: dict[str, int]
+    buffers: Tensors
+    settled: bool
+
+
+class TrackedModel:
+    """The tensors of ``source``: ``trained`` ones have a start and are averaged, ``frozen`` ones have none.
+
+    ``loaded`` holds copies of the trained weights that `torch.nn.Module.load_state_dict` has brought since
+    the ranks last compared them.
+    """
+
+    def __init__(self, source: Parameters, known: ModelTensors, statistics: Tensors | None = None) -> None:
+        self._statistics = statistics or {}  # that belong to no module here
+        self._source: torch.nn.Module | Mapping[str, torch.Tensor] = known.trained | known.frozen
+        if isinstance(source, (torch.nn.Module, Mapping)):
+            self._source = source
+        self._freezes = any(each.requires_grad for each in known.trained.values())
+        self.loaded: Tensors = {}
+        self._unfrozen: set[str] = set()
+        self._buffers: Tensors = {}  # copies, as the ranks last agreed on them
+        self._watcher: _LoadWatcher | None = None
+        self.track(known.trained, known.frozen)
+
+    def __getstate__(self) -> dict[str, Any]:
+        return {**vars(self), "_watcher": None}
+
+    def track(self, trained: Tensors, frozen: Tensors) -> None:
+        """Follows these parameters from now on. Raises ValueError if they cannot be averaged."""
+        device = next(iter(trained.values())).device
+        for name, each in trained.items():
+            if str(each.dtype).removeprefix("torch.") not in DTYPES or each.device != device:
+                raise ValueError(
+                    "local_sgd: expected float32, float16 or bfloat16 on one device, got "
+                    f"{each.dtype} on {each.device} for {name!r}; cast or move it first"
+                )
+        self.trained, self.frozen, self.device = trained, frozen, device
+        self._shapes = {name: each.shape for name, each in (trained | frozen).items()}
+        self._marks: dict[str, tuple[int, bytes, int]] = {}
+        self._unfrozen = set()
+
+    def retrack(self, trained: Tensors) -> None:
+        """Makes ``trained`` the parameters with a start, and all others frozen ones."""
+        marks, known = self._marks, self.trained | self.frozen
+        self.track(trained, {name: each for name, each in sorted(known.items()) if name not in trained})
+        self._marks = {name: marks[name] for name in self.frozen if name in marks}
+
+    def check_shards(self, group: dist.ProcessGroup | None) -> None:
+        """Raises ValueError if ranks of ``group`` hold different shards of a parameter."""
+        peers = {*dist.get_process_group_ranks(group or dist.group.WORLD)} - {dist.get_rank()}
+        for mesh in {each.device_mesh for each in self.trained.values() if hasattr(each, "device_mesh")}:
+            if not peers.isdisjoint(mesh.mesh.flatten().tolist()):
+                raise ValueError(
+                    "local_sgd: the model is sharded over ranks of the group; shard it within a site, and "
+                    "pass the group of the ranks that hold the same shard, such as mesh.get_group('between')"
+                )
+
+    def weights(self) -> Tensors:
+        """Returns the trained parameters, without autograd."""
+        return {name: values_of(each) for name, each in self.trained.items()}
+
+    def tensors(self) -> ModelTensors:
+        """Returns the parameters, and all buffers as they are now."""
+        source = self._source
+        buffers = distinct(source.named_buffers()) if isinstance(source, torch.nn.Module) else {}
+        return ModelTensors(caller="local_sgd", trained=self.trained, frozen=self.frozen, buffers=buffers)
+
+    def statistics(self) -> Tensors:
+        """Returns the buffers that are averaged if they change: the persistent floating-point ones."""
+        found = [
+            (f"{prefix}.{name}".lstrip("."), each)
+            for prefix, module in self.modules()
+            for name, each in module._buffers.items()
+            if each is not None
+            and each.is_floating_point()
+            and name not in module._non_persistent_buffers_set
+        ]
+        return {
+            plain(name): each.detach() for name, each in distinct([*found, *self._statistics.items()]).items()
+        }
+
+    def modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
+        """Returns the modules by name; none if only tensors were given."""
+        return self._source.named_modules() if isinstance(self._source, torch.nn.Module) else ()
+
+    def active(self) -> Iterable[str]:
+        """Returns the trained parameters that are not frozen at this moment; call it after every step."""
+        self._unfrozen.update(name for name, each in self.frozen.items() if each.requires_grad)
+        if self._watcher is None:
+            self.watch()
+        return (name for name, each in self.trained.items() if not (self._freezes and is_frozen(each)))
+
+    def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
+        """Notes that all ranks hold these ``frozen`` parameters as they are now, and these ``buffers``."""
+        self._marks |= {
+            name: (*_mark(self.frozen[name]), digest(values_of(self.frozen[name]))) for name in frozen
+        }
+        self._buffers |= {name: each.clone() for name, each in buffers.items()}
+
+    def agree_on_all(self) -> None:
+        """Notes that all ranks hold the same frozen parameters and buffers."""
+        self._buffers = {}
+        self.agree(
+            [name for name, each in self.frozen.items() if each.is_floating_point()], self.statistics()
+        )
+        self.watch()
+
+    def survey(self, *, buffers: bool) -> Survey:
+        """Looks at the model again; at its buffers only with ``buffers``.
+
+        A tensor that has taken the place of another of its name and shape counts as the same one only if it
+        was loaded.
+        """
+        source, known = self._source, self.trained | self.frozen
+        named = [*(source.named_parameters() if isinstance(source, torch.nn.Module) else source.items())]
+        now = dict(sorted(named, key=itemgetter(0)))
+        if len(now) != len(known) or any(known.get(name) is not each for name, each in named):
+            names = {plain(name): name for name in known}
+            now = distinct((name if name in known else names.get(plain(name), name), p) for name, p in named)
+        by_id = {id(each): name for name, each in known.items()}
+        former = {}
+        for name, each in now.items():
+            old = by_id.get(
+                id(each), name if name in self.loaded or (name in self.frozen and is_frozen(each)) else None
+            )
+            if old is not None and each.shape == self._shapes[old]:
+                former[name] = old
+                (self.trained if old in self.trained else self.frozen)[old] = each
+        fresh = [
+            name
+            for name, each in now.items()
+            if name not in former or (former[name] in self.frozen and self._trains(former[name]))
+        ]
+        moved_away = any(each.device != self.device for each in self.trained.values())
+        settled = not fresh and len(former) == len(known) and not moved_away
+        changed = self._changed_buffers() if buffers else {}
+        return Survey(now, former, fresh, self._moved({*former.values()}), changed, settled)
+
+    def _trains(self, name: str) -> bool:
+        return name in self._unfrozen or self.frozen[name].requires_grad
+
+    def _moved(self, present: set[str]) -> dict[str, int]:
+        moved = {}
+        for name, (*mark, agreed) in self._marks.items():
+            if name in present and (now := _mark(self.frozen[name])) != tuple(mark):
+                found = digest(values_of(self.frozen[name]))
+                if found == agreed:
+                    self._marks[name] = (*now, agreed)
+                else:
+                    moved[name] = found
+        return moved
+
+    def _changed_buffers(self) -> Tensors:
+        now = self.statistics()
+        return {name: each for name, each in now.items() if not _equal(each, self._buffers.get(name))}
+
+    def watch(self) -> None:
+        """Has every module report the weights that are loaded into it."""
+        self._watcher = self._watcher or _LoadWatcher(self)
+        for _, module in self.modules():
+            self._watcher.watch(module)
+
+    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str) -> None:
+        """Copies the trained weights in ``state`` that ``module`` is about to load."""
+        assert self._watcher is not None
+        for key, each in module._parameters.items():
+            name, value = self._watcher.name_of(each, self.trained), state.get(prefix + key)
+            if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
+                self.loaded[name] = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
+
+
+class _LoadWatcher:
+    """The hook of a `TrackedModel` for `load_state_dict`. It ends with it, and does nothing in copies."""
+
+    def __init__(self, model: TrackedModel) -> None:
+        self._model = weakref.ref(model)
+        self._handles: weakref.WeakKeyDictionary[torch.nn.Module, Any] = weakref.WeakKeyDictionary()
+        self._names: dict[int, str] = {}
+        weakref.finalize(model, self._remove)
+
+    def watch(self, module: torch.nn.Module) -> None:
+        if (
+            module._parameters
+            and module not in self._handles
+            and not isinstance(module, torch.jit.ScriptModule)
+        ):
+            self._handles[module] = module.register_load_state_dict_pre_hook(self)  # type: ignore[no-untyped-call]
+
+    def name_of(self, parameter: torch.Tensor | None, trained: Tensors) -> str | None:
+        if trained.get(self._names.get(id(parameter), "")) is not parameter:
+            self._names = {id(each): name for name, each in trained.items()}
+        return self._names.get(id(parameter))
+
+    def __call__(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
+        model = self._model()
+        if model is not None:
+            model.note_loaded(module, state, prefix)
+
+    def _remove(self) -> None:
+        for handle in self._handles.values():
+            handle.remove()
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # A built-in that ignores its arguments, so that a pickled model loads without this package.
+        return getattr, ("", "format")
+
+
+def _mark(tensor: torch.Tensor) -> tuple[int, bytes]:
+    """Returns a number that changes with the address and version of ``tensor``, and a few of its elements."""
+    values = values_of(tensor)
+    flat = values.view(-1) if values.is_contiguous() else values[(0,) * (values.dim() - 1)]
+    probes = flat[:: len(flat) // _PROBES + 1].double().cpu().numpy().tobytes()
+    return values.data_ptr() + (0 if tensor.is_inference() else tensor._version), probes
+
+
+def _equal(now: torch.Tensor, then: torch.Tensor | None) -> bool:
+    if then is None or (now.shape, now.dtype, now.device) != (then.shape, then.dtype, then.device):
+        return False
+    return torch.equal(now, then) or bool(((now == then) | (now.isnan() & then.isnan())).all())

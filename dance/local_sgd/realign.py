@@ -1,0 +1,145 @@
+"""What ranks do when their notes before a message differ: find out why, and agree on one model again.
+
+This is rare, so it waits for the other ranks and sends descriptions as JSON.
+"""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dance.codecs import DTYPES
+from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
+from dance.distributed.pieces import Pieces
+from dance.distributed.same import GroupGather, by_value, everyones
+from dance.local_sgd.model import Survey, Tensors, TrackedModel
+
+_REMEDIES = {
+    "round": "resume all ranks from the same checkpoint",
+    "start": "resume all ranks from the same checkpoint",
+    "steps into the round": "call what saves or evaluates at all ranks, after the same step",
+}
+
+
+@dataclass
+class Alignment:
+    """What all ranks have agreed on; names are those that the parameters have now.
+
+    Attributes:
+        trained: The parameters that have a start from now on.
+        frozen: The others.
+        former: The former names of those that keep their start; the others start from their weights.
+        loaded: Weights that all ranks have loaded, which become the start.
+        changed: Parameters that some rank has changed.
+        bytes_sent: What this rank sent for the agreement.
+    """
+
+    trained: Tensors
+    frozen: Tensors
+    former: dict[str, str]
+    loaded: Tensors
+    changed: set[str]
+    bytes_sent: int
+
+
+def realign(
+    model: TrackedModel,
+    changed: set[str],
+    position: Mapping[str, Any],
+    group: dist.ProcessGroup | None,
+) -> Alignment:
+    """Compares the models of all ranks, and averages the tensors without a common start uncompressed.
+
+    Args:
+        changed: The trained parameters that this rank has changed since they were sent.
+        position: Values of `_REMEDIES` that must be equal at all ranks.
+
+    Raises:
+        ValueError: At all ranks, if they differ in ``position``, or in the names or shapes of tensors.
+    """
+    survey = model.survey(buffers=True)
+    present = {old: name for name, old in survey.former.items()}
+    statistics = model.statistics()
+    own = {
+        **position,
+        "layout": {name: f"{tuple(each.shape)}" for name, each in (survey.parameters | statistics).items()},
+        "changed": sorted(present[name] for name in changed if name in present),
+        "fresh": [*survey.fresh, *(present[name] for name in survey.moved)],
+        "trained": [name for name in survey.parameters if _is_trained(name, survey, model)],
+        "buffers": [*survey.buffers],
+        "loaded": {present[name]: digest(each) for name, each in model.loaded.items() if name in present},
+    }
+    device = next(iter(survey.parameters.values())).device
+    gather = GroupGather(group, device)
+    given = everyones(own, gather) or [own]
+    for name in position:
+        if values := by_value(given, name, "rank"):
+            raise ValueError(f"local_sgd: ranks differ in their {name}: {values}; {_REMEDIES[name]}")
+    check_layouts("local_sgd", [each["layout"] for each in given])
+
+    def union(kind: str) -> list[str]:
+        return sorted({name for each in given for name in each[kind]})
+
+    fresh = {name: values_of(survey.parameters[name]) for name in union("fresh")}
+    tensors = [*fresh.values(), *(statistics[name] for name in union("buffers"))]
+    unequal = differing([each for each in tensors if each.is_floating_point()], gather)
+    sent = sum(_average(each, group) for each in unequal)
+    # A frozen parameter that ranks change differently, such as a moving average, is averaged from now on.
+    moving = {id(each) for each in unequal if str(each.dtype).removeprefix("torch.") in DTYPES}
+    trains = {*union("trained"), *(name for name, each in fresh.items() if id(each) in moving)}
+    trained = {name: each for name, each in survey.parameters.items() if name in trains}
+    former = {name: old for name, old in survey.former.items() if name in trains and name not in fresh}
+    former = {name: old for name, old in former.items() if old in model.trained}
+    alike = _loaded_alike([each["loaded"] for each in given], position["round"])
+    return Alignment(
+        trained=trained,
+        frozen={name: each for name, each in survey.parameters.items() if name not in trains},
+        former=former,
+        loaded={name: model.loaded[former[name]] for name in alike if name in former},
+        changed=former.keys() & union("changed"),
+        bytes_sent=gather.bytes_sent + sent,
+    )
+
+
+def _is_trained(name: str, survey: Survey, model: TrackedModel) -> bool:
+    old = survey.former.get(name)
+    if old is None:
+        return not is_frozen(survey.parameters[name])
+    return old in model.trained or name in survey.fresh
+
+
+def _loaded_alike(digests: list[dict[str, int]], round_index: int) -> list[str]:
+    """Returns the names whose loaded weights are equal at all ranks; others count as learned."""
+    loaded = sorted({name for each in digests for name in each})
+    alike = [name for name in loaded if len({each.get(name) for each in digests}) == 1]
+    if len(alike) < len(loaded) and not round_index:
+        name = next(name for name in loaded if name not in alike)
+        warnings.warn(
+            f"local_sgd: the ranks have not loaded the same {name!r}, so it is averaged as if they had "
+            "learned it; load the same weights at all ranks, or make LocalSGD after rank 0 has loaded them",
+            stacklevel=2,
+        )
+    return alike
+
+
+def _average(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> int:
+    """Replaces each element by its mean over the ranks where it is finite; returns the bytes sent."""
+    pieces, world, sent = Pieces([tensor]), dist.get_world_size(group), 0
+    for span in pieces.spans():
+        values = pieces.gather(span, torch.promote_types(tensor.dtype, torch.float32))
+        finite = values.isfinite()
+        total = torch.where(finite, values, 0.0)
+        lacking = (~finite).any().to(torch.int32).reshape(1)
+        dist.all_reduce(total, group=group)
+        dist.all_reduce(lacking, group=group)
+        ranks = finite.to(torch.int32) if lacking.item() else torch.full_like(lacking, world)
+        if lacking.item():
+            dist.all_reduce(ranks, group=group)
+        pieces.scatter(span, torch.where(ranks > 0, total / ranks, values))
+        sent += total.nbytes + ranks.nbytes
+    return 2 * (world - 1) * sent // world

@@ -1,0 +1,231 @@
+"""The arithmetic of a round, span by span: pseudo-gradient, residual, outer step and new weights.
+
+Each span is subtracted, encoded, and later added up and applied while it is in the CPU's cache, so that no
+vector of the model's size exists beside the start and the residuals.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+
+from dance.codecs import SPARSE, Codec
+from dance.codecs.arrays import kind_of
+from dance.codecs.feedback import ErrorFeedback
+from dance.codecs.packet import Packet
+from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.pieces import Pieces, shaped
+from dance.local_sgd.outer import steps_of
+from dance.local_sgd.vectors import Spans, Vector, pieces_of
+from dance.plan import Span
+
+_FLOAT = torch.float32
+
+
+@dataclass(kw_only=True)
+class Update:
+    """The vectors that one message reads and changes.
+
+    Attributes:
+        weights: The rank's parameters.
+        start: The weights that all ranks had in common after the last outer step.
+        before: With a delay, a copy of the weights when they were sent; the weights train on meanwhile.
+        means: If given, takes the mean pseudo-gradients, and the outer step is left to the caller.
+        outer: Settings of an `OuterSGD`, with its ``momenta`` by name.
+        folds: What a codec leaves out stays in the weights; otherwise in ``residuals``, if there are any.
+        infinite: Whether some weights are infinite constants, whose differences count as zero.
+        seconds: Time spent in this arithmetic, in parts.
+    """
+
+    weights: Mapping[str, torch.Tensor]
+    start: Vector
+    before: Vector | None = None
+    means: Vector | None = None
+    outer: Mapping[str, Any] = field(default_factory=dict)
+    momenta: Mapping[str, torch.Tensor] | None = None
+    feedback: ErrorFeedback | None = None
+    residuals: Vector | None = None
+    velocities: Vector | None = None
+    folds: bool = False
+    infinite: bool = False
+    seconds: list[float] = field(default_factory=list)
+
+    def __post_init__(self) -> None:
+        values = self.start.values
+        self._inference = values.is_inference()
+        self._stream = torch.cuda.current_stream(values.device) if values.is_cuda else None
+
+    @contextmanager
+    def computing(self) -> Iterator[None]:
+        """Gives any thread the stream and the inference mode of the one that trains, and times it."""
+        start_s = time.perf_counter()
+        if self._stream is None and self._inference == torch.is_inference_mode_enabled():
+            yield
+        elif self._stream is None:
+            with torch.inference_mode(self._inference):
+                yield
+        else:
+            with torch.inference_mode(self._inference), torch.cuda.device(self._stream.device):  # noqa: SIM117
+                with torch.cuda.stream(self._stream):
+                    yield
+        self.seconds.append(time.perf_counter() - start_s)
+
+    def sent(self, spans: Spans) -> Pieces:
+        """Returns the weights as they are, or were, when they are sent."""
+        return pieces_of(self.weights, spans) if self.before is None else self.before.pieces(spans)
+
+    def is_finite(self, spans: Spans) -> bool:
+        """Returns whether all weights that are sent are finite, or infinite as they were at the start."""
+        with self.computing():
+            sent, start = self.sent(spans), self.start.pieces(spans)
+            if not sent.numel or torch.stack([each.sum() for each in sent.tensors]).isfinite().all():
+                return True
+            self.infinite = True  # or a sum has overflowed
+            for span in sent.spans():
+                values = sent.gather(span, _FLOAT)
+                if not (values.isfinite() | (values == start.gather(span))).all():
+                    return False
+            return True
+
+    def keep_progress(self, spans: Spans) -> None:
+        """Sets the weights to the new start plus what they have learned since they were sent.
+
+        Weights that have learned nothing get the bits of the start.
+        """
+        with self.computing():
+            weights, before, start = (
+                pieces_of(self.weights, spans),
+                self.sent(spans),
+                self.start.pieces(spans),
+            )
+            for span in weights.spans():
+                values = weights.gather(span, _FLOAT).sub_(before.gather(span))
+                if self.infinite:
+                    values.masked_fill_(start.gather(span).isinf(), 0.0)
+                weights.scatter(span, values.add_(start.gather(span)))
+
+
+class Segment(EncodeBuffer):
+    """Spans of an `Update` that are encoded as one vector, on ``device``.
+
+    Means are multiplied by ``rate``, and residuals by ``decay``. Without ``carries`` earlier
+    residuals are dropped and no new ones kept. ``seeds`` are key, seed, step and rank of `EncodeBuffer`.
+    """
+
+    def __init__(
+        self,
+        update: Update,
+        spans: Spans,
+        codec: Codec,
+        device: torch.device,
+        seeds: tuple[str, int, int, int] = ("", 0, 0, 0),
+        carries: bool = False,
+        rate: float = 1.0,
+        decay: float = 1.0,
+    ) -> None:
+        def of(vector: Vector | None) -> Pieces | None:
+            return None if vector is None else vector.pieces(spans)
+
+        self.update, self._rate, self._decay = update, rate, decay
+        self._weights, self._start = pieces_of(update.weights, spans), update.start.pieces(spans)
+        self._before, self._means = of(update.before), of(update.means)
+        self._residuals = of(update.residuals) if carries else None
+        self._velocities = of(update.velocities) if carries else None
+        self._dropped = [] if carries else [of(update.residuals), of(update.velocities)]
+        self._momenta = None if update.momenta is None else pieces_of(update.momenta, spans)
+        self._folds = carries and update.folds
+        self._dtypes = {each.dtype for each in self._weights.tensors}
+        super().__init__(codec, placeholder(self._start.numel, _FLOAT, device), None, *seeds)
+
+    def read(self, span: Span) -> torch.Tensor:
+        """Returns the pseudo-gradient: the start minus the weights."""
+        with self.update.computing():
+            sent = (self._before or self._weights).gather(span, _FLOAT)
+            delta = torch.sub(self._started(span), sent).to(self.values.device)
+            if self.update.infinite:
+                delta.nan_to_num_(0.0, 0.0, 0.0)
+            if self._residuals is not None and self._velocities is not None:
+                assert self.update.feedback is not None
+                state = self._residuals.gather(span), self._velocities.gather(span)
+                corrected = kind_of(delta, "residual").corrected(*state, self.update.feedback.momentum, delta)
+                self._residuals.scatter(span, corrected[0])
+                self._velocities.scatter(span, corrected[1])
+            return delta
+
+    def _started(self, span: Span) -> torch.Tensor:
+        """Returns the values that the weights started from: the start, rounded to their dtypes."""
+        start = self._start.gather(span)
+        if self._dtypes == {_FLOAT}:
+            return start
+        if len(self._dtypes) == 1:
+            return start.to(next(iter(self._dtypes))).float()
+        start, views = start.to(_FLOAT, copy=True), self._weights.views(span)
+        for part, view in zip(shaped(start, views), views, strict=True):
+            if view.dtype != _FLOAT:
+                part.copy_(part.to(view.dtype))
+        return start
+
+    def residual_of(self, span: Span) -> torch.Tensor | None:
+        with self.update.computing():
+            if self._folds:
+                return self.room(span).zero_()
+            return None if self._residuals is None else self._residuals.gather(span)
+
+    def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+        with self.update.computing():
+            if self._residuals is not None:
+                self._residuals.scatter(span, residual if self._decay == 1.0 else residual.mul_(self._decay))
+                self._mask(span, sent)
+                return
+            residual = residual.to(self.update.start.values.device)
+            if self._before is not None:  # it then counts as learned during the delay
+                self._before.scatter(span, self._before.gather(span).add_(residual))
+            else:
+                self._weights.scatter(span, self._start.gather(span) - residual)
+
+    def _mask(self, span: Span, sent: Packet | None) -> None:
+        feedback = self.update.feedback
+        if self._velocities is not None and sent is not None and feedback is not None and feedback.masking:
+            velocity = self._velocities.gather(span)
+            if isinstance(sent.codec, SPARSE):
+                kind_of(velocity, "residual").clear(velocity, sent.indices())
+            else:
+                velocity.zero_()
+            self._velocities.scatter(span, velocity)
+
+    def room(self, span: Span) -> torch.Tensor:
+        with torch.inference_mode(False):  # so that any thread may change it
+            return torch.empty(span[1] - span[0], dtype=_FLOAT, device=self.values.device)
+
+    def store(self, span: Span, result: torch.Tensor) -> None:
+        """Takes the outer step with the mean pseudo-gradient ``result``, or keeps that for later."""
+        with self.update.computing():
+            mean = result.to(self.update.start.values.device)
+            if self._rate != 1.0:
+                mean.mul_(self._rate)
+            for pieces in filter(None, self._dropped):
+                torch._foreach_zero_(pieces.views(span))
+            if self._means is not None:
+                self._means.scatter(span, mean)
+            else:
+                self._step(span, mean)
+
+    def _step(self, span: Span, mean: torch.Tensor) -> None:
+        momenta = [] if self._momenta is None else [self._momenta.gather(span)]
+        [step] = steps_of([mean], momenta, self.update.outer)
+        if self._momenta is not None:
+            self._momenta.scatter(span, momenta[0])
+        start = self._start.gather(span, _FLOAT).sub_(step)
+        self._start.scatter(span, start)
+        if self._before is None:
+            self._weights.scatter(
+                span, self._weights.gather(span, _FLOAT).sub_(step) if self._folds else start
+            )
+        elif self.update.start.values.dtype != _FLOAT:  # the weights keep what rounding took from the start
+            rounding = torch.sub(self._start.gather(span), start).nan_to_num_(0.0, 0.0, 0.0)
+            self._before.scatter(span, self._before.gather(span).add_(rounding))
