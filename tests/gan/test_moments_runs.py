@@ -131,7 +131,8 @@ def test_each_way_to_run_is_entered_once_or_refused(way: str, secure: bool) -> N
             [by_hand.private(f"photos/node-{k}", str(k), f"{k}.private", config) for k in "123"], "run"
         )
     else:
-        assert train(replace(config, data="photos/node-1", partition="iid")).summary["nodes"] == 2
+        alone = replace(config, data="photos/node-1", partition="iid", resume="auto")
+        assert [train(alone).summary["nodes"] for _ in range(2)] == [2, 2]
         assert load_generator("run").class_names == ("cat", "dog")
         expected = [1, 0, 0]
     if way != "killed":

@@ -20,6 +20,7 @@ from dance.gan.config import AUTO, RunConfig, under_torchrun
 from dance.gan.named_settings import flat
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
+from dance.gan.private_data import is_one_node
 from dance.gan.settings import WHERE_AND_WHEN
 
 # Settings that may change: also hardware, simulation, and the remedy for a run that has diverged.
@@ -109,6 +110,8 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
         changes["rounds"] = config.rounds
     for name, value in given.items():
         if value == before.get(name) or (value == default.get(name) and name not in named):
+            continue
+        if name == "d_nodes" and is_one_node(saved):  # whatever was given, the run took one
             continue
         moved = name == "data" and not {value, before[name]} & {*names()}
         moved = moved or (name == "d_nodes" and saved.spec.resizable)
