@@ -12,7 +12,7 @@ from dance.cli.parsing import parse
 @dataclass(frozen=True, kw_only=True)
 class SpentConfig:
     data: str
-    """Folder of images, a folder above or below that one, or a file of arrays."""
+    """Folder or file of images, as given to --data, or a folder above or below it."""
     limit: float | None = None
     """Epsilon that each image there may reach over all runs; a run that would pass it is refused. 0 allows
     none."""
@@ -21,8 +21,8 @@ class SpentConfig:
 
 
 def spent(arguments: list[str]) -> int:
-    description = """Show the private runs that have used these images, and the epsilon of the most used
-image. Runs are recorded in files privacy.json beside the images; those above and below count too.
+    description = """Show the runs with --epsilon that have used these images, and what the most used
+image has spent. Runs are recorded in files privacy.json beside the images; those above and below count too.
 
 examples:
   dance data spent photos

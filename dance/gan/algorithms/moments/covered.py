@@ -92,6 +92,6 @@ def _lines(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]
 def unprotected(shape: tuple[int, ...], classes: int) -> str:
     """Returns a line about what leaves a node without noise."""
     return (
-        f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; "
-        "docs/privacy.md says how to keep single images from deciding them"
+        f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; one "
+        "image can decide them, unless --image-size, --image-channels and class folders or --num-classes do"
     )
