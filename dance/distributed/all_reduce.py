@@ -132,9 +132,9 @@ class AllReduce:
     def run(self) -> None:
         with self._call.running(self._buffers):
             for number, rows in enumerate(self._windows):
-                self._rows = rows
                 if number:
                     self._call.next_window()
+                self._rows = rows
                 self._start_window()
                 if not number:
                     for buffer in self._buffers:

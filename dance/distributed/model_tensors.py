@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from itertools import compress
 from typing import Any, TypeAlias
 
+import numpy as np
 import torch
 import torch.distributed as dist
 
@@ -128,7 +129,8 @@ def digest(tensor: torch.Tensor) -> int:
     """Returns 56 bits that tell tensors with other elements apart; not proof against forgery."""
     pieces, sums = Pieces([tensor.detach()]), hashlib.sha256()
     for span in pieces.spans():
-        raw = pieces.gather(span).cpu().view(torch.uint8).numpy()
+        # After Tensor.numpy() the tensor could never be resized again.
+        raw = np.from_dlpack(pieces.gather(span).cpu().view(torch.uint8))
         for half in (raw[: len(raw) // 2], raw[len(raw) // 2 :]):  # a checksum has only 32 bits
             sums.update(_native.crc32c(half).to_bytes(4, "little"))
     return int.from_bytes(sums.digest()[:7], "little")

@@ -53,7 +53,9 @@ class Averager:
     _in_lockstep = False  # whether all ranks must have taken equally many steps when they send
     _low_memory = _folds = _owns_feedback = _skipped = _warned = False
     _low_rank: int | None = None
-    _resumed: int | None = None  # digest of a loaded start, until the ranks have compared it
+    _resumed: tuple[int, int] | None = (
+        None  # digest of a loaded start, and its step, until ranks compare them
+    )
     _room: torch.Tensor | None = None  # for weights that are on their way
 
     def _make_start(self, values: Mapping[str, torch.Tensor]) -> None:
@@ -105,7 +107,7 @@ class Averager:
         survey, device = self._model.survey(buffers=buffers), self._model.device
         ready, update = self._is_ready(survey), self._update()
         spans = self._changed(update, part) if ready else {}
-        message = Message(spans, update, steps=delay, frozen=[*survey.moved])
+        message = Message(spans, update, steps=delay, frozen=[*survey.moved], is_new=True)
         staged = self._atomic or not is_elementwise(self.outer_optimizer)
         if staged and spans:
             update.means = Vector.empty(spans, device)
@@ -243,7 +245,9 @@ class Averager:
             if message.failed:
                 raise NonFiniteError(message.failed)
             return
-        self._resumed, self._skipped = None, False
+        self._skipped = False
+        if message.is_new:
+            self._resumed = None
         if self.feedback is not None:
             self.feedback.count_all(spans)
         if update.means is not None:
@@ -297,6 +301,8 @@ class Averager:
         model, before, update = self._model, self._start, self._update()
         known = {k: span for k, span in update.start.spans.items() if self._fits(update.weights[k], k)}
         position = self._position() | {"start": f"digest {digest(update.start.values):014x}"}
+        if not self._atomic:  # a node that joins has loaded nothing
+            position["step at the resume"] = None if self._resumed is None else self._resumed[1]
         found = realign(model, {*self._changed(update, known)}, position, self._group)
         self.bytes_sent += found.bytes_sent
         self._trained, self._resumed = found.changed, None

@@ -55,8 +55,8 @@ def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
     """Warns if samples show that the weights were overwritten between the constructor and the first step."""
     if start.shape == weights.shape and 0.0 < _JUMP * start.norm() < (weights - start).norm() < torch.inf:
         _warn(
-            "the weights were replaced after the constructor, and a lossy codec will send them as if they "
-            "had been learned; make LocalSGD after loading them, or pass it the module and use "
+            "the weights seem to have been replaced after the constructor, and a lossy codec will send them "
+            "as if they had been learned; make LocalSGD after loading them, or pass it the module and use "
             "load_state_dict"
         )
 

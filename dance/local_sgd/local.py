@@ -39,6 +39,7 @@ from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging, is_elementwise, rebind
 from dance.local_sgd.snapshot import VERSION, for_model, upgraded_message
 from dance.local_sgd.vectors import Spans, copy, count, even_parts, pieces_of, sample, whole_parts
+from dance.plan import CHUNK_NUMEL
 
 _REMADE = ("_start_vector", "_room", "_parts")  # attributes that a copy makes anew
 
@@ -241,8 +242,13 @@ class LocalSGD(Averager, HasRankState):
             )
         if resuming is not None:
             resuming.check(self._model.loaded, self._sample_weights())
-        elif not self.round and not self._since and not self._model.loaded and str(self.codec) != "none":
+        elif not self.round and not self._since and not self._model.loaded and not self._is_exact():
             checks.check_first_step(self._origin, self._sample_weights())
+
+    def _is_exact(self) -> bool:
+        """Returns whether one round moves all ranks to their mean, within what int8 loses."""
+        fine = isinstance(self.codec, Codec) and self.codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
+        return fine and not self._low_rank and not self._has_momentum()
 
     def _sample_weights(self) -> torch.Tensor:
         weights = self._model.weights()
@@ -260,11 +266,7 @@ class LocalSGD(Averager, HasRankState):
         self._look()
         codec = self.sync_codec
         if codec is None and self._folds:  # what this message leaves out is lost
-            int8, numel = to_codec("int8"), count(self._start_vector.spans)
-            finer = isinstance(self.codec, Codec) and self.codec.packet_nbytes(numel) > int8.packet_nbytes(
-                numel
-            )
-            codec = self.codec if finer else int8
+            codec = self.codec if self._is_exact() else to_codec("int8")
         if codec is not None and self.feedback is not None:
             self._receive()
             self._trained.update(filter(self.feedback.has_residual, self._start))
@@ -498,7 +500,7 @@ class LocalSGD(Averager, HasRankState):
         )
         self._origin = state["origin"].cpu() if "origin" in state else self._sample(self._start_vector)
         self._whole_tensors, self._folded = state.get("whole_tensors", True), state.get("folded", False)
-        self._resumed = digest(self._start_vector.values) + self._since
+        self._resumed = digest(self._start_vector.values), self._since
         weights = state.get("weights") or {"digests": {}, "sample": self._origin}
         self._resuming = checks.Resumed(
             weights["digests"], weights["sample"].cpu(), self._digests(), self._sample_weights()

@@ -26,6 +26,7 @@ class Message:
         steps: Inner steps until it lands.
         buffers: Copies of the buffers that were sent; ``buffer_means`` takes their means.
         frozen: Frozen parameters that all ranks have changed alike, if the message is not refused.
+        is_new: Whether this process has sent it; otherwise it comes from a snapshot.
         failed: Why there are no means, if weights were not finite.
         refused: Whether there are none because the ranks' notes differed.
         rows: Measurements of all ranks after step ``at``, for automatic choices.
@@ -40,6 +41,7 @@ class Message:
     buffers: dict[str, torch.Tensor] = field(default_factory=dict)
     buffer_means: Vector | None = None
     frozen: Sequence[str] = ()
+    is_new: bool = False
     failed: str = ""
     refused: bool = False
     bytes_sent: int = 0

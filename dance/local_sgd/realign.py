@@ -22,6 +22,7 @@ from dance.local_sgd.model import Survey, Tensors, TrackedModel
 _REMEDIES = {
     "round": "resume all ranks from the same checkpoint",
     "start": "resume all ranks from the same checkpoint",
+    "step at the resume": "resume all ranks from the same checkpoint",
     "steps into the round": "call what saves or evaluates at all ranks, after the same step",
 }
 
