@@ -32,6 +32,7 @@ if TYPE_CHECKING:
     from dance import fsdp as fsdp
     from dance import gan as gan
     from dance import gossip as gossip
+    from dance import integrations as integrations
     from dance import local_sgd as local_sgd
     from dance import operators as operators
     from dance import plan as plan

@@ -59,6 +59,9 @@ PACKAGES = {
     "matplotlib": ("matplotlib", "gan"),
     "pooch": ("pooch", "gan"),
     "filelock": ("filelock", "gan"),
+    "transformers": ("transformers", "transformers"),
+    "accelerate": ("accelerate", "accelerate"),
+    "lightning": ("lightning", "lightning"),
     "cupy": ("cupy", "cupy"),
     "cryptography": ("cryptography", "secure"),
 }

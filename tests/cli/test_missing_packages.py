@@ -60,9 +60,10 @@ def names(requirements: list[str]) -> set[str]:
 def test_packages_are_those_of_the_project_file() -> None:
     project = pytest.importorskip("tomllib").loads((ROOT / "pyproject.toml").read_text())["project"]
     for extra, requirements in {"": project["dependencies"], **project["optional-dependencies"]}.items():
-        if extra not in ("bench", "dev"):
+        if extra not in ("bench", "dev", "docs"):
             told = {package for package, its in errors.PACKAGES.values() if its == extra}
-            assert told == names(requirements) - ({"torch"} if extra == "gan" else set())
+            shared = {"torch", "accelerate"} - {extra}  # named by their own extras
+            assert told == names(requirements) - shared
 
 
 def test_without_torch(tmp_path: Path) -> None:
@@ -74,7 +75,7 @@ def test_without_torch(tmp_path: Path) -> None:
     remedy = "needs torch: pip install 'dance-gan[gan]' (or [torch] for all but training)"
     assert told["import exchange"] == f"ModuleNotFoundError dance.distributed {remedy}"
     assert told["import metrics"] == f"ModuleNotFoundError dance.gan.metrics {remedy}"
-    for name in ("ddp", "distributed", "fsdp", "gossip", "local_sgd", "operators"):
+    for name in ("ddp", "distributed", "fsdp", "gossip", "integrations", "local_sgd", "operators"):
         assert told[f"import {name}"] == f"ModuleNotFoundError dance.{name} {remedy}"
     assert told["run"] == f"ModuleNotFoundError dance.gan.run {remedy}"
     assert told["load"] == f"ModuleNotFoundError dance.data.load {remedy}"

@@ -73,7 +73,11 @@ def test_it_is_short_and_runs(example: Path, tmp_path: Path) -> None:
     assert len(example.read_text().splitlines()) <= 60
     if example.stem.startswith("fsdp") and tuple(map(int, version("torch").split(".")[:2])) < (2, 9):
         pytest.skip("this torch has no custom collectives in FSDP")
-    printed = run(example, *(["--folder", str(tmp_path)] if example.stem == "elastic_training" else []))
+    more = {
+        "elastic_training": ["--folder", str(tmp_path)],
+        "trainer_gpt2": ["--steps=6", f"--out={tmp_path}"],
+    }
+    printed = run(example, *more.get(example.stem, []))
     assert printed[0].strip()
     CHECKS.get(example.stem, lambda printed: None)(printed)
 
@@ -132,7 +136,8 @@ def local_sgd_mlp(printed: list[str]) -> None:
     *steps, last = printed[0].splitlines()
     assert len(steps) == 12
     assert float(re.findall(r"accuracy ([\d.]+)", last)[0]) > 0.8
-    assert saved(last) > 30.0  # ten times by fewer messages, three to four times by int8
+    # Twelve messages of under a third of a model and one copy at the start, instead of 120 models.
+    assert saved(last) > 120 / (12 / 3 + 1)
 
 
 def elastic_training(printed: list[str]) -> None:
@@ -170,6 +175,11 @@ def elastic_local_sgd(printed: list[str]) -> None:
         assert float(ended.removeprefix("accuracy ")) > 0.8
 
 
+def trainer_gpt2(printed: list[str]) -> None:
+    assert len((ROOT / "examples" / "trainer_gpt2.py").read_text().splitlines()) < 40
+    assert Path(printed[0].rpartition("the model is in ")[2].strip(), "model.safetensors").is_file()
+
+
 CHECKS = {
     each.__name__: each
     for each in (
@@ -182,6 +192,7 @@ CHECKS = {
         local_sgd_mlp,
         elastic_training,
         elastic_local_sgd,
+        trainer_gpt2,
     )
 }
 

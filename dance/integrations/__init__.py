@@ -1,0 +1,63 @@
+"""One line that compresses what a trainer sends: transformers, Accelerate or Lightning."""
+
+from __future__ import annotations
+
+from importlib import import_module
+from typing import Any, Literal
+
+from dance.errors import needed_by
+
+with needed_by(__name__):
+    from dance.integrations.attachment import Attachment
+
+__all__ = ["Attachment", "attach"]
+
+# The module here for each trainer class, by its library and name. No library is imported to find out.
+_ADAPTERS = {
+    ("transformers", "Trainer"): "transformers",
+    ("accelerate", "Accelerator"): "accelerate",
+    ("lightning", "Trainer"): "lightning",
+    ("pytorch_lightning", "Trainer"): "lightning",
+}
+
+
+def attach(
+    trainer: Any, codec: Any = None, *, every: int | Literal["auto"] | None = None, **options: Any
+) -> Attachment:
+    """Makes ``trainer`` compress its gradients or, with ``every``, run local SGD.
+
+    Call it at all ranks before training starts. Checkpoints then hold the model that all ranks share, and
+    beside it a file of each rank's own state. In a single process it changes nothing.
+
+    Example:
+        >>> trainer = transformers.Trainer(model=model, args=args, train_dataset=data)
+        >>> dance.integrations.attach(trainer, every=20, delay=5)
+        >>> trainer.train()
+
+    Args:
+        trainer: A `transformers.Trainer` or a subclass, an `accelerate.Accelerator`, or a Lightning
+            `Trainer`.
+        codec: Text, codec or policy. By default "auto" for gradients, and "int8" for local SGD.
+        every: Optimizer steps between two messages of local SGD, or "auto".
+        **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`.
+
+    Returns:
+        The attachment, which counts the bytes and can average the ranks' models on demand.
+
+    Raises:
+        ValueError: For another kind of trainer, one that shards the model or is attached already, and for
+            invalid options.
+    """
+    for kind in type(trainer).__mro__:
+        adapter = _ADAPTERS.get((kind.__module__.partition(".")[0], kind.__name__))
+        if adapter is not None:
+            if getattr(trainer, "_dance_attachment", None) is not None:
+                raise ValueError("attach: this trainer is attached already; call attach once for each")
+            attachment = Attachment(codec, every, options)
+            import_module(f"{__name__}.{adapter}").install(trainer, attachment)
+            trainer._dance_attachment = attachment
+            return attachment
+    raise ValueError(
+        "attach: expected a transformers.Trainer, an accelerate.Accelerator or a Lightning Trainer, got "
+        f"{type(trainer).__name__}; in a loop of your own use dance.ddp.attach or dance.local_sgd.LocalSGD"
+    )

@@ -1,0 +1,378 @@
+"""`dance.integrations.attach` under the real trainers, crossed with what people combine it with."""
+
+from __future__ import annotations
+
+import copy
+import os
+import warnings
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_once
+
+from benchmarks.outside import tcp_bytes
+from dance.integrations import attach
+
+STEPS, SAVED = 12, 6
+LOCAL = {"every": 4, "codec": "int8"}
+WAYS: dict[str, dict[str, Any]] = {
+    "gradients": {"codec": "topk:ratio=0.1", "min_bytes": 0},
+    "local": LOCAL,
+    "delay": {"every": 4, "delay": 2, "codec": "eden:bits=2"},
+    "low memory": {"every": 4, "delay": 1, "low_memory": True},
+}
+# Trainer, way, and what else is on.
+CASES = [
+    *(("transformers", way, "") for way in WAYS),
+    ("transformers", "gradients", "lora checkpointing accumulation"),
+    ("transformers", "delay", "lora checkpointing accumulation"),
+    ("transformers", "local", "bf16 accumulation"),
+    ("transformers", "delay", "weights16"),
+    ("transformers", "local", "subclass stream"),
+    ("transformers", "gradients", "evaluated"),
+    *((trainer, way, "") for trainer in ("accelerate", "lightning") for way in ("gradients", "local")),
+    *((trainer, "delay", "lora checkpointing accumulation bf16") for trainer in ("accelerate", "lightning")),
+    *(("accelerate", way, "late") for way in ("gradients", "local")),
+]
+
+
+def language_model(extras: str) -> torch.nn.Module:
+    from transformers import GPT2Config, GPT2LMHeadModel
+
+    torch.manual_seed(0)
+    dropout = dict.fromkeys(("resid_pdrop", "embd_pdrop", "attn_pdrop"), 0.0)
+    config = GPT2Config(
+        vocab_size=300, n_positions=8, n_embd=64, n_layer=1, n_head=2, use_cache=False, **dropout
+    )
+    model = GPT2LMHeadModel(config).to(torch.bfloat16 if "weights16" in extras else torch.float32)
+    if "checkpointing" in extras:
+        model.gradient_checkpointing_enable({"use_reentrant": False})
+    if "lora" in extras:
+        from peft import LoraConfig, get_peft_model
+
+        torch.manual_seed(dist.get_rank())  # the adapters differ, as they do without a common seed
+        model = get_peft_model(
+            model, LoraConfig(r=32, target_modules=["c_attn", "c_fc"], fan_in_fan_out=True)
+        )
+    return model
+
+
+def texts(count: int) -> list[dict[str, torch.Tensor]]:
+    tokens = torch.randint(300, (count, 8), generator=torch.Generator().manual_seed(1))
+    return [{"input_ids": row, "labels": row} for row in tokens]
+
+
+class Stream(torch.utils.data.IterableDataset):
+    def __iter__(self):
+        return iter(texts(200))
+
+
+def trained(model: torch.nn.Module) -> torch.Tensor:
+    return torch.cat([each.detach().flatten().float() for each in model.parameters() if each.requires_grad])
+
+
+class Run:
+    """What one run shows: the weights at some moments, and the kernel's byte count after each step."""
+
+    def __init__(self) -> None:
+        self.wire: dict[int, int] = {}
+        self.seen: dict[str, torch.Tensor] = {}
+        dist.barrier()
+        self.before = tcp_bytes()
+
+    def stepped(self, step: int) -> None:
+        self.wire[step] = tcp_bytes() - self.before
+
+    def end(self, model: torch.nn.Module, attachment: Any) -> Run:
+        self.seen["end"], self.counted = trained(model), attachment.bytes_sent
+        dist.barrier()
+        self.total = tcp_bytes() - self.before
+        return self
+
+
+def with_transformers(way: dict[str, Any] | None, extras: str, out: Path, resume: Path | None) -> Run:
+    from transformers import Trainer, TrainerCallback, TrainingArguments
+
+    model = language_model(extras)
+
+    class Watch(TrainerCallback):
+        def on_step_end(self, args, state, control, **_):
+            run.stepped(state.global_step)
+
+        def on_evaluate(self, args, state, control, **_):
+            run.seen[f"evaluated {state.global_step}"] = trained(model)
+
+        def on_save(self, args, state, control, **_):
+            run.seen[f"saved {state.global_step}"] = trained(model)
+
+    class Gathering(Trainer):
+        """Gathers a metric in every step, as TRL's trainers do."""
+
+        def compute_loss(self, *args, **options):
+            assert self.accelerator.gather_for_metrics(torch.ones(1)).sum() > 0
+            return super().compute_loss(*args, **options)
+
+    args = TrainingArguments(
+        str(out),
+        use_cpu=True,
+        ddp_backend="gloo",
+        max_steps=STEPS,
+        per_device_train_batch_size=2,
+        gradient_accumulation_steps=2 if "accumulation" in extras else 1,
+        bf16="bf16" in extras,
+        learning_rate=1e-2,
+        warmup_steps=2,
+        lr_scheduler_type="cosine",
+        logging_steps=1,
+        eval_strategy="steps",
+        eval_steps=9,
+        save_steps=SAVED,
+        report_to=[],
+        disable_tqdm=True,
+        ddp_find_unused_parameters=False,
+    )
+    data = Stream() if "stream" in extras else texts(16)
+    kind = Gathering if "subclass" in extras else Trainer
+    trainer = kind(model=model, args=args, train_dataset=data, eval_dataset=texts(4), callbacks=[Watch()])
+    attachment = attach(trainer, **way)
+    if "evaluated" in extras:
+        run = Run()
+        trainer.evaluate()
+    run = Run()
+    trainer.train(resume and str(resume / f"checkpoint-{SAVED}"))
+    return run.end(model, attachment)
+
+
+def with_accelerate(way: dict[str, Any], extras: str, out: Path, resume: Path | None) -> Run:
+    from accelerate import Accelerator
+
+    accumulation, model = 2 if "accumulation" in extras else 1, language_model(extras)
+    precision = "bf16" if "bf16" in extras else "no"
+    accelerator = Accelerator(cpu=True, gradient_accumulation_steps=accumulation, mixed_precision=precision)
+    matrices, rest = ([p for p in model.parameters() if (p.dim() == 2) is kind] for kind in (True, False))
+    optimizers = torch.optim.AdamW(matrices, 1e-2), torch.optim.SGD(rest, 1e-2, momentum=0.9)
+    schedule = torch.optim.lr_scheduler.ExponentialLR(optimizers[0], 0.95)
+    if "late" in extras:
+        wrapped, schedule, *optimizers = accelerator.prepare(model, schedule, *optimizers)
+    run = Run()
+    attachment = attach(accelerator, **way)
+    if "late" not in extras:
+        wrapped, schedule, *optimizers = accelerator.prepare(model, schedule, *optimizers)
+    if resume:
+        accelerator.load_state(str(resume))
+    tokens = torch.stack([each["labels"] for each in texts(200)]).view(2, -1, 2, 8)[dist.get_rank()]
+    for step in range(SAVED + 1 if resume else 1, STEPS + 1):
+        for x in tokens[step * accumulation : (step + 1) * accumulation]:
+            with accelerator.accumulate(wrapped):
+                accelerator.backward(wrapped(input_ids=x, labels=x).loss)
+                for optimizer in optimizers:
+                    optimizer.step()
+                    optimizer.zero_grad()
+                schedule.step()
+        run.stepped(step)
+        if step == SAVED:
+            accelerator.save_state(str(out))
+            run.seen[f"saved {step}"] = trained(model)
+    accelerator.wait_for_everyone()
+    return run.end(model, attachment)
+
+
+def with_lightning(way: dict[str, Any], extras: str, out: Path, resume: Path | None) -> Run:
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.plugins.environments import LightningEnvironment
+
+    accumulation = 2 if "accumulation" in extras else 1
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.model = language_model(extras)
+
+        def training_step(self, batch, index):
+            loss = self.model(**batch).loss
+            self.log("loss", loss, sync_dist=True)
+            return loss
+
+        def on_train_batch_end(self, *_):
+            run.stepped(self.global_step)
+
+        def validation_step(self, batch, index):
+            run.seen[f"evaluated {self.global_step}"] = trained(self)
+
+        def on_save_checkpoint(self, checkpoint):
+            run.seen[f"saved {self.global_step}"] = trained(self)
+
+        def configure_optimizers(self):
+            optimizer = torch.optim.AdamW(self.parameters(), 1e-2)
+            schedule = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.95)
+            return [optimizer], [{"scheduler": schedule, "interval": "step"}]
+
+    trainer = lightning.Trainer(
+        accelerator="cpu",
+        devices=2,
+        strategy="ddp",
+        plugins=[LightningEnvironment()],
+        max_epochs=2,
+        accumulate_grad_batches=accumulation,
+        precision="bf16-mixed" if "bf16" in extras else "32-true",
+        num_sanity_val_steps=0,
+        logger=False,
+        enable_progress_bar=False,
+        enable_model_summary=False,
+        callbacks=[ModelCheckpoint(out, "{step}", save_top_k=-1)],
+    )
+    attachment, module = attach(trainer, **way), Module()
+    loaders = (torch.utils.data.DataLoader(texts(count), 2) for count in (4 * SAVED * accumulation, 4))
+    run = Run()
+    trainer.fit(module, *loaders, ckpt_path=resume and resume / f"step={SAVED}.ckpt")
+    return run.end(module, attachment)
+
+
+def saved_by_one(out: Path) -> Run:
+    """Many scripts save under `if accelerator.is_main_process`, where the others cannot take part."""
+    from accelerate import Accelerator
+
+    accelerator, model, run = Accelerator(cpu=True), torch.nn.Linear(4, 4), Run()
+    attach(accelerator, every=4)
+    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1e-3))
+    try:
+        for step in range(4):
+            optimizer.step()
+            if step == 1 and accelerator.is_main_process:
+                accelerator.save_state(str(out))
+    except ValueError as error:
+        run.said = str(error)
+    return run
+
+
+TRAINERS = {"transformers": with_transformers, "accelerate": with_accelerate, "lightning": with_lightning}
+
+
+def fresh(train: Any, *args: Any) -> tuple[dict[str, Any], list[str]]:
+    """Returns what a run has seen, as plain values, and the warnings of dance."""
+    from accelerate.state import AcceleratorState, GradientState
+
+    AcceleratorState._reset_state(reset_partial_state=True)
+    GradientState._reset_state()
+    os.environ.pop("ACCELERATE_MIXED_PRECISION", None)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        run = train(*copy.deepcopy(args))
+    said = [str(each.message) for each in caught if str(each.message).startswith(("attach", "local_sgd"))]
+    found = {**vars(run), "seen": {name: each.numpy() for name, each in run.seen.items()}}
+    return found, [each for each in said if "after sync()" not in each]
+
+
+def work(rank: int, world: int) -> dict[Any, Any]:
+    import tempfile
+
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+    found = {}
+    with tempfile.TemporaryDirectory() as own:
+        shared = [own]
+        dist.broadcast_object_list(shared)
+        for number, (trainer, way, extras) in enumerate(CASES):
+            first, second = (Path(shared[0], f"{name} {number}") for name in ("first", "second"))
+            train = partial(fresh, TRAINERS[trainer], WAYS[way], extras)
+            found[trainer, way, extras] = train(first, None), train(second, first)
+            if (way, extras) == ("local", ""):
+                for each in first.rglob("*dance_rank1*") if rank else ():
+                    each.unlink()
+                found[trainer] = train(second.with_name(f"third {number}"), first)
+        found["saved by one"] = fresh(saved_by_one, Path(shared[0], "one"))[0]["said"]
+    return found
+
+
+def ran(case: Any) -> list[Any]:
+    return [answers[case] for answers in run_once(work, 2)]
+
+
+each_case = pytest.mark.parametrize("case", CASES, ids=" ".join)
+
+
+@each_case
+def test_ranks_save_evaluate_and_end_with_one_model(case) -> None:
+    one, two = (whole["seen"] for (whole, _), _ in ran(case))
+    assert {"end", f"saved {SAVED}"} <= one.keys() == two.keys()
+    assert all(one[name].tobytes() == two[name].tobytes() for name in one)
+    assert (one["end"] != one[f"saved {SAVED}"]).any()
+
+
+@each_case
+def test_a_run_resumed_into_another_folder_equals_the_uninterrupted_one(case) -> None:
+    for (whole, said), (resumed, said_again) in ran(case):
+        assert resumed["seen"]["end"].tobytes() == whole["seen"]["end"].tobytes()
+        assert said == said_again == []
+
+
+@pytest.mark.parametrize("case", [each for each in CASES if each[1] == "local"], ids=" ".join)
+def test_nothing_crosses_the_link_between_rounds(case) -> None:
+    for (whole, _), _ in ran(case):
+        wire = whole["wire"]
+        assert wire[1] == wire[2] == wire[3] < wire[4]
+        assert wire[1] < 20_000  # the model has 280 kB
+
+
+@each_case
+def test_bytes_are_those_that_the_kernel_counts(case) -> None:
+    for (whole, _), _ in ran(case):
+        # The trainer itself sends a few kilobytes when it starts, evaluates and saves; DDP some in each step.
+        own = 40_000 if case[1] == "gradients" else 20_000
+        assert 0.95 * whole["counted"] <= whole["total"] <= 1.05 * whole["counted"] + own
+
+
+@pytest.mark.parametrize("trainer", TRAINERS)
+def test_a_checkpoint_without_the_file_of_a_rank_resumes_with_a_warning(trainer: str) -> None:
+    (one, said), (two, _) = ran(trainer)
+    assert one["seen"]["end"].tobytes() == two["seen"]["end"].tobytes()
+    assert "rank 1 lacks its own state" in said[0]
+
+
+def test_saving_at_one_rank_only_is_refused_with_the_remedy() -> None:
+    assert all("call what saves or evaluates at all ranks" in said for said in ran("saved by one"))
+
+
+def test_the_muon_recipe_finds_the_inner_matrices() -> None:
+    from transformers import LlamaConfig, LlamaForCausalLM
+
+    page = (Path(__file__).parents[2] / "docs" / "local_sgd.md").read_text()
+    line = next(each for each in page.splitlines() if each.startswith("inner = "))
+    sizes = {"hidden_size": 16, "intermediate_size": 32, "num_attention_heads": 2, "num_hidden_layers": 2}
+    # GPT-2 has four matrices a block, Llama seven.
+    for model, count in (
+        (language_model(""), 4),
+        (LlamaForCausalLM(LlamaConfig(vocab_size=50, **sizes)), 14),
+    ):
+        names = {"torch": torch, "model": model}
+        exec(line, names)
+        outer = model.get_input_embeddings().weight, model.get_output_embeddings().weight
+        assert len(names["inner"]) == count
+        assert {*names["inner"]}.isdisjoint(outer)
+
+
+@pytest.mark.parametrize(
+    ("options", "words"),
+    [
+        ({"delay": 5}, "'delay'; it needs every="),
+        ({"every": 20, "rules": {}}, "leave every out"),
+        ({"every": 20, "dely": 5}, "there are delay"),
+        ({"every": 0}, "at least 1"),
+        ({"every": 20, "codec": "int9"}, "int9"),
+        ({"codec": "int9"}, "int9"),
+    ],
+)
+def test_wrong_options_are_refused_at_once(options, words) -> None:
+    kind = type("Accelerator", (), {"__module__": "accelerate"})
+    with pytest.raises(ValueError, match=words):
+        attach(kind(), **options)
+
+
+def test_other_objects_are_refused_with_what_to_use() -> None:
+    with pytest.raises(ValueError, match=r"got Linear; .*dance\.ddp\.attach"):
+        attach(torch.nn.Linear(1, 1))
