@@ -25,6 +25,10 @@ class Topology:
 
     Position i takes ``weights(step)[i, j]`` of position j. Every matrix is doubly stochastic, so mixing
     preserves the mean.
+
+    Example:
+        >>> dance.topology.ring(4).neighbors(0)
+        (1, 3)
     """
 
     name: str
@@ -195,7 +199,18 @@ def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topolog
 
 
 def from_matrix(matrices: npt.ArrayLike | Sequence[npt.ArrayLike], *, name: str = "from_matrix") -> Topology:
-    """Returns the topology of a doubly stochastic matrix (n, n), or of a sequence (period, n, n) of them."""
+    """Returns the topology with the given mixing weights.
+
+    Args:
+        matrices: A doubly stochastic (n, n) matrix, or a periodic (period, n, n) sequence of them.
+        name: Name of the topology.
+
+    Raises:
+        ValueError: The shape is wrong, or a matrix is not doubly stochastic.
+
+    Example:
+        >>> pair = dance.topology.from_matrix([[0.5, 0.5], [0.5, 0.5]])
+    """
     array = np.array(matrices, dtype=np.float64)
     if array.ndim == 2:
         array = array[None]
@@ -215,7 +230,16 @@ _BY_NAME: dict[str, Callable[[int], Topology]] = {
 
 
 def named(name: str, num_nodes: int, *, seed: int = 0) -> Topology:
-    """Returns the topology that a text names, such as ``ring`` or ``erdos_renyi:0.3``."""
+    """Returns a topology by name.
+
+    Args:
+        name: For example ``ring`` or ``erdos_renyi:0.3``.
+        num_nodes: Number of nodes.
+        seed: Seed of random graphs.
+
+    Raises:
+        ValueError: The name is unknown.
+    """
     kind, _, option = name.partition(":")
     kind = kind.replace("-", "_")
     if kind in _BY_NAME and not option:

@@ -55,12 +55,22 @@ class Link:
 
 
 def parse_link(text: str) -> Link:
-    """Returns the link that a text describes; a delay may follow after a comma: ``10mbit,5ms``.
+    """Parses the description of a link.
 
-    - ``10mbit``: a rate in kbit, mbit, gbit, or any unit such as Mbit/s, MB/s, KiB/s (b is a bit, B a byte).
-    - ``10mbit/50mbit``: rates up and down.
-    - A path: the trace in that file (`read_trace`).
-    - ``steps:100,10,100@30s`` and others: a synthetic trace (`parse_trace`), with rates in Mbit/s.
+    Args:
+        text: A rate (``10mbit``, ``2MB/s``; b is a bit, B a byte), upload and download rates
+            (``10mbit/50mbit``), a trace file (`read_trace`) or a synthetic trace (`parse_trace`). A one-way
+            delay may follow after a comma.
+
+    Returns:
+        The link.
+
+    Raises:
+        ValueError: The text is invalid.
+
+    Example:
+        >>> dance.bandwidth.parse_link("10mbit,5ms").rate_mbps
+        10.0
     """
     head, comma, last = text.strip().rpartition(",")
     delay_s = parse_seconds(last) if comma else None

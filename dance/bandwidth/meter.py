@@ -82,16 +82,23 @@ class LinkEstimate:
 
 
 class LinkMeter:
-    """Estimates the rate and the latency of one link from its deliveries.
+    """Estimates the rate and latency of one link from its deliveries.
 
-    It fits a robust line (dance.bandwidth.line) through the last 24 deliveries since the link last changed,
-    so that a few stalled deliveries have no effect, and corrects the rate for a drift within them. If all
-    have the same size, all time is attributed to the rate, because latency cannot be separated. It detects a
-    change (dance.bandwidth.changes) in log(seconds / predicted): within two or three deliveries if it is
-    tenfold, later if it is small or noise is strong. Deliveries before the change are dropped.
+    It fits a robust line through the deliveries since the link last changed, so a few stalls have no effect,
+    and corrects for drift. If all have the same size, all time is attributed to the rate. Changes are
+    detected in log(seconds / predicted): a tenfold one within two or three deliveries, small or noisy ones
+    later.
 
-    With a ``backlog``, deliveries are processed only when an estimate is needed, and only the last
-    ``backlog`` of them: most links of a large simulation are never asked for one.
+    Args:
+        window: Number of recent deliveries to fit; at least 2.
+        backlog: If positive, deliveries are processed only when an estimate is needed, and only this many of
+            the latest. Most links of a large simulation are never asked for one.
+
+    Example:
+        >>> meter = dance.bandwidth.LinkMeter()
+        >>> meter.observe(num_bytes=1_250_000, seconds=1.0)
+        >>> round(meter.rate_mbps)
+        10
     """
 
     def __init__(self, window: int = _WINDOW, backlog: int = 0) -> None:

@@ -39,11 +39,21 @@ _BY_ID: dict[int, type[Codec]] = {kind.id: kind for kind in CODECS}
 
 
 def codec(text: Like) -> Codec:
-    """Returns the codec that ``text`` describes: ``name`` or ``name:option=value,...``.
+    """Parses a codec string.
 
-    The codec of a sparse codec's values has its own options after a colon, separated by semicolons:
-    ``topk:ratio=0.01,values=int8:block=64;rounding=stochastic``. ``str(c)`` gives the text back: the name,
-    the main option, and the others that are not the default. Raises ValueError naming mistake and choices.
+    Args:
+        text: ``name`` or ``name:option=value,...``; a `Codec` is returned unchanged. Options of a nested
+            codec are separated by semicolons: ``topk:ratio=0.01,values=int8:block=64;rounding=stochastic``.
+
+    Returns:
+        The codec. ``str`` converts it back, with its main option and those that are not the default.
+
+    Raises:
+        ValueError: The name or an option is invalid.
+
+    Example:
+        >>> str(dance.codec("int8"))
+        'int8:block=256'
     """
     if isinstance(text, Codec):
         return text

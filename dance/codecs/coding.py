@@ -23,13 +23,26 @@ _Options: TypeAlias = "tuple[int, str, Packet | None]"  # seed, nonfinite, out
 def encode(
     x: Any, codec: Like, *, seed: int = 0, nonfinite: str = "raise", out: Packet | None = None
 ) -> Packet:
-    """Encodes ``x``: float32, float16 or bfloat16 of torch, NumPy (with ml_dtypes), CuPy or DLPack.
+    """Compresses an array into a packet.
 
-    Arrays that are not contiguous are copied first; float64 is converted to float32, which decode then
-    returns. A block that holds NaN or infinity (for none, fp16, bf16 and sparse codecs: the element) is sent
-    as zeros; with ``nonfinite="raise"`` NonFiniteError follows, whose ``packet`` holds everything else. On
-    CUDA it is raised when the packet is sent (`Packet.check_finite`). ``out`` is a packet on the same device
-    whose memory is reused; it is returned, and must not overlap the input.
+    Args:
+        x: A float32, float16 or bfloat16 array of PyTorch, NumPy (with ml_dtypes), CuPy or DLPack. It is
+            copied if it is not contiguous; float64 is converted to float32, which `decode` then returns.
+        codec: A codec or its string.
+        seed: Seed of stochastic codecs; see `derive_seed`.
+        nonfinite: "raise" or "zero". Either way, a block with NaN or infinity is sent as zeros (none, fp16,
+            bf16 and sparse codecs: only the element).
+        out: A packet on the same device whose memory is reused. It must not overlap ``x``.
+
+    Returns:
+        The packet; ``out`` if given.
+
+    Raises:
+        NonFiniteError: ``x`` is not finite; ``error.packet`` holds the rest. On CUDA this is deferred until
+            the packet is sent (`Packet.check_finite`).
+
+    Example:
+        >>> packet = dance.encode(torch.randn(1024), "int8")
     """
     return _encode(_ENCODE, x, None, codec, (seed, nonfinite, out))
 
@@ -37,13 +50,22 @@ def encode(
 def encode_feedback(
     x: Any, residual: Any, codec: Like, *, seed: int = 0, nonfinite: str = "raise", out: Packet | None = None
 ) -> Packet:
-    """Encodes v = x + residual and leaves residual = v - decoded, in place (Karimireddy et al. 2019).
+    """Encodes ``x + residual`` and stores the error in ``residual`` (Karimireddy et al. 2019).
 
-    ``residual`` is a contiguous float32, float16 or bfloat16 array of the size and device of x. float64
-    raises ValueError, because the residual is updated in place and cannot be converted. A 16-bit residual is
-    rounded to nearest and saturates. It stays unchanged where v is not finite. When NonFiniteError is raised,
-    everything else has been encoded and the residual is updated: send ``error.packet`` or restore the
-    residual. Other arguments are those of `encode`.
+    Other arguments and the result are those of `encode`.
+
+    Args:
+        residual: A contiguous float32, float16 or bfloat16 array with the size and device of ``x``, updated
+            in place except where the sum is not finite. 16-bit residuals round to nearest and saturate.
+
+    Raises:
+        ValueError: ``residual`` is float64, which cannot be converted in place.
+        NonFiniteError: The sum is not finite. The residual is already updated: send ``error.packet`` or
+            restore the residual.
+
+    Example:
+        >>> grad, residual = torch.randn(1024), torch.zeros(1024)
+        >>> packet = dance.encode_feedback(grad, residual, "sign")
     """
     return _encode(_FEEDBACK, x, residual, codec, (seed, nonfinite, out))
 
@@ -61,11 +83,20 @@ def encode_feedback_as(
 def encode_difference(
     x: Any, reference: Any, codec: Like, *, seed: int = 0, nonfinite: str = "raise", out: Packet | None = None
 ) -> Packet:
-    """Encodes x - reference; reference += what receivers decode, in place (Koloskova et al. 2019).
+    """Encodes ``x - reference`` and adds the decoded result to ``reference`` (Koloskova et al. 2019).
 
-    ``reference`` is an array like the residual of `encode_feedback`; it saturates at its largest finite
-    value, and stays unchanged where x - reference is not finite. When NonFiniteError is raised, everything
-    else has been encoded and the reference is updated: send ``error.packet`` or restore the reference.
+    Other arguments and the result are those of `encode`.
+
+    Args:
+        reference: The receivers' copy of ``x``, with the same requirements as the residual of
+            `encode_feedback`. It saturates, and is unchanged where the difference is not finite.
+
+    Raises:
+        NonFiniteError: The difference is not finite. The reference is already updated: send ``error.packet``
+            or restore the reference.
+
+    Example:
+        >>> packet = dance.encode_difference(torch.randn(1024), torch.zeros(1024), "int4")
     """
     return _encode(_DIFFERENCE, x, reference, codec, (seed, nonfinite, out))
 
@@ -198,13 +229,27 @@ def _new_flags(packet: Packet) -> tuple[Any, int]:
 
 
 def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0) -> Any:
-    """Returns ``weight`` times the decoded array, of the library, device, shape and dtype that went in.
+    """Decompresses a packet.
 
-    ``out`` is written in place and returned: a contiguous float32, float16 or bfloat16 array of any library,
-    with as many elements, on the payload's device, that does not overlap the payload. With ``add`` the result
-    is added to it, and a sparse packet touches only the elements that it holds. A payload on the CPU is
-    validated first: FrameError leaves ``out`` untouched. On CUDA only its indices are bounds-checked, and the
-    current stream of the library of ``out`` waits for the encode.
+    On CUDA only the indices are checked, and the current stream of the library of ``out`` waits for the
+    encode.
+
+    Args:
+        p: The packet.
+        out: A contiguous float32, float16 or bfloat16 array of any library, with the packet's size and
+            device. It must not overlap the payload.
+        add: Add to ``out`` instead of overwriting it. A sparse packet touches only its own elements.
+        weight: Factor applied to the decoded values.
+
+    Returns:
+        ``out``, or a new array with the library, device, shape and dtype of the encoded one.
+
+    Raises:
+        FrameError: A CPU payload is invalid; ``out`` is unchanged.
+        ValueError: ``add`` is set without ``out``.
+
+    Example:
+        >>> x = dance.decode(dance.encode(torch.randn(1024), "int8"))
     """
     if not isinstance(p, Packet):
         raise ValueError(f"decode: expected a Packet, got {type(p).__name__}; see Packet.from_bytes")
@@ -260,18 +305,26 @@ def reduce(
     nonfinite: str = "raise",
     residual: Any = None,
 ) -> Any:
-    """Returns the sum of the packets' arrays, in their order, in one pass over memory.
+    """Sums packets in float32, in order and in one pass over memory.
 
-    ``mean`` multiplies each by float32(1 / number of packets). The packets may have different codecs, but
-    must have one size and one device. The sum is computed in float32.
+    Args:
+        packets: Packets of one size and device; their codecs may differ.
+        codec: Encode the sum with this codec; ``seed`` and ``nonfinite`` are those of `encode`.
+        mean: Multiply each packet by float32(1 / number of packets).
+        out: The array to overwrite or, with ``codec``, the packet to reuse.
+        residual: With ``codec``, a residual as in `encode_feedback`. Neither it nor ``out`` may overlap an
+            input.
 
-    Without ``codec`` the result is an array like that of the first packet, or ``out``, which is overwritten.
-    With ``codec`` it is a `Packet` of the sum, with the dtype of the first packet; ``out`` is then a packet
-    whose memory is reused. With ``residual`` too, sum + residual is encoded and the encoding error is left in
-    the residual, in place, as in `encode_feedback`: the owner of a shard does so in a reduce-scatter. When
-    NonFiniteError is raised, everything else has been encoded and the residual is updated: send
-    ``error.packet`` or restore the residual. FrameError, for a bad payload on the CPU, leaves everything
-    untouched. Neither ``out`` nor the residual may overlap a packet that is read.
+    Returns:
+        An array like that of the first packet or, with ``codec``, a `Packet` of its dtype.
+
+    Raises:
+        FrameError: A CPU payload is invalid; nothing is changed.
+        NonFiniteError: The sum to encode is not finite. The residual is already updated: send
+            ``error.packet`` or restore the residual.
+
+    Example:
+        >>> mean = dance.reduce([dance.encode(x, "int8") for x in torch.randn(4, 1024)], mean=True)
     """
     if type(packets) is not list or not packets or not all(type(p) is Packet for p in packets):
         _check_packets(packets)
@@ -392,10 +445,19 @@ def _run(task: _native.Reduction, kind: Kind, device: int) -> tuple[int, int]:
 
 
 def mix(x: Any, neighbour_sum: Any, reference: Any, step_size: float) -> None:
-    """Moves x by step_size * (neighbour_sum - reference), in place (CHOCO-SGD, Koloskova et al. 2019).
+    """Computes ``x += step_size * (neighbour_sum - reference)`` (CHOCO-SGD, Koloskova et al. 2019).
 
-    All have one dtype (float32, float16 or bfloat16), one size and one device. x must be contiguous; the
-    others are copied if they are not.
+    Args:
+        x: A contiguous float32, float16 or bfloat16 array, updated in place.
+        neighbour_sum: An array with the dtype, size and device of ``x``; copied if it is not contiguous.
+        reference: Another such array.
+        step_size: The gossip step size.
+
+    Raises:
+        ValueError: The dtypes differ, or an input overlaps ``x``.
+
+    Example:
+        >>> dance.mix(torch.randn(8), torch.ones(8), torch.zeros(8), 0.5)
     """
     step_size = _finite("mix", "step_size", step_size)
     kind = KINDS.get(type(x)) or kind_of(x, "x")

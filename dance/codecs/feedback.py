@@ -24,22 +24,26 @@ from dance.errors import NonFiniteError
 
 
 class ErrorFeedback(HasRankState):
-    """Encodes with one residual per key, which starts as zeros.
+    """Error feedback with one residual per key, for messages that accumulate, such as gradients.
 
-    Use it for messages that add up over steps (gradients, differences of parameters). Codecs whose residuals
-    can grow without bound (`Codec.bounded`) raise ValueError.
+    Args:
+        codec_or_text: A codec with bounded residuals (`Codec.bounded`), or its string.
+        momentum: Momentum correction for sparse codecs: u = momentum * u + x is accumulated instead of x. It
+            replaces the optimizer's momentum, so train with plain SGD.
+        masking: Also clear u where elements were sent. On CUDA this waits for the kernel.
+        warmup: Larger ratios to start with, for codecs that have a ratio. Lin et al. (2018) use (0.25,
+            0.0625, 0.015625, 0.004) for an epoch each, and then 0.001.
+        warmup_steps: Number of encodes of a key for each of these ratios.
+        residual_dtype: "float32", "float16" or "bfloat16", whatever the input. bfloat16 loses additions below
+            1/512 of the residual.
+        undo: Copy residuals so that `forget_step` can restore them; otherwise it clears them.
 
-    Residuals are float32, also for 16-bit inputs, unless ``residual_dtype`` is float16 or bfloat16: a
-    residual adds up small numbers, and bfloat16 loses those below 1/512 of it.
+    Raises:
+        ValueError: The codec is unbounded, or momentum is used with a dense codec or 16-bit residuals.
 
-    With a sparse codec, ``momentum`` is applied here instead of in the optimizer, so train with plain SGD:
-    the velocity u = momentum * u + x is accumulated instead of x, v += u is encoded, and ``masking`` clears u
-    as well as v where elements were sent. On CUDA, masking waits for the kernel. For a codec with a ratio,
-    ``warmup`` are larger ratios to start with, each for ``warmup_steps`` encodes of a key; Lin et al. use
-    (0.25, 0.0625, 0.015625, 0.004) for an epoch each, and then 0.001.
-
-    With ``undo``, `forget_step` restores the residuals from before a step, for which they are copied. Without
-    it `forget_step` clears them.
+    Example:
+        >>> feedback = dance.ErrorFeedback("topk:ratio=0.01")
+        >>> packet = feedback.encode(torch.randn(1024), key="layer1.weight")
     """
 
     def __init__(
@@ -118,15 +122,21 @@ class ErrorFeedback(HasRankState):
         nonfinite: str = "raise",
         out: Packet | None = None,
     ) -> Packet:
-        """Encodes x plus the residual of ``key`` and updates the residual, as `dance.encode_feedback` does.
+        """Encodes ``x`` with the residual of ``key``, like `dance.encode_feedback`.
 
-        ``key`` names a parameter; None is a slot without a name. ValueError if the key was used with another
-        shape or library of arrays. If the call raises (MemoryError too, but not NonFiniteError), no state has
-        changed. Non-finite elements count as 0 in the velocity. Velocities saturate at their largest finite
-        value, and so does a residual to which one is added.
+        No state changes if the call raises, except with NonFiniteError. Non-finite elements count as 0 in the
+        velocity. Velocities saturate, and so does a residual to which one is added.
 
-        A stochastic codec needs a new seed in every step: None derives one from the key and the number of its
-        encodes. Pass `dance.derive_seed` with the rank, so that the noise of ranks is independent.
+        Args:
+            key: Name of the residual; None is a key too.
+            seed: None derives one from the key and its number of encodes. Pass `dance.derive_seed` with the
+                rank to make the noise of ranks independent.
+
+        Returns:
+            The packet.
+
+        Raises:
+            ValueError: The key was used with another shape or array library.
         """
         if key is not None and not isinstance(key, str):
             raise ValueError(f"ErrorFeedback: expected a text or None as key, got {type(key).__name__}")

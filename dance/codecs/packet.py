@@ -158,11 +158,23 @@ class Packet:
 
     @classmethod
     def from_bytes(cls, data: Any, expect: Expect | None = None) -> Packet:
-        """Returns the packet in ``data`` (bytes-like, untrusted), its payload a NumPy view of ``data``.
+        """Parses and validates an untrusted packet.
 
-        ``expect`` is the (codec, shape, dtype) that the receiver knows; any difference raises FrameError.
-        Without it the packet may hold up to 2^28 elements and is one-dimensional. Raises FrameError for an
-        invalid packet, ValueError if ``data`` is not a contiguous buffer or ``expect`` is malformed.
+        Args:
+            data: Contiguous bytes: header and payload.
+            expect: The expected (codec, shape, dtype). Without it the packet is one-dimensional, with at most
+                2^28 elements.
+
+        Returns:
+            A packet whose payload is a NumPy view of ``data``.
+
+        Raises:
+            FrameError: The packet is invalid or not the expected one.
+            ValueError: ``data`` is not a contiguous buffer, or ``expect`` is malformed.
+
+        Example:
+            >>> data = dance.encode(torch.randn(1024), "int8").to_bytes()
+            >>> packet = dance.Packet.from_bytes(data, expect=("int8", (1024,), "float32"))
         """
         try:
             view = np.frombuffer(data, np.uint8)
@@ -304,10 +316,20 @@ def _restored(
 
 
 def derive_seed(run_seed: int, step: int, sender: int, key: str | int, phase: str | int) -> int:
-    """Returns the 64-bit seed of one packet, a hash of the arguments: nodes and steps get independent noise.
+    """Derives independent seeds for the packets of a run.
 
-    ``key`` names the tensor (a parameter), ``phase`` the part of the round. Equal arguments give equal seeds
-    on every machine.
+    Args:
+        run_seed: Seed of the run.
+        step: Training step.
+        sender: Rank of the sender.
+        key: Name of the tensor.
+        phase: Part of the round.
+
+    Returns:
+        A 64-bit hash of the arguments, the same on every machine.
+
+    Example:
+        >>> seed = dance.derive_seed(0, step=7, sender=1, key="layer1.weight", phase="up")
     """
     kinds = f"{'text' if isinstance(key, str) else 'int'} {'text' if isinstance(phase, str) else 'int'}"
     text = f"{run_seed} {step} {sender} {kinds} {len(str(key))} {key} {phase}"

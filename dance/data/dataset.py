@@ -23,14 +23,25 @@ def from_dataset(
     value_range: tuple[float, float] | None = None,
     fit: Fit | None = None,
 ) -> ImageData:
-    """Reads a map-style Dataset, and optionally another one as its test part, into memory.
+    """Reads a map-style dataset into memory.
 
-    An item is an image, (image, label, ...), or a dict with an image and perhaps a label, as Hugging Face's.
-    An image is a PIL image, an array (h, w) or (h, w, c), or a tensor (c, h, w). A dict of Datasets (train,
-    test) is read as its parts. Arrays of all images do as well: alone, as (images, labels), or in a dict.
-    value_range: the values of black and white in images of more than 8 bits, such as floats, none of which
-    may lie outside; None: as all values tell (torchvision's ToTensor gives 0 to 1). fit: size, channels and
-    range that images are brought to. Raises ValueError naming the first item at fault.
+    Args:
+        dataset: A dataset whose items are images, (image, label, ...) or dicts with an image and optionally a
+            label; a dict of datasets (train, test); or arrays, alone, as (images, labels) or in a dict. An
+            image is a PIL image, an (h, w) or (h, w, c) array, or a (c, h, w) tensor.
+        test: The test split.
+        name: Name of the dataset.
+        value_range: Black and white of images of more than 8 bits; no value may lie outside. None infers it.
+        fit: Size, channels and range to convert to.
+
+    Returns:
+        The images and labels.
+
+    Raises:
+        ValueError: An item is invalid; the message names the first.
+
+    Example:
+        >>> data = dance.data.from_dataset(torch.rand(100, 1, 28, 28))
     """
     fit = fit or Fit()
     if value_range is not None:

@@ -22,11 +22,20 @@ class _DownloadError(Exception):
 
 
 def fetch(name: str, *, show_progress: bool = True) -> Path:
-    """Downloads a data set from its public home, checked by SHA-256; returns its folder.
+    """Downloads a public dataset and verifies its SHA-256.
 
-    The files go to $DANCE_DATA/NAME, or to the cache folder where DANCE_DATA is not set. Files already there
-    are kept. What a broken download left (FILE.part) is continued by the next one. Of several processes that
-    fetch one set at once, the first downloads and the others wait for it.
+    Existing files are kept and partial downloads resumed. Concurrent calls wait for the first.
+
+    Args:
+        name: "mnist", "fashion-mnist" or "cifar10".
+        show_progress: Show the progress of the download.
+
+    Returns:
+        Its folder: $DANCE_DATA/NAME, or one in `cache_dir` if that variable is unset.
+
+    Raises:
+        ValueError: The name is unknown or needs no download.
+        DanceError: The files cannot be downloaded or written.
     """
     if name in BUILT_IN:
         raise ValueError(f"data {name!r} needs no download; use it as --data {name}")

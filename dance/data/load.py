@@ -31,11 +31,22 @@ _NAMED = 10
 
 @needed_by("dance.data.load")
 def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
-    """Reads a data set: a name (`dance data list`), or the path of anything in `FORMATS`.
+    """Reads a dataset into memory. File formats are detected by content.
 
-    The content of a file says what it is, not its name. fit: size, channels and range that images are brought
-    to. Raises DanceError with the places searched and the remedy where files are missing or damaged,
-    ValueError for an unknown name.
+    Args:
+        name_or_path: A name from ``dance data list``, an image folder or an array file.
+        fit: Size, channels and range to convert to.
+
+    Returns:
+        The images and labels.
+
+    Raises:
+        DanceError: Files are missing or corrupt.
+        ValueError: The name is unknown.
+
+    Example:
+        >>> dance.data.load("digits").shape
+        (1, 8, 8)
     """
     text = str(name_or_path)
     fit = fit or Fit()

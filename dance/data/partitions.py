@@ -18,12 +18,25 @@ Indices = NDArray[np.int64]
 def partition(
     labels_or_n: Sequence[int] | NDArray[Any] | torch.Tensor | int, spec: str, num_nodes: int, seed: int
 ) -> list[Indices]:
-    """Divides indices 0..n-1 over nodes: every index exactly once, sorted, the same for equal arguments.
+    """Splits a dataset over nodes, reproducibly.
 
-    spec: "iid"; "classes:K": images in an order of classes drawn by the seed, cut into equal pieces where
-    that gives each node K classes (where their sizes differ a piece may reach a little into another), else
-    equal shares of exactly K classes per node; "dirichlet:ALPHA": each class is divided by shares drawn from
-    a symmetric Dirichlet distribution (small ALPHA: skewed).
+    Args:
+        labels_or_n: The labels, or the number of images.
+        spec: "iid", "classes:K" or "dirichlet:ALPHA". "classes:K" cuts the images, sorted by shuffled class,
+            into equal pieces if that gives each node K classes; a piece may then include a few images of
+            another class. Otherwise each node gets equal shares of exactly K classes. "dirichlet:ALPHA" draws
+            each class's shares from a symmetric Dirichlet distribution; a small ALPHA is more skewed.
+        num_nodes: Number of nodes.
+        seed: Seed of the split.
+
+    Returns:
+        The sorted indices of each node; every index appears once.
+
+    Raises:
+        ValueError: ``spec`` is unknown or needs labels, or there are fewer images than nodes.
+
+    Example:
+        >>> parts = dance.data.partition([0, 0, 1, 1], "classes:1", num_nodes=2, seed=0)
     """
     if num_nodes < 1:
         raise ValueError(f"partition: expected at least one node, got {num_nodes}")

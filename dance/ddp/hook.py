@@ -45,16 +45,27 @@ def attach(
     state: CompressionState | None = None,
     **options: Any,
 ) -> CompressionState:
-    """Compresses the gradients of ``ddp`` from now on, and returns the state of the compression.
+    """Registers a communication hook that compresses the gradients of ``ddp``. All ranks call it.
 
-    ``ddp`` is a DistributedDataParallel, or a module that holds one, such as the result of `torch.compile`.
-    ``codec`` and ``options`` are those of `CompressionState`. Pass ``state`` instead to continue with an old
-    one, on a new DDP module around the same model or one with the same names. All ranks call this together.
-    Raises ValueError if ``ddp`` has another hook, or if ranks differ in codec, ``start_step`` or
-    ``min_bytes``.
+    A copy of a DDP module (deepcopy, pickle, torch.save) sends uncompressed gradients until it is attached
+    too; it then continues with the original's residuals.
 
-    A copy of a DDP module (deepcopy, pickle, torch.save) sends uncompressed gradients until this is called.
-    It has a copy of the original's state, whose residuals the new state takes over.
+    Args:
+        ddp: A DistributedDataParallel module, or a wrapper of one, such as the result of `torch.compile`.
+        codec: A codec, its string, a policy, "auto" or "powersgd:rank=4".
+        state: An existing state to continue with, instead of ``codec`` and ``options``. The model must have
+            the same parameter names.
+        **options: Arguments of `CompressionState`.
+
+    Returns:
+        The state of the hook, for statistics and checkpoints.
+
+    Raises:
+        ValueError: ``ddp`` already has a hook, or ranks differ in codec, ``start_step`` or ``min_bytes``.
+
+    Example:
+        >>> ddp = DistributedDataParallel(model)
+        >>> state = dance.ddp.attach(ddp, codec="int8", rules={"*.bias": "none"})
     """
     ddp = ddp_in(ddp)
     copied = None

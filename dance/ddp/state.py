@@ -37,21 +37,24 @@ Algorithm: TypeAlias = "Like | PowerSGD | Any"
 
 
 class CompressionState(HasRankState):
-    """The state of `compress_hook` for one DDP module. Every rank makes it with the same arguments.
+    """The state of `compress_hook` for one DDP module; arguments must be equal on all ranks.
 
-    ``codec`` may be set between two steps: residuals fit any codec. ``rules`` map patterns of parameter names
-    (``"*.bias"``; the first that matches counts) to codecs. Other vectors, such as biases and norms, use
-    bf16, and everything else ``codec``. The first ``start_step`` steps and buckets of less than ``min_bytes``
-    are not compressed. ``feedback`` adds encoding errors to the next gradient of that name; None: for codecs
-    with bounded residuals. ``seed`` is the run's, for stochastic codecs. ``undo=False`` saves 4 bytes per
-    parameter, but `forget_step` then drops all residuals. ``residual_dtype="bfloat16"`` halves their memory;
-    it suits dense codecs, whose residuals are small, and not PowerSGD.
+    Each rank contributes gradient / world size, so the sum of all residuals is the outstanding update at any
+    world size. A copy or pickle of a state is a snapshot that is not attached to a module.
 
-    A rank contributes gradient / world size, so residuals are shares of the mean, too: their sum over all
-    ranks is what the parameters still have to receive, also after a change of the world size.
+    Args:
+        codec: The codec, policy or `PowerSGD` of parameters without a rule. It may be changed between steps.
+        rules: Codecs by pattern of parameter names; the first match wins, and a pattern without one warns.
+            Vectors without a rule use bf16, unless ``codec`` sends as many bytes.
+        start_step: Number of initial steps that are not compressed.
+        min_bytes: Smaller buckets are not compressed.
+        feedback: Whether to use error feedback. None: for codecs with bounded residuals.
+        seed: Seed of the run, for stochastic codecs.
+        undo: False saves 4 bytes per parameter, but `forget_step` then drops all residuals.
+        residual_dtype: "bfloat16" halves the memory of residuals. It suits dense codecs, but not PowerSGD.
 
-    A copy, or a pickle, is a new state with a snapshot of this one. It is not attached to a module. That of a
-    copied DDP module is not, either: the copy sends uncompressed gradients until `attach` is called.
+    Example:
+        >>> ddp.register_comm_hook(dance.ddp.CompressionState("int8"), dance.ddp.compress_hook)
     """
 
     def __init__(
@@ -236,11 +239,13 @@ class CompressionState(HasRankState):
                 self.factors.begin_step()
 
     def forget_step(self, applied: float = 0.0) -> None:
-        """Takes back what the last step added to the residuals; call it when you skip the optimizer step.
+        """Restores the residuals from before the last step.
 
-        Call it at all ranks, before the next backward pass. Residuals of earlier steps stay. ``applied`` is
-        for a step that was clipped and taken: the factor, max_norm / norm. A step whose gradients were not
-        finite is taken back without a call.
+        Call it on all ranks, before the next backward pass, when you skip the optimizer step. Steps with
+        non-finite gradients are forgotten automatically.
+
+        Args:
+            applied: The fraction of the step that was applied: max_norm / norm for a clipped one.
         """
         if not self._world:
             return  # before the first step
@@ -400,8 +405,17 @@ class _Snapshot:
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
-    """Returns the `CompressionState` snapshot for ``rank`` of ``world`` from those of all former ranks.
+    """Converts `CompressionState` snapshots to another world size, preserving the sum of the residuals.
 
-    The sum of the residuals over all ranks is preserved (`dance.feedback.reshard`).
+    Args:
+        states: The snapshots of all former ranks, in order.
+        rank: The new rank.
+        world: The new world size.
+
+    Returns:
+        The snapshot for ``rank``.
+
+    Example:
+        >>> state.load_state_dict(dance.ddp.reshard(states, dist.get_rank(), dist.get_world_size()))
     """
     return resharded(states, rank, world, "residuals", error_feedback.reshard)

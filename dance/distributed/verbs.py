@@ -54,17 +54,33 @@ def all_reduce(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Reduces ``tensor`` over all ranks, in place; every rank ends with the same bits.
+    """Reduces ``tensor`` over all ranks in place; all ranks end with identical bits.
 
-    ``tensor`` is float32, float16 or bfloat16, of any strides, on the CPU or a GPU. Other dtypes, and ops
-    other than SUM and AVG, need codec "none" or a policy: they go uncompressed, like tensors of less than
-    ``min_bytes``, and `CallStats.reason` says why. The average is taken after decoding.
+    Args:
+        tensor: A float32, float16 or bfloat16 tensor with any strides, on the CPU or a GPU.
+        op: SUM or AVG; the average is taken after decoding. Other ops and dtypes need the codec "none" or a
+            policy, and are sent uncompressed.
+        group: The process group; None is the default group.
+        async_op: Return a `Work` instead of waiting.
+        codec: A codec, its string, a policy or "auto". None: the codec of ``feedback``, or int8.
+        feedback: Keeps the residual, in units of the sum.
+        key: Name of the residual. Give each tensor its own; calls without a key share one.
+        min_bytes: Smaller tensors are sent uncompressed; `CallStats.reason` says why a call was.
+        seed: Seed of the run, from which stochastic codecs derive theirs. None: 0.
+        nonfinite: "raise", or "zero" to only set `CallStats.nonfinite`. Either way, blocks with NaN or
+            infinity count as zeros.
 
-    ``feedback`` keeps the residual of ``key``, in units of the sum. Give every tensor a key of its own: calls
-    without one share a single residual. ``seed`` is that of the run; the seed of each packet follows from it.
+    Returns:
+        A `Work` if ``async_op`` is set, otherwise None.
 
-    ``nonfinite="raise"``: if any rank's input holds NaN or infinity, all ranks raise NonFiniteError after the
-    call, in which its blocks count as zeros. "zero": no rank raises, and `CallStats.nonfinite` is True.
+    Raises:
+        NonFiniteError: On all ranks after the call, if any rank's input is not finite.
+        PeerError: Ranks made different calls, or a peer did not answer.
+        FrameError: A packet was corrupt.
+
+    Example:
+        >>> import dance.distributed as dd
+        >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
     usual = min_bytes is MIN_BYTES and seed is None and nonfinite == "raise" and feedback is None
     if usual and codec == "none" and op is _SUM and not async_op and sum_at_once(tensor, group):
@@ -88,12 +104,20 @@ def all_reduce_coalesced(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Reduces many tensors of one dtype in the same messages, like `all_reduce`.
+    """Reduces several tensors in the same messages. Options, result and errors are those of `all_reduce`.
 
-    ``codec`` is one for all tensors, or a list with one for each. Tensors with the same codec are encoded as
-    one vector, in their order, so that blocks and selections reach over their borders. Tensors that lie one
-    behind the other in memory (a DDP bucket) are not copied. ``keys`` name the residual of each tensor, which
-    calls that group the same tensors differently find again. ``min_bytes`` applies to all tensors together.
+    Tensors with the same codec are encoded as one vector, so blocks and selections span them. Tensors that
+    are adjacent in memory, as in a DDP bucket, are not copied.
+
+    Args:
+        tensors: Tensors of one dtype, reduced in place.
+        codec: One codec for all tensors, or a list with one for each.
+        keys: A distinct residual name for each tensor; required with ``feedback``. Later calls may group the
+            tensors differently.
+        min_bytes: Applies to the total size.
+
+    Example:
+        >>> dd.all_reduce_coalesced([weight.grad, bias.grad], codec=["int8", "bf16"])
     """
     codecs: list[CodecLike] = list(codec) if isinstance(codec, (list, tuple)) else [codec] * len(tensors)
     if not tensors or len(codecs) != len(tensors):
@@ -151,9 +175,14 @@ def reduce_scatter_tensor(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Reduces ``input`` over all ranks and leaves this rank's part in ``output``; all parts are equally long.
+    """Reduces a tensor and scatters equal shards. Options, result and errors are those of `all_reduce`.
 
-    ``feedback`` keeps the residual of the whole input.
+    Args:
+        output: Receives this rank's shard.
+        input: World size times the elements of ``output``. ``feedback`` keeps a residual for all of it.
+
+    Example:
+        >>> dd.reduce_scatter_tensor(shard, grad, codec="int8")
     """
     check_tensors("reduce_scatter_tensor", output, input)
     check_op("reduce_scatter_tensor", op)
@@ -194,9 +223,14 @@ def all_gather_into_tensor(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Gathers the inputs of all ranks in ``output``, in order of rank; this rank's own is decoded too.
+    """Concatenates the inputs of all ranks. Options, result and errors are those of `all_reduce`.
 
-    ``output_tensor`` and ``input_tensor`` are torch's names of the same arguments.
+    Args:
+        output: Receives the decoded inputs in rank order, including this rank's. Alias: ``output_tensor``.
+        input: This rank's tensor. Alias: ``input_tensor``.
+
+    Example:
+        >>> dd.all_gather_into_tensor(weights, shard, codec="int8")
     """
     name = "all_gather_into_tensor"
     output = _either(name, output=output, output_tensor=output_tensor)
@@ -233,7 +267,15 @@ def all_gather(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Gathers the tensors of all ranks in ``tensor_list``, which has one of the same size for each rank."""
+    """Gathers a tensor from each rank. Options, result and errors are those of `all_reduce`.
+
+    Args:
+        tensor_list: One output per rank, each the size of ``tensor``.
+        tensor: This rank's tensor.
+
+    Example:
+        >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
+    """
     check_tensors("all_gather", tensor, *tensor_list)
     world, sizes = group_and_state(group)[1].world, [each.numel() for each in tensor_list]
     if sizes != [tensor.numel()] * world:
@@ -281,9 +323,15 @@ def broadcast(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Sends ``tensor`` from global rank ``src`` (or rank ``group_src`` of the group) to all ranks.
+    """Sends a tensor from one rank to all. Options, result and errors are those of `all_reduce`.
 
-    Every rank ends with the decoded tensor, ``src`` too.
+    Args:
+        tensor: Overwritten with the decoded tensor on every rank, including the source.
+        src: Global rank of the source.
+        group_src: Its rank in ``group``, instead of ``src``.
+
+    Example:
+        >>> dd.broadcast(weights, src=0, codec="bf16")
     """
     check_tensors("broadcast", tensor)
     of, state = group_and_state(group)
@@ -331,11 +379,20 @@ def all_to_all_single(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Sends part r of ``input`` (along dimension 0) to rank r; ``output`` gets what each rank sent.
+    """Sends part r of ``input`` to rank r. Options, result and errors are those of `all_reduce`.
 
-    Without split sizes the parts are equally long. The rank's own part is not encoded. If one rank passes
-    split sizes, all must. ``min_bytes`` is then ignored, and a policy raises ValueError: inputs differ in
-    size, so ranks could decide differently.
+    Args:
+        output: Receives one part from each rank. This rank's own part is not compressed.
+        input: Split along dimension 0.
+        output_split_sizes: Rows from each rank; None for equal parts.
+        input_split_sizes: Rows for each rank. If one rank passes split sizes, all must, and ``min_bytes`` is
+            ignored.
+
+    Raises:
+        ValueError: A policy is combined with split sizes; ranks could choose different codecs.
+
+    Example:
+        >>> dd.all_to_all_single(received, tokens, codec="fp8")
     """
     check_tensors("all_to_all_single", output, input)
     state = group_and_state(group)[1]
@@ -418,10 +475,18 @@ def neighbor_exchange(
     seed: int | None = None,
     nonfinite: str = "raise",
 ) -> Work | None:
-    """Sends ``tensor`` to the group ranks ``neighbors``; ``tensor_list`` gets what ``sources`` sent.
+    """Sends a tensor to selected ranks. Options, result and errors are those of `all_reduce`.
 
-    ``sources`` (default: the neighbors) must be the ranks that have this one as a neighbor. All ranks of the
-    group call it, also those without neighbors. Small tensors are compressed too.
+    All ranks of the group call it, even those without neighbors. Small tensors are compressed too.
+
+    Args:
+        tensor_list: One output per source, each the size of ``tensor``.
+        tensor: The tensor to send.
+        neighbors: Group ranks to send to.
+        sources: Group ranks that send to this one; by default ``neighbors``.
+
+    Example:
+        >>> dd.neighbor_exchange([received], x, [(rank + 1) % world], sources=[(rank - 1) % world])
     """
     check_tensors("neighbor_exchange", tensor, *tensor_list)
     state = group_and_state(group)[1]

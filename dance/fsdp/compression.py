@@ -37,22 +37,30 @@ def attach(
     seed: int = 0,
     undo: bool = True,
 ) -> Compression:
-    """Compresses what FSDP2 modules in ``module`` send. Call it after `fully_shard`, at all ranks.
+    """Compresses the communication of FSDP2 modules. All ranks call it, after ``fully_shard``.
 
-        fully_shard(model)
-        compression = dance.fsdp.attach(model, "int8")
+    The all-reduce between HSDP replicas stays uncompressed.
 
-    ``codec``: text, codec or policy, "auto" included, for the gradients. ``feedback`` adds encoding errors
-    to the gradients of the next step. That takes float32 memory of the size of the trained parameters,
-    unsharded, at each rank: pass False if you use FSDP to save this memory. ``gather_codec``: a dense codec
-    or a policy for the weights that forward and backward see; the shards that the optimizer updates stay
-    exact. None sends them uncompressed. Messages of less than ``min_bytes`` are not compressed. ``seed`` is
-    the run's, for stochastic codecs. ``undo=False`` halves the memory of feedback, but
-    `Compression.forget_step` then drops all residuals.
+    Args:
+        module: The model.
+        codec: A codec, its string, a policy or "auto", for the gradients.
+        feedback: Use error feedback. Residuals are float32 and not sharded: pass False if memory is tight.
+        gather_codec: A dense codec or a policy for all-gathered weights; None leaves them uncompressed. The
+            shards that the optimizer updates stay exact.
+        min_bytes: Smaller messages are not compressed.
+        seed: Seed of the run, for stochastic codecs.
+        undo: False halves the memory of feedback, but `Compression.forget_step` then drops all residuals.
 
-    Raises UnavailableError for torch before 2.9. Raises ValueError where no module is sharded, where one is
-    compressed already (`Compression.detach` ends that) and for a sparse ``gather_codec``. In HSDP the
-    all-reduce between replicas is torch's own, uncompressed.
+    Returns:
+        The state, for statistics and checkpoints.
+
+    Raises:
+        UnavailableError: PyTorch is older than 2.9.
+        ValueError: No module is sharded, one is already compressed (see `Compression.detach`), or
+            ``gather_codec`` is sparse.
+
+    Example:
+        >>> compression = dance.fsdp.attach(fully_shard(model), "int8", gather_codec="int8")
     """
     from torch.distributed import fsdp
 

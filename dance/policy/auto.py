@@ -18,23 +18,29 @@ _NONE = Uncompressed()
 
 
 class Auto(ConsensusPolicy):
-    """Chooses among candidates by predicted time and error.
+    """Chooses a codec by predicted time and error.
 
-    candidates: codecs from least to most lossy, one list or one per kind of send; None: CANDIDATES for
-    packets to peers, WITHOUT_FEEDBACK or WITH_FEEDBACK for collectives.
+    For collectives it measures the link, the codecs and PyTorch's own collectives, starting with int8, and
+    all ranks choose alike (`Policy`). For packets to peers it uses the link meters, and sends the smallest
+    packet until they have a measurement.
 
-    max_error: bound on the error of one encoding of normal data; None: 0.02 for collectives without feedback,
-    0.2 with feedback, no bound for packets. With 0.2 int4 is the coarsest codec chosen; to allow sign or topk
-    pass 0.61 or 0.96.
+    Args:
+        candidates: Codecs from least to most lossy: one list, or one per kind of send. None: CANDIDATES for
+            packets, WITHOUT_FEEDBACK or WITH_FEEDBACK for collectives.
+        objective: "time" minimizes encode + transfer + decode. "error" takes the most precise codec within
+            the budget. None: "time" for collectives without a budget, otherwise "error"; packets without a
+            budget are then not compressed.
+        budget_s: Seconds that a send may take, unless it has its own budget.
+        max_error: Bound on the relative error for Gaussian data. None: 0.02 for collectives, 0.2 with error
+            feedback, no bound for packets. 0.61 admits sign, 0.96 topk.
+        headroom: Fraction of the budget into which a more precise codec must fit.
+        dwell_rounds: Rounds after a change before a more precise codec is chosen.
 
-    objective "time": the least encode + wire + decode. "error": the least lossy candidate that fits
-    ``budget_s``, or the send's own budget. None: "error" for sends with a budget and for packets to peers,
-    which without a budget are not compressed, and "time" for all other collectives.
+    Raises:
+        ValueError: ``objective``, ``budget_s`` or ``headroom`` is out of range.
 
-    For collectives it measures the link, the codecs and torch's own collectives, and all ranks choose alike
-    (`Policy`). The first call takes int8, which is cheap and measures the link. Packets to peers are judged
-    by the meters of their links; before these have measured anything, the smallest packet is sent. A less
-    lossy codec waits ``dwell_rounds`` after the last change, and must fit into ``headroom`` of the budget.
+    Example:
+        >>> policy = dance.policy.Auto(max_error=0.61)
     """
 
     def __init__(

@@ -11,7 +11,11 @@ from dance.policy.candidates import explanation
 
 
 class Fixed(Policy):
-    """Always the same codec."""
+    """Always chooses the same codec.
+
+    Args:
+        codec: A codec or its string.
+    """
 
     def __init__(self, codec: Like) -> None:
         super().__init__()
@@ -29,9 +33,16 @@ class Fixed(Policy):
 
 
 class Schedule(Policy):
-    """Replays a log of decisions: the last codec logged for that kind and target up to that round.
+    """Replays decisions: each send gets the latest codec logged for its kind and target.
 
-    Raises ValueError for a send that the log has no decision for.
+    Args:
+        decisions: The ``log`` of another policy.
+
+    Raises:
+        ValueError: When asked about a send that the log does not cover.
+
+    Example:
+        >>> replay = dance.policy.Schedule(policy.log)
     """
 
     def __init__(self, decisions: Iterable[Decision]) -> None:

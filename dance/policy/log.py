@@ -18,13 +18,18 @@ _UNFINISHED_CALLS = 256  # whose predictions are kept
 
 
 class CallLog(Policy):
-    """A policy that chooses as ``policy`` does and writes a JSON line per call to ``path``.
+    """Wraps a policy and writes one JSON line per collective.
 
-    Pass it to collectives: ``dd.all_reduce(t, codec=CallLog(Auto(), "calls.jsonl"))``. A line has round,
-    kind, target, numel, codec, num_bytes, predicted_s (null before the link is measured) with its parts, and
-    the measured seconds, encode_s, decode_s, wire_s, wire_bytes. Use it at one rank, or with a file per rank.
-    For a `PerLayer` it logs the calls of its policies, but not those of fixed codecs, whose time is not
-    predicted.
+    A line has round, kind, target, numel, codec, num_bytes, predicted_s (null until the link is measured)
+    with its parts, and the measured seconds, encode_s, decode_s, wire_s and wire_bytes. Calls that a
+    `PerLayer` gives to a fixed codec are not logged.
+
+    Args:
+        policy: The policy that chooses.
+        path: The log file; use one per rank, or log on a single rank.
+
+    Example:
+        >>> dd.all_reduce(grad, codec=CallLog(Auto(), "calls.jsonl"))
     """
 
     def __init__(self, policy: Policy, path: str | Path) -> None:

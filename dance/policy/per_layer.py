@@ -22,10 +22,18 @@ def for_tensor(like: Any, target: str) -> tuple[Any, bool]:
 
 
 class PerLayer(Policy):
-    """Asks the first of ``rules`` whose pattern matches the send's target, else ``default``.
+    """Chooses a codec or policy by tensor name.
 
-    rules: pattern (as for file names: ``*.bias``, ``layer[12].*``) -> codec or policy. Each policy learns
-    from its own calls. ``log`` has the decisions of all of them, one policy after another.
+    The name is the ``key`` of a collective: the parameter name in DDP and local SGD, the module name in
+    FSDP2. Each nested policy learns from its own calls, and ``log`` concatenates their decisions; to replay a
+    run, pass the same rules with ``default=Schedule(auto.log)``.
+
+    Args:
+        rules: Codecs or policies by glob pattern, such as ``layer[12].*``; the first match wins.
+        default: The codec or policy of all other tensors.
+
+    Example:
+        >>> policy = dance.policy.PerLayer({"*.bias": "bf16"}, default=dance.policy.Auto())
     """
 
     def __init__(self, rules: Mapping[str, Like | Policy], default: Like | Policy) -> None:

@@ -159,12 +159,20 @@ def _parse(values: Any) -> Calibration:
 
 
 class Table(ConsensusPolicy):
-    """Takes the codec of least time in a calibration, for the link as it is measured.
+    """Looks up the fastest codec for the measured link in a calibration.
 
-    calibration: the value or the path of its file; all ranks need the same one. ``max_error`` excludes codecs
-    as for `Auto`. Packets to peers use the slowest of their links and need a calibration for 2 ranks, which
-    send each other one packet. Until the link is measured, the smallest packet is sent. Raises ValueError for
-    a collective that was not calibrated.
+    Until the link is measured, it sends the smallest packet. Packets to peers use their slowest link and need
+    a calibration for 2 ranks.
+
+    Args:
+        calibration: The output of ``dance calibrate`` or its path; the same on all ranks.
+        max_error: As for `Auto`.
+
+    Raises:
+        ValueError: When asked about a collective that was not calibrated.
+
+    Example:
+        >>> policy = dance.policy.Table("calibration.json")
     """
 
     def __init__(self, calibration: Calibration | str | Path, *, max_error: float | None = None) -> None:
