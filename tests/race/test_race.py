@@ -218,9 +218,9 @@ def test_times_to_the_target() -> None:
     assert [each.gain for each in found] == pytest.approx([1.0, 1.0, 0.0])
 
 
-def block(words: str) -> str:
-    """The Python block of the manual's page that contains ``words``."""
-    blocks = re.findall(r"```python\n(.*?)```", (DOCS / "slow_links.md").read_text(), re.DOTALL)
+def block(words: str, page: str = "slow_links.md") -> str:
+    """The Python block of a page of the manual that contains ``words``."""
+    blocks = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
     (found,) = (each for each in blocks if words in each)
     return str(found)
 
@@ -234,7 +234,7 @@ def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
 
 
 def test_the_ways_of_the_guide_run() -> None:
-    ranks = run_ranks(follow_guide, 4, block("LocalSGD("))
+    ranks = run_ranks(follow_guide, 4, block("LocalSGD(", "quickstart.md"))
     for weight, sent, raw in ranks:
         np.testing.assert_array_equal(weight, ranks[0][0])
         assert 0 < sent < raw
