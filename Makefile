@@ -9,7 +9,7 @@ CUDA = $(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[2-9]|[2-9][
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-ptx test-least test-sanitized test-threads coverage fuzz check-arm lint format bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-ptx test-least test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -81,6 +81,11 @@ lint: .venv/installed  ## check formats, types, layers and native code
 format:  ## rewrite sources in the project's format
 	$(BIN)/ruff check --fix . ; $(BIN)/ruff format .
 	$(BIN)/clang-format -i $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
+
+# The packages of the extra `docs`, without building dance again.
+docs: .venv/installed  ## build the manual into build/docs; fails on warnings
+	$(PIP) $$(sed -n 's/^docs = \[\(.*\)\]/\1/p' pyproject.toml | tr -d '",')
+	$(BIN)/sphinx-build -q -E -W -c docs -d build/doctrees . build/docs
 
 bench: .venv/installed  ## measure the kernels on this machine
 	$(BIN)/dance bench
