@@ -104,7 +104,15 @@ def ring(num_nodes: int) -> Topology:
 
 
 def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
-    """Returns the torus of ``num_rows`` rows (by default the most square): up to four neighbours each."""
+    """Returns a torus, in which each node has up to four neighbours.
+
+    Args:
+        num_nodes: Number of nodes.
+        num_rows: Number of rows; None gives the squarest shape.
+
+    Raises:
+        ValueError: ``num_rows`` does not divide ``num_nodes``.
+    """
     _check_nodes("torus", num_nodes)
     if num_rows is None:
         num_rows = next(rows for rows in range(isqrt(num_nodes), 0, -1) if num_nodes % rows == 0)
@@ -139,11 +147,17 @@ def exponential(num_nodes: int) -> Topology:
 
 
 def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
-    """Returns the sequence in which each node has one peer per step, 1, 2, 4, ... positions away.
+    """Returns a sequence in which each node has one peer per step, 1, 2, 4, ... positions away.
 
-    By default, as gossip needs it, step k matches positions i and i XOR 2^k, so n must be a power of two.
-    Directed (Ying et al. 2021), for any n: i takes half from i - 2^k, and gives half to i + 2^k. If n is a
-    power of two, one period of uncompressed steps averages exactly.
+    If ``num_nodes`` is a power of two, one period of uncompressed steps averages exactly.
+
+    Args:
+        num_nodes: Number of nodes.
+        directed: False, as gossip requires, pairs i with i XOR 2^k in step k. With True, i receives half from
+            i - 2^k and sends half to i + 2^k (Ying et al. 2021).
+
+    Raises:
+        ValueError: The graph is undirected and ``num_nodes`` is not a power of two.
     """
     name = "one_peer_exponential"
     _check_nodes(name, num_nodes)
@@ -161,9 +175,15 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
 
 
 def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0) -> Topology:
-    """Returns a periodic sequence of random pairings; with an odd n one node rests in each step.
+    """Returns a periodic sequence of random pairings that connects all nodes.
 
-    ``period`` defaults to 2 ceil(log2 n). Pairings are drawn until one period connects all nodes.
+    Args:
+        num_nodes: Number of nodes; if it is odd, one rests in each step.
+        period: Number of pairings; None: 2 ceil(log2 num_nodes).
+        seed: Seed of the pairings.
+
+    Raises:
+        ValueError: ``period`` is too short to connect the nodes.
     """
     name = "random_matching"
     _check_nodes(name, num_nodes)
@@ -181,7 +201,16 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
 
 
 def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topology:
-    """Returns a random graph that has each edge with ``probability``, drawn until it is connected."""
+    """Returns a connected random graph.
+
+    Args:
+        num_nodes: Number of nodes.
+        probability: Probability of each edge.
+        seed: Seed of the graph.
+
+    Raises:
+        ValueError: ``probability`` is outside [0, 1], or too low to draw a connected graph.
+    """
     name = "erdos_renyi"
     _check_nodes(name, num_nodes)
     if not 0.0 <= probability <= 1.0:

@@ -108,10 +108,15 @@ class Links:
 
 
 def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
-    """Returns the access links that a text describes; None: no limits.
+    """Parses the access links of all nodes.
 
-    Without ``num_nodes`` the text is one link for all nodes (`parse_link`). With it the text may have clauses
-    for groups of nodes (`of_nodes`); nodes without a clause have no limit.
+    Args:
+        text: One link (`parse_link`) or, with ``num_nodes``, clauses for groups of nodes; nodes without a
+            clause are unlimited. None: no limits.
+        num_nodes: Number of nodes.
+
+    Example:
+        >>> links = dance.bandwidth.parse_links("10mbit,5ms; 0: 1gbit", num_nodes=4)
     """
     if text is None:
         return Links()

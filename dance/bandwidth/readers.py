@@ -61,8 +61,10 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
       separated by commas, semicolons, tabs or spaces. Times may be clock times, with or without a date, or
       time stamps since 1970. A title above the header is skipped. The header may be a comment.
 
-    Files may have up to 500 MB. Raises ValueError, with file and line, for other formats and ambiguous
-    values.
+    Decimal commas, thousands separators and UTF-16 are accepted. Files may have up to 500 MB.
+
+    Raises:
+        ValueError: The format is unknown or a value is ambiguous; the message has file and line.
     """
     try:
         return _read(_rows(path), bin_s)

@@ -54,10 +54,16 @@ _syncs_with_torch = True
 
 
 def set_num_threads(num_threads: int) -> None:
-    """Sets the number of CPU threads of the core (1 to 256).
+    """Sets the number of CPU threads of the codecs; results do not depend on it.
 
-    Without this call it is torch's number if torch is imported, else that of ``DANCE_NUM_THREADS``,
-    ``OMP_NUM_THREADS`` or the CPUs this process may run on. Results do not depend on it.
+    The default is PyTorch's number if it is imported, else ``DANCE_NUM_THREADS``, ``OMP_NUM_THREADS``, or the
+    available CPUs divided by ``LOCAL_WORLD_SIZE``.
+
+    Args:
+        num_threads: 1 to 256.
+
+    Raises:
+        ValueError: The number is out of range.
     """
     global _syncs_with_torch
     try:

@@ -77,9 +77,13 @@ def _open_expect(expect: Any) -> tuple[Codec | None, tuple[int, ...], str]:
 
 
 def parse_header(data: Any) -> Header:
-    """Returns the header in the first 64 bytes of ``data`` (bytes-like or a uint8 array); FrameError if bad.
+    """Parses a packet header. Call `Header.check` before you allocate its ``payload_nbytes``.
 
-    Nothing is allocated yet: call `Header.check` before you allocate ``payload_nbytes``.
+    Args:
+        data: Bytes or a uint8 array; the first 64 bytes are read.
+
+    Raises:
+        FrameError: The header is invalid.
     """
     if not isinstance(data, (bytes, bytearray, memoryview, np.ndarray)):
         data = kind_of(data, "header").to_host(data)
