@@ -6,14 +6,13 @@ import inspect
 import sys
 from collections.abc import Callable
 from copy import deepcopy
-from datetime import timedelta
 from typing import Any
 
 import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import impatient_group, run_ranks
 
 import dance
 import dance.distributed as dd
@@ -134,7 +133,7 @@ def test_verbs_take_the_arguments_of_torch_by_name_and_position() -> None:
 
 
 def _one_compresses(rank: int) -> str:
-    group = dist.new_group(timeout=timedelta(seconds=2))
+    group = impatient_group(3)
     x = torch.ones(NUMEL)
     dd.all_reduce(x, codec="int8", group=group)
     with pytest.raises((PeerError, RuntimeError)) as caught:

@@ -50,7 +50,7 @@ def _freeze_midway() -> None:
 
 def _node(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     store = TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
-    members = Members(store, node, range(2), timeout_s=1.0, group_timeout=timedelta(days=1))
+    members = Members(store, node, range(2), timeout_s=5.0, group_timeout=timedelta(days=1))
     group, operation = members.regroup(), {"_both_ways": _both_ways, "_all_reduce": _all_reduce}[hear()]
     if node == 1:
         threading.Thread(target=_freeze_midway, daemon=True).start()

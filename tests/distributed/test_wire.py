@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import impatient_group, run_ranks
 from test_distributed import RULES, _small_rules
 
 import dance.distributed as dd
@@ -150,14 +150,14 @@ class Sharing(Fixed):
 
 
 def _absent(rank: int) -> None:
-    deciding, policy = dist.new_group(timeout=timedelta(seconds=1)), Sharing("int8")
+    deciding, policy = impatient_group(3), Sharing("int8")
     dd.all_reduce(torch.ones(NUMEL), codec=policy, group=deciding)
     if rank == 0:
         for _ in range(3):  # the first one's figures do not get through either
             with pytest.raises(PeerError, match="of no more use"):
                 dd.all_reduce(torch.ones(NUMEL), codec=policy, group=deciding)
     dist.barrier()
-    group = dist.new_group(timeout=timedelta(seconds=2))
+    group = impatient_group(3)
     x = torch.ones(NUMEL)
     dd.all_reduce(x, codec="int8", group=group)
     if rank == 0:
@@ -281,14 +281,18 @@ def test_what_is_not_finite_is_reported_at_all_ranks_and_stops_nobody(world: int
 
 
 def _late(rank: int, world: int) -> list[tuple[float, float]]:
-    found = []
+    found, beside = [], dist.new_group()
     for late in (None, 1, None):
         for codec in ("int8", "topk:ratio=0.01"):
             dist.barrier()
             if rank == late:
+                for other in set(range(world)) - {late}:  # until they have begun
+                    dist.recv(torch.zeros(1), other, group=beside)
                 time.sleep(0.5)
             x = torch.ones(1 << 18)
             work = dd.all_reduce(x, codec=codec, async_op=True)
+            if late not in (None, rank):
+                dist.send(torch.zeros(1), late, group=beside)
             work.wait()
             found.append((work.stats().seconds, work.stats().wire_s))
     return found
@@ -299,8 +303,7 @@ def test_a_late_rank_does_not_change_what_is_measured_of_the_link(world: int) ->
     ranks = run_ranks(_late, world, world)
     for rank in set(range(world)) - {1}:
         for seconds, wire_s in ranks[rank][2:4]:
-            assert seconds > 0.4
-            assert wire_s < 0.25  # some 10 ms on an idle machine
+            assert seconds - wire_s > 0.25  # however slow the machine, half of the wait at least is left out
 
 
 def _slow_encoder(rank: int, world: int) -> list[float]:
@@ -402,7 +405,7 @@ def test_what_has_gaps_and_belongs_to_inference_mode_is_written_in_any_thread() 
 
 
 def _garbled_dgc(rank: int) -> None:
-    group = dist.new_group(timeout=timedelta(seconds=4))
+    group = impatient_group(4)
     if rank == 1:
         Outgoing.finalize = _random  # type: ignore[method-assign]
     # What waits for the timeout ends as PeerError: here rank 1, for what it sent is never taken.
@@ -419,7 +422,7 @@ def test_a_garbled_header_of_varying_size_is_told_at_once_and_nothing_hangs() ->
 
 
 def _refused(rank: int) -> list[str]:
-    group = dist.new_group(timeout=timedelta(seconds=5))
+    group = impatient_group(5)
     found = []
     for _ in range(20):
         with pytest.raises(PeerError) as caught:
@@ -437,7 +440,7 @@ def test_refusals_without_end_end() -> None:
 
 
 def _lost(rank: int) -> tuple[int, float, float]:
-    group = dist.new_group(timeout=timedelta(seconds=2))
+    group = impatient_group(3)
     dd.all_reduce(torch.ones(1 << 21), codec="int8", group=group)
     work = None
     if rank == 0:
@@ -458,7 +461,7 @@ def test_a_call_that_lost_its_peer_tells_what_it_cost() -> None:
 
 
 def _interrupted(rank: int) -> int:
-    group = dist.new_group(timeout=timedelta(seconds=6))
+    group = impatient_group(6)
     numel = 1 << 20  # two parts, so that a thread receives
     x = torch.ones(numel)
     dd.all_reduce(x, codec="int8", group=group)

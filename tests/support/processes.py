@@ -27,6 +27,17 @@ def wait_for(happened: Callable[[], bool], *processes: subprocess.Popen[Any]) ->
         time.sleep(0.05)
 
 
+def impatient_group(seconds: float) -> Any:
+    """A group of all ranks whose operations time out after ``seconds``; it may take longer to connect."""
+    import torch
+    import torch.distributed as dist
+
+    group = dist.new_group(timeout=timedelta(seconds=HANGS_S))
+    dist.barrier(group)
+    group._get_backend(torch.device("cpu"))._set_default_timeout(timedelta(seconds=seconds))
+    return group
+
+
 def forkserver() -> ForkServerContext:
     """The context of all processes of tests, which are forked from one that has imported torch."""
     context = multiprocessing.get_context("forkserver")
