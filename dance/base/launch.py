@@ -76,6 +76,7 @@ def launch(
         "LOCAL_WORLD_SIZE": str(num_processes),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(store.port),
+        "GLOO_SOCKET_IFNAME": "lo",  # no port is opened to the network
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # the store is here: no port has to be guessed
         "TORCHELASTIC_RESTART_COUNT": "0",
         # If this process is killed, torch would print every node's C++ stack.
@@ -177,7 +178,8 @@ def _follow(
     passed_on, deadline_s = 0, float("inf")
     while time.monotonic() < deadline_s:
         poll()
-        if None not in [process.poll() for process in processes]:
+        # `poll` has read the exit codes; one that came since might be of a process that it starts again.
+        if None not in [process.returncode for process in processes]:
             break
         time.sleep(_POLL_S)
         for number in came[passed_on:]:

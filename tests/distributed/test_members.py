@@ -22,7 +22,7 @@ ALL = (0, 1, 2, 3)
 def _adds_up(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     """Adds up the nodes' numbers until an operation fails; says who is there and why it failed."""
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
-    members = Members(store, node, ALL, timeout_s=2.0)
+    members = Members(store, node, ALL, timeout_s=5.0)
     reason = ""
     while True:
         group = members.regroup()
@@ -90,3 +90,28 @@ def test_the_store_outlives_the_node_that_started_it() -> None:
         assert run.next(1, 2) == ["node 0 is lost: its process has ended"] * 2
         assert run.next(1, 2) == [(1, 2)] * 2
         assert run.next(1, 2) == ["left"] * 2  # then the store ends, too
+
+
+def _second_copy(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Process 2 takes itself for node 1, too."""
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    try:
+        members = Members(store, min(node, 1), (0, 1), timeout_s=10.0)
+    except ValueError as error:
+        say(str(error))
+        return
+    group = members.regroup()
+    say(group.nodes)
+    hear()
+    dist.barrier(group.process_group)
+    say((members.lost(), members.waiting()))
+    hear()
+
+
+def test_a_second_copy_of_a_node_is_refused_and_disturbs_nobody() -> None:
+    with nodes(_second_copy, 0, 1) as run:
+        assert run.next(0, 1) == [(0, 1)] * 2
+        run.start(2)
+        assert "node 1 is running already" in run.next(2)[0]
+        run.tell(None, 0, 1)
+        assert run.next(0, 1) == [({}, ())] * 2

@@ -91,9 +91,12 @@ def _heard(info: bytes, before: _Heard | None, now_s: float) -> _Heard:
 
 def own_address(store: Store) -> str:
     """Returns the address by which this machine reaches ``store``, and others can reach it; "" for none."""
-    if not isinstance(store, TCPStore):
-        return ""
-    family, kind, _, _, place = socket.getaddrinfo(store.host, store.port, type=socket.SOCK_DGRAM)[0]
+    return address_towards(store.host, store.port) if isinstance(store, TCPStore) else ""
+
+
+def address_towards(host: str, port: int) -> str:
+    """Returns the address of this machine from which it reaches ``host``."""
+    family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as probe:
         probe.connect(place)  # sends nothing: the system only chooses a route
         return str(probe.getsockname()[0]).removeprefix("::ffff:")

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import threading
 import time
 from collections.abc import Callable
@@ -15,6 +16,7 @@ from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, own_address
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
+from dance.distributed.members.quiet import quiet
 
 _PER_TIMEOUT = 10  # signs of life within the timeout
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have gone on without a node that is cut off
@@ -22,6 +24,10 @@ _TRIES = 5  # connections within the timeout to a store that does not answer
 _WAITS = 2  # intervals for an answer, before signs of life are sent without one
 _UNHEARD = 3  # signs of life, without which others look whether data comes
 _LONG_CUT_OFF = 12.0  # timeouts without an answer of the store, while other machines send
+# A closed connection means that a process has ended, unless two more signs of life come: then it was reset.
+# Both ends give them every _HURRIED_S, and wait _DOUBT_S for them.
+_DOUBT_S, _HURRIED_S = 0.4, 0.02
+_ALIVE = 2
 
 
 @dataclass
@@ -37,6 +43,20 @@ class Process:
     ready: int = 0  # the generation that it waits for, 0: none
     joins: bool = False
     has_left: bool = False
+    closed_s: float = math.inf  # when the connection to it has closed, unless it has outlived that
+    signs_since: int = 0
+    was_reset: bool = False
+    last_sign: bytes = b""  # that the store knows as the last one of a process that has ended
+
+    @property
+    def has_ended(self) -> bool:
+        return time.monotonic() > self.closed_s + _DOUBT_S
+
+    def hear_sign(self, asked_s: float) -> None:
+        """Notes a new sign of life in the answer to a question of the time ``asked_s``."""
+        self.signs_since += asked_s > self.closed_s
+        if self.signs_since >= _ALIVE:
+            self.closed_s, self.signs_since, self.was_reset = math.inf, 0, True
 
     def hear_ready(self, text: bytes) -> None:
         number, joins = text.split()
@@ -47,7 +67,8 @@ class Beats:
     """Writes signs of life of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
 
     ``number`` is that of this process in the run. ``changed`` is called on the thread after each reading, and
-    when the store has long been silent. The thread goes on while others wait or compute in C++.
+    when the store has long been silent. The thread goes on while others wait or compute in C++. Raises
+    ValueError if another process of the node is alive.
     """
 
     def __init__(self, meeting: Meeting, node: int, timeout_s: float, changed: Callable[[], None]) -> None:
@@ -60,12 +81,14 @@ class Beats:
         self._wake = threading.Event()
         self._read_s = time.monotonic()
         self._silent_s = 0.0  # of the store
+        self._hurried_s = 0.0  # until when signs of life are frequent
         self.patience_s = 0.0  # of others with this process
         self.slow_s = 0.0  # see `Process`
         self._arrivals = Arrivals(meeting.root)
         # Processes without signs of life, and how long ago data has come from them.
         self._heard: dict[int, float] = {}
-        self.seen = 0  # processes that were ever started
+        self._known: set[int] = set()  # numbers of the processes that have ever said which node they are
+        self.replaced: frozenset[int] = frozenset()  # those whose node has a later process
         self.processes: dict[int, Process] = {}  # the last one of each node, by number; replaced as a whole
         self.generation = Generation()
         self.called, self.reason = 0, ""  # the generation that a member has asked for last
@@ -73,6 +96,8 @@ class Beats:
         generation.found(store)
         store.compare_set("called", "", "0 ")
         store.compare_set("expelled", "", "{}")
+        store.add("starts", 0)
+        self._wait_until_free(store, node)
         self.number = store.add("starts", 1)
         store.set(f"ready/{self.number}", "0 0")
         store.set(f"sign/{self.number}", "0 0 0")
@@ -82,8 +107,36 @@ class Beats:
         self._talker = self._start(partial(self._talk, store))
         self._start(self._guard)
 
+    def _wait_until_free(self, store: Store, node: int) -> None:
+        """Waits until an earlier process of ``node`` is known to be lost. Raises ValueError if it lives."""
+        self._read(store)
+        signs = set()
+        while (earlier := next((n for n, p in self.processes.items() if p.node == node), None)) is not None:
+            process, key = self.processes[earlier], f"last/{earlier}"
+            if process.has_left or process.silent_s >= self._timeout_s:
+                return
+            if store.check([key]) and store.get(key) == process.sign:
+                return
+            signs.add(process.sign)
+            if len(signs) > _ALIVE:
+                raise ValueError(
+                    f"members: node {node} is running already, at {process.address or 'this machine'}; give "
+                    "this process another RANK, or stop that one first"
+                )
+            time.sleep(self._interval_s / 4.0)
+            self._read(store)
+
+    def hear_closed(self, number: int) -> None:
+        """Notes that the connection to a process has closed: it has ended, or the connection was reset."""
+        if (process := self.processes.get(number)) is not None:
+            process.closed_s, process.signs_since = time.monotonic(), 0
+            self._hurried_s = process.closed_s + 2.0 * _DOUBT_S
+            self.hurry()
+
     def unanswered(self) -> str | None:
         """Returns for how long the store has been silent, in words, or None while it answers."""
+        if self._meeting.is_gone:
+            return f"{self._meeting} was started again"
         silent_s, limit_s = self._silent_s, max(self._timeout_s, self.patience_s)
         if silent_s < _CUT_OFF * limit_s:
             return None
@@ -110,26 +163,31 @@ class Beats:
         answer_s = 0.0
         while True:
             # On a slow link signs of life leave room for messages.
-            self._wake.wait(max(self._interval_s, min(2.0 * answer_s, self._timeout_s / 4.0)))
+            interval_s = _HURRIED_S if time.monotonic() < self._hurried_s else self._interval_s
+            self._wake.wait(max(interval_s, min(2.0 * answer_s, self._timeout_s / 4.0)))
             self._wake.clear()
             if self._closed:
                 break
             try:
-                store = store or self._meeting.connect()
-                self._count += 1
-                store.set(f"sign/{self.number}", self._sign())
+                with quiet():
+                    store = store or self._meeting.connect(again=True)
+                    self._count += 1
+                    store.set(f"sign/{self.number}", self._sign())
+                    if threading.current_thread() is not self._talker:
+                        return
+                    asked_s = time.monotonic()
+                    self._read(store)
+                answer_s = time.monotonic() - asked_s
+            except RuntimeError:
                 if threading.current_thread() is not self._talker:
                     return
-                asked_s = time.monotonic()
-                self._read(store)
-                answer_s = time.monotonic() - asked_s
-            except RuntimeError:  # torch logs each of them at length, so there is a pause
+                if store is not None:  # it may only have been reset
+                    self.hurry()
                 store = None
-                time.sleep(self._interval_s)
                 continue
             self._changed()
         if store is not None:
-            with suppress(RuntimeError):
+            with suppress(RuntimeError), quiet():
                 store.set(f"sign/{self.number}", "left")
 
     def _sign(self) -> str:
@@ -161,7 +219,8 @@ class Beats:
         try:
             if self._spare is not None and not self._closed:
                 self._count += 1
-                self._spare.set(f"sign/{self.number}", self._sign())
+                with quiet():
+                    self._spare.set(f"sign/{self.number}", self._sign())
         except RuntimeError:
             self._spare = None
 
@@ -172,7 +231,7 @@ class Beats:
         connection, must not think that all others were silent.
         """
         while True:
-            known = dict(self.processes)
+            known, asked_s = dict(self.processes), time.monotonic()
             # One question: on a slow link each takes long.
             keys = ["starts", generation.KEY, "called", *(f"sign/{each}" for each in known)]
             starts, now, called, *signs = store.multi_get([*keys, *(f"ready/{each}" for each in known)])
@@ -189,23 +248,30 @@ class Beats:
             process.silent_s = 0.0 if sign != process.sign else process.silent_s + passed_s
             if sign != process.sign:
                 fresh.append(sign)
+                process.hear_sign(asked_s)
             process.sign, process.has_left = sign, sign == b"left"
             if not process.has_left:
                 process.patience_s, process.slow_s = map(float, sign.split()[1:3])
             process.hear_ready(ready)
         self._hear_data(known, fresh)
+        for number, process in known.items():
+            if process.has_ended and process.last_sign != process.sign:  # its successor need not wait
+                store.set(f"last/{number}", process.sign.decode())
+                process.last_sign = process.sign
 
     def _add_started(self, store: Store, starts: int) -> bool:
         """Adds processes that have started since; returns whether there are any."""
-        known = dict(self.processes)
-        for number in range(self.seen + 1, starts + 1):
+        found = False
+        for number in sorted({*range(1, starts + 1)} - self._known):
             if not store.check([f"node/{number}"]):
-                break  # it is about to write it
+                continue  # it is about to write it, or was killed before
             node, _, address = store.get(f"node/{number}").decode().partition(" ")
-            self.seen = number
-            known = {earlier: process for earlier, process in known.items() if process.node != int(node)}
-            known[number] = Process(node=int(node), address=address)
-        found, self.processes = known.keys() != self.processes.keys(), known
+            known = {**self.processes, number: Process(node=int(node), address=address)}
+            *earlier, _ = sorted(each for each, process in known.items() if process.node == int(node))
+            known = {each: process for each, process in known.items() if each not in earlier}
+            self.replaced |= {*earlier}
+            self.processes, found = known, True
+            self._known.add(number)
         return found
 
     def _hear_data(self, processes: dict[int, Process], signs: list[bytes]) -> None:

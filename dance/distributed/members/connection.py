@@ -2,12 +2,20 @@
 
 from __future__ import annotations
 
+import socket
 import uuid
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
+from typing import TypeVar
 
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
+from dance.distributed.members.quiet import quiet
+
 _TOKEN = "dance/members"
+_OPEN = "open"  # a key that a store which was started again lacks
+_T = TypeVar("_T")
 
 
 class Meeting:
@@ -18,22 +26,83 @@ class Meeting:
     """
 
     def __init__(self, store: Store, timeout_s: float) -> None:
-        self._timeout = timedelta(seconds=timeout_s)
+        self._timeout_s = timeout_s
+        self.is_gone = False
+        """Whether another store has taken the place of this one."""
+        self.can_renew = isinstance(store, TCPStore)  # the prefixes of other stores cannot be read
         # Short, because every question has it many times, and links may be slow.
         self._prefix = store.compare_set(_TOKEN, "", uuid.uuid4().hex[:12]).decode()
         while isinstance(store, PrefixStore):
             store = store.underlying_store
         self.root = store  # kept, because it may be the server
+        PrefixStore(self._prefix, store).compare_set(_OPEN, "", "1")
 
-    def connect(self) -> Store:
-        """Returns a connection of its own. Raises RuntimeError if the store does not answer in time."""
+    def connect(self, *, again: bool = False) -> Store:
+        """Returns a connection of its own. ``again``: one has failed, so do not wait for a closed port.
+
+        Raises RuntimeError if the store does not answer in time, or was started again.
+        """
+        with quiet():
+            store = PrefixStore(self._prefix, self._client(again))
+            if again and not store.check([_OPEN]):
+                self.is_gone = True
+                raise RuntimeError("it was started again")
+        return store
+
+    def renewed(self) -> Meeting:
+        """Returns the meeting at the store that has taken the place of this one."""
+        return Meeting(self._client(again=True), self._timeout_s)
+
+    def _client(self, again: bool) -> Store:
         root = self.root
-        if isinstance(root, TCPStore):
-            root = TCPStore(
-                root.host, root.port, is_master=False, wait_for_workers=False, timeout=self._timeout
-            )
-        return PrefixStore(self._prefix, root)
+        if not isinstance(root, TCPStore):
+            return root
+        if again and not listens(root.host, root.port, self._timeout_s):
+            raise RuntimeError("it cannot be reached")
+        timeout = timedelta(seconds=self._timeout_s)
+        return TCPStore(root.host, root.port, is_master=False, wait_for_workers=False, timeout=timeout)
 
     def __str__(self) -> str:
         root = self.root
         return f"the store at {root.host}:{root.port}" if isinstance(root, TCPStore) else "the store"
+
+
+class Notes:
+    """Texts by key that all members of a run share, over a connection that is replaced when it breaks.
+
+    Methods raise RuntimeError where the store is gone.
+    """
+
+    def __init__(self, meeting: Meeting) -> None:
+        self._meeting = meeting
+        self._store: Store | None = None
+        self._has_connected = False
+
+    def set(self, key: str, text: str) -> None:
+        self._ask(lambda store: store.set(key, text))
+
+    def get(self, key: str) -> str | None:
+        """Returns the text of a key, None if nobody has set it."""
+        found = self.get_all([key])
+        return None if found is None else found[0]
+
+    def get_all(self, keys: Sequence[str]) -> list[str] | None:
+        """Returns the texts of ``keys``, None unless all of them are set."""
+        found = self._ask(lambda store: store.multi_get([*keys]) if store.check([*keys]) else None)
+        return None if found is None else [each.decode() for each in found]
+
+    def _ask(self, question: Callable[[Store], _T]) -> _T:
+        with quiet():
+            if (store := self._store) is not None:
+                with suppress(RuntimeError):
+                    return question(store)
+            again, self._has_connected, self._store = self._has_connected, True, None
+            store = self._store = PrefixStore("notes", self._meeting.connect(again=again))
+            return question(store)
+
+
+def listens(host: str, port: int, timeout_s: float) -> bool:
+    """Returns whether a connection to that port is accepted."""
+    with suppress(OSError), socket.create_connection((host, port), timeout_s):
+        return True
+    return False

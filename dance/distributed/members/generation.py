@@ -16,13 +16,14 @@ class Generation:
 
     ``starts`` has for each node the number of its process: a node that is started again gets another one.
     ``joined`` are the nodes that lack the model. ``left_out`` has the nodes that the one before had in
-    addition, and why they are missing.
+    addition, and why they are missing. ``expected`` are the nodes of a run whose store was started again.
     """
 
     number: int = 0
     starts: dict[int, int] = field(default_factory=dict)
     joined: tuple[int, ...] = ()
     left_out: dict[int, str] = field(default_factory=dict)
+    expected: tuple[int, ...] = ()
 
     @property
     def nodes(self) -> tuple[int, ...]:
@@ -39,6 +40,7 @@ def parse(text: bytes) -> Generation:
         starts={int(node): int(start) for node, start in values["starts"].items()},
         joined=tuple(map(int, values["joined"])),
         left_out={int(node): str(why) for node, why in values["left_out"].items()},
+        expected=tuple(map(int, values["expected"])),
     )
 
 

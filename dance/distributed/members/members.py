@@ -5,24 +5,26 @@ from __future__ import annotations
 import atexit
 import json
 import logging
+import math
 import os
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import partial
 from typing import Any
 
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
 from dance.distributed.members import generation, groups
-from dance.distributed.members.beats import Beats, read_ready, write_ready
-from dance.distributed.members.connection import Meeting
+from dance.distributed.members.beats import Beats, Process, read_ready, write_ready
+from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
+from dance.distributed.members.interface import choose_interface
+from dance.distributed.members.quiet import quiet
 from dance.distributed.members.watch import Watch
-from dance.errors import PeerError
+from dance.errors import DanceError, PeerError
 
 _LOG = logging.getLogger("dance.members")
 _ASKED_S = 1.0  # between two questions whether to wait on
@@ -30,6 +32,7 @@ _POLL_S = 0.01
 _FAILED_S = 0.5  # between tries to reach the store
 _GRACE_S = 1.0  # after the end of a process, for those who need nothing more of it
 _WAITING_S = 1.0  # for which members wait for a node that asked to join and is not ready at once
+_EXPECTED = 2.0  # timeouts for which the nodes of a run wait for each other at a store that was started again
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,15 +72,16 @@ class Members:
             try: ...                                  # over group.process_group
             except PeerError: group = members.regroup()
 
-    ``store`` is one that all nodes reach, such as a TCPStore. Its host is the one machine that must stay:
-    without it `regroup` raises PeerError. ``nodes`` are those that begin together, and
-    ``node`` is this one. With ``joins`` it never begins a run but waits until the others admit it, as every
-    node does that finds a run going on.
+    ``store`` is one that all nodes reach, such as a TCPStore. Without it `regroup` waits, and then raises
+    PeerError; at a TCPStore that was started again the nodes meet anew, and keep their models. ``nodes`` are
+    those that begin together, and ``node`` is this one. With ``joins`` it never begins a run but waits until
+    the others admit it, as every node does that finds a run going on. A second process of a node that is
+    alive raises ValueError.
 
-    A node whose process ends is lost at once, one that gives no sign of life for ``timeout_s`` is lost, too.
-    Operations of the present group then end with an error, also those that wait for other nodes, and
-    `explain` names the lost one. A node that is only slow is not lost: a thread gives its signs of life, and
-    `allow` says where these may be late.
+    A node whose process ends is lost after 0.4 s, one that gives no sign of life for ``timeout_s`` is lost,
+    too. Operations of the present group then end with an error, also those that wait for other nodes, and
+    `explain` names the lost one. They also end when a connection is reset, which loses no node. A node that
+    is only slow is not lost: a thread gives its signs of life, and `allow` says where these may be late.
 
     ``group_timeout`` is that of the groups' operations; None takes that of torch.distributed.
     """
@@ -102,7 +106,8 @@ class Members:
         self._group_timeout = group_timeout or dist.default_pg_timeout
         self._meeting = Meeting(store, timeout_s)
         self._lock = threading.Lock()
-        self._ended: dict[int, float] = {}  # processes by number, and when that was heard
+        self._renewed = False  # this node comes from a store that is gone, with its model
+        self._came_s = time.monotonic()  # to the present store
         self._present = Generation()
         self._group: dist.ProcessGroup | None = None
         self._is_over = False  # the operations of the group were ended
@@ -141,6 +146,14 @@ class Members:
         """Returns whether the store has long been silent: its host is lost, or this node is cut off."""
         return self._beats.unanswered() is not None
 
+    def is_called(self) -> bool:
+        """Returns whether the present group has ended, or another node has left it for a new one."""
+        return self._is_over
+
+    def notes(self) -> Notes:
+        """Returns texts by key that all nodes share, over a connection of its own to the store."""
+        return Notes(self._meeting)
+
     def waiting(self) -> tuple[int, ...]:
         """Returns the nodes that ask to join or to return; the next `regroup` admits them."""
         return tuple(sorted(self._beats.processes[number].node for number in self._asking()))
@@ -159,11 +172,13 @@ class Members:
         thread = threading.Thread(target=self._agree, args=(attempt,), name="dance-members", daemon=True)
         thread.start()
         until_s = time.monotonic() + timeout_s  # the store may never answer
-        while thread.is_alive() and (left_s := until_s - time.monotonic()) > 0.0:
-            if unless is not None and unless():
-                break
-            thread.join(min(left_s, _ASKED_S) if unless else left_s)
-        attempt.over = True
+        try:
+            while thread.is_alive() and (left_s := until_s - time.monotonic()) > 0.0:
+                if unless is not None and unless():
+                    break
+                thread.join(min(left_s, _ASKED_S) if unless else left_s)
+        finally:
+            attempt.over = True
         if thread.is_alive():
             self._store = None  # its connection has yet to answer
         if attempt.error is not None:
@@ -193,8 +208,14 @@ class Members:
             now = self._beats.generation
             if why := now.left_out.get(self.node):
                 return PeerError(f"the others went on without node {self.node}: {why}; regroup to return")
-            if self._beats.called > self._present.number:
-                return PeerError(self._beats.reason or "other nodes have left the group to form a new one")
+            if self._beats.called > self._present.number and not self._doubted():
+                return PeerError(
+                    self._beats.reason
+                    or self._resets()
+                    or "other nodes have left the group to form a new one"
+                )
+            if why := self._resets():
+                return PeerError(why)
             if why := self._beats.unanswered() or self._cut_off:
                 return PeerError(f"node {self.node} is cut off, or the store's host is gone: {why}")
             if time.monotonic() > until_s:
@@ -218,8 +239,7 @@ class Members:
 
     def slowest_s(self) -> float:
         """Returns the most that a node of the present group has told with `tell_slow`."""
-        there = [self._beats.processes.get(number) for number in self._present.starts.values()]
-        return max(self._beats.slow_s, *(each.slow_s for each in there if each is not None))
+        return max([self._beats.slow_s, *(each.slow_s for each in self._peers())])
 
     def end_group(self) -> None:
         """Ends all operations of the present group, here and at the others."""
@@ -245,10 +265,22 @@ class Members:
             reasons |= self._expelled["reasons"]
         return "; ".join(f"node {node} is lost: {why}" for node, why in reasons.items())
 
+    def _peers(self) -> list[Process]:
+        found = (self._beats.processes.get(number) for number in self._present.starts.values())
+        return [process for process in found if process is not None]
+
+    def _doubted(self) -> bool:
+        """Returns whether a connection has closed, and it is not yet known whether its process lives."""
+        return any(each.closed_s < math.inf and not each.has_ended for each in self._peers())
+
+    def _resets(self) -> str:
+        nodes = (each.node for each in self._peers() if each.was_reset)
+        return "; ".join(f"the connection between nodes {self.node} and {node} was reset" for node in nodes)
+
     def _why(self, number: int) -> str:
         """Returns why the process ``number`` is lost, "" if it is not."""
         process = self._beats.processes.get(number)
-        if number in self._ended or (process is None and number <= self._beats.seen):
+        if number in self._beats.replaced or (process is not None and process.has_ended):
             return "its process has ended"  # in the second case another process of the node has begun
         if process is None or number == self._beats.number:
             return ""
@@ -274,7 +306,7 @@ class Members:
                 return
             newer = max(beats.called, beats.generation.number) > number
             silent = beats.unanswered()
-            if newer or silent or any(map(self._blocks, self._present.starts.values())):
+            if newer or silent or self._resets() or any(map(self._blocks, self._present.starts.values())):
                 self._is_over = True
                 self._cut_off = silent or ""
                 groups.interrupt(self._group)
@@ -288,21 +320,25 @@ class Members:
         process = self._beats.processes.get(number)
         if process is not None and process.has_left:
             return False
-        return bool(self._why(number)) and time.monotonic() - self._ended.get(number, 0.0) > _GRACE_S
-
-    def _hear_end(self, starts: Mapping[int, int], node: int) -> None:
-        self._ended[starts[node]] = time.monotonic()
+        closed_s = math.inf if process is None else process.closed_s
+        return bool(self._why(number)) and not 0.0 <= time.monotonic() - closed_s <= _GRACE_S
 
     # -------------------------------------------------------------------------------------------- regrouping
 
+    @quiet()
     def _agree(self, attempt: _Attempt) -> None:
         """Takes part in the decision on the next generation until there is a group."""
-        tried, connect_s = self._present.number, self._timeout_s
+        tried, connect_s, failed = self._present.number, self._timeout_s, bool(self._present.number)
         while not attempt.over:
             asked_s = time.monotonic()
             try:
+                if self._meeting.is_gone:
+                    self._renew()
+                    tried = 0
+                if self._beats.number in self._beats.replaced:
+                    raise DanceError(f"members: another process has taken over node {self.node}; end one")
                 # Kept from group to group: torch asks for the name of whoever connects, which may take long.
-                store = self._store = self._store or self._meeting.connect()
+                store = self._store = self._store or self._meeting.connect(again=failed)
                 now = generation.read(store)
                 included = now.starts.get(self.node) == self._beats.number
                 if included and now.number > tried:
@@ -316,21 +352,39 @@ class Members:
                 attempt.missing = self._propose(store, now, attempt)
             except RuntimeError as error:
                 attempt.missing = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
-                self._store = None
-                time.sleep(_FAILED_S)
+                if self._store is None:  # else its connection may only have been reset
+                    time.sleep(_FAILED_S)
+                self._store, failed = None, True
             except Exception as error:
                 attempt.error = error
                 return
             self._beats.hurry()
             time.sleep(max(_POLL_S, min(time.monotonic() - asked_s, _FAILED_S)))  # a slow link is soon full
 
+    def _renew(self) -> None:
+        """Moves to the store that has taken the place of the former one, and tells whom to expect there."""
+        if not self._meeting.can_renew:
+            raise PeerError(f"members: {self._meeting} was started again; start node {self.node} again, too")
+        meeting, former = self._meeting.renewed(), self._beats
+        store = meeting.connect()
+        generation.found(store)
+        expected = Generation(
+            number=max(1, self._present.number), expected=self._present.nodes or self._nodes
+        )
+        generation.decide(store, Generation(), expected)
+        beats = Beats(meeting, self.node, self._timeout_s, self._changed)
+        self._present = Generation()
+        self._meeting, self._beats, self._store = meeting, beats, store
+        self._renewed, self._came_s = True, time.monotonic()
+        former.close()
+
     def _call(self, store: Store, now: Generation, included: bool) -> None:
         """Tells others that this node waits for the generation after ``now``."""
         if included:
             if self._expelled.get("after") == now.number:
                 store.set("expelled", json.dumps(self._expelled))
-            store.set("called", f"{now.number + 1} {self._losses()}")
-        elif now.number > 0:
+            store.set("called", f"{now.number + 1} {self._losses() or self._resets()}")
+        elif now.number > 0 and not (self._renewed and now.expected):
             self.joins = True  # others have gone on without it
         write_ready(store, self._beats.number, now.number + 1, self.joins)
 
@@ -340,12 +394,15 @@ class Members:
             return "there is no run to join yet"
         alive = {n: each for n, each in self._beats.processes.items() if not self._why(n)}
         read_ready(store, alive)
-        ready = {each.node: n for n, each in alive.items() if each.ready == now.number + 1}
+        sure = {n: each for n, each in alive.items() if each.closed_s == math.inf}
+        ready = {each.node: n for n, each in sure.items() if each.ready == now.number + 1}
         needed = {node for node, number in now.starts.items() if not self._why(number)}
         if now.number == 0:
             needed = set(self._nodes) - {
                 each.node for n, each in self._beats.processes.items() if self._why(n)
             }
+        elif now.expected and time.monotonic() - self._came_s < _EXPECTED * self._timeout_s:
+            needed = set(now.expected)
         elif time.monotonic() - attempt.start_s < _WAITING_S:
             needed |= set(self.waiting())
         # Read after all were ready, so that it includes what each of them has written before.
@@ -373,13 +430,21 @@ class Members:
 
     def _connected(self, store: Store, now: Generation, connect_s: float) -> Group | None:
         """Returns the group of generation ``now``, or None if one of its nodes did not come."""
-        watch = None
+        watch, beats = None, self._beats
+        until_s = time.monotonic() + self._timeout_s
+        while {*now.starts.values()} - {*beats.processes} - beats.replaced and time.monotonic() < until_s:
+            beats.hurry()  # for their addresses
+            time.sleep(_POLL_S)
+        for number in now.starts.values():
+            if (process := beats.processes.get(number)) is not None:
+                process.closed_s = math.inf  # the connection that is made now tells whether it lives
+        choose_interface(each.address for each in beats.processes.values())
         try:
             watch = Watch(
                 PrefixStore(f"watch/{now.number}", store),
                 now.nodes,
                 self.node,
-                partial(self._hear_end, now.starts),
+                lambda node: beats.hear_closed(now.starts[node]),
                 connect_s=connect_s,
             )
             group = groups.make(
@@ -391,7 +456,14 @@ class Members:
                 timeout=self._group_timeout,
             )
         except RuntimeError as error:
-            _LOG.warning("node %d: generation %d did not connect: %s", self.node, now.number, error)
+            _LOG.warning(
+                "node %d did not connect to all of nodes %s (%s); one was lost meanwhile, or a firewall or "
+                "NAT lies between them: nodes must reach each other on all TCP ports, and GLOO_SOCKET_IFNAME "
+                "names the interface",
+                self.node,
+                ", ".join(str(node) for node in now.nodes if node != self.node),
+                str(error).partition("\n")[0],
+            )
             if watch is not None:
                 watch.close()
             return None
@@ -400,6 +472,9 @@ class Members:
             former.close()
         with self._lock:
             self._present, self._group, self._is_over, self._cut_off = now, group, False, ""
+            self._renewed = False
+            for each in self._peers():
+                each.was_reset = False
         self._changed()  # what was heard meanwhile
         return Group(
             generation=now.number,

@@ -14,16 +14,17 @@ import torch.distributed as dist
 from torch._C._distributed_c10d import Store
 
 from dance.distributed.members.groups import interrupt
+from dance.distributed.members.quiet import quiet
 
 _TAG = 1
 
 
 class Watch:
-    """Calls ``ended(node)``, on a thread, when the process of one of ``nodes`` has ended.
+    """Calls ``ended(node)``, on a thread, when the connection to one of ``nodes`` has closed.
 
-    Nothing is ever sent, and no operation has a timeout, so only the end of a process closes a connection, or
-    `close`, which is announced in the store before. Each watch needs a part of the store for itself. Raises
-    RuntimeError if a node does not come within ``connect_s``.
+    Nothing is ever sent, and no operation has a timeout, so only the end of a process or a reset closes a
+    connection, or `close`, which is announced in the store before. Each watch needs a part of the store for
+    itself. Raises RuntimeError if a node does not come within ``connect_s``.
     """
 
     def __init__(
@@ -51,7 +52,7 @@ class Watch:
 
     def close(self) -> None:
         self._closed = True
-        with suppress(RuntimeError):  # the store may be gone
+        with suppress(RuntimeError), quiet():  # the store may be gone
             self._store.set(f"closed/{self._node}", "")
         interrupt(self._group)
         for thread in self._threads:
@@ -68,6 +69,7 @@ class Watch:
 
     def _announced(self, node: int) -> bool:
         try:
-            return bool(self._store.check([f"closed/{node}"]))
+            with quiet():
+                return bool(self._store.check([f"closed/{node}"]))
         except RuntimeError:
-            return False  # the store has ended with its host
+            return False  # the store has ended with its host, or its connection was reset

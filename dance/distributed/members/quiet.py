@@ -1,0 +1,51 @@
+"""Keeps torch from logging a C++ stack for each failed call of a store; the error is reported in one line."""
+
+from __future__ import annotations
+
+import ctypes
+import os
+import threading
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import torch
+
+_FATAL = 3
+
+
+def _log_level() -> ctypes.c_int:
+    """Returns the level of torch's C++ log, which it reads from the environment only when it is imported.
+
+    Where the user has asked for more than errors, or torch is built without that variable, returns a dummy.
+    """
+    if os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR").upper() not in ("ERROR", "2"):
+        return ctypes.c_int()
+    try:
+        library = ctypes.CDLL(str(Path(torch.__file__).with_name("lib") / "libc10.so"))
+        return ctypes.c_int.in_dll(library, "FLAGS_caffe2_log_level")
+    except (OSError, ValueError):
+        return ctypes.c_int()
+
+
+_LEVEL = _log_level()
+_USUAL = _LEVEL.value
+_LOCK = threading.Lock()
+_blocks = 0
+
+
+@contextmanager
+def quiet() -> Iterator[None]:
+    """Silences torch's C++ log, in all threads, while any thread is within this block."""
+    _count(1)
+    try:
+        yield
+    finally:
+        _count(-1)
+
+
+def _count(change: int) -> None:
+    global _blocks
+    with _LOCK:
+        _blocks += change
+        _LEVEL.value = _FATAL if _blocks else _USUAL
