@@ -16,7 +16,7 @@ from sklearn.datasets import load_digits
 from torch import nn
 
 from dance.distributed.members import Members
-from dance.elastic import ElasticLocalSGD
+from dance.local_sgd import LocalSGD
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--codec", default="int8")
@@ -28,7 +28,7 @@ torch.set_num_threads(1)
 members = Members.from_env()  # in place of init_process_group
 torch.manual_seed(members.node)
 model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
-local = ElasticLocalSGD(model, members, every=options.every, codec=options.codec)
+local = LocalSGD(model, every=options.every, codec=options.codec, members=members)
 
 digits = load_digits()
 images = torch.tensor(digits.data, dtype=torch.float32) / 16

@@ -20,7 +20,7 @@ from tempfile import TemporaryDirectory
 from typing import Any
 
 from benchmarks.faults.injections import FAULTS, Fault, try_once
-from benchmarks.faults.modes import MODES
+from benchmarks.faults.modes import GANS, MODES
 from benchmarks.faults.nodes import Run
 from benchmarks.faults.trial import Trial
 from benchmarks.findings import Findings, findings
@@ -37,7 +37,7 @@ class Config(Trial):
     """What is injected into what, and how often."""
 
     modes: tuple[str, ...] = ("local SGD", "gossip")
-    """Ways to train: those, or gan, whose nodes take long to start."""
+    """Ways to train: those, or gan (AC-GAN) or experts, whose nodes take long to start."""
     faults: tuple[str, ...] = tuple(each.name for each in FAULTS)
     """Names of faults, as the table has them."""
     tries: int = 10
@@ -83,7 +83,7 @@ def _try_all(mode: str, faults: Sequence[Fault], config: Config, cables: bool, f
             while left and usable:
                 fault, number = left.pop(0)
                 # Without node 0, the G-Node, the others wait for it; faults of two nodes take the next, too.
-                node = 1 + number % (config.nodes - 2) if mode == "gan" else number % config.nodes
+                node = 1 + number % (config.nodes - 2) if mode in GANS else number % config.nodes
                 entry = try_once(fault, run, bed, node)
                 found.records.append({"mode": mode, "fault": fault.name, **entry})
                 print(f"{mode}, {fault.name}: {entry}", file=sys.stderr)
@@ -95,7 +95,7 @@ def _running(mode: str, num_nodes: int, cables: bool) -> Iterator[tuple[Run, Tes
     """A run in which all nodes have ended a few rounds."""
     with contextlib.ExitStack() as stack:
         bed = stack.enter_context(Testbed(num_nodes + 1, rate_mbps=100.0)) if cables else None
-        options = {"out": stack.enter_context(TemporaryDirectory())} if mode == "gan" else {}
+        options = {"out": stack.enter_context(TemporaryDirectory())} if mode in GANS else {}
         run = Run(MODES[mode], num_nodes, bed or Loopback(num_nodes + 1), **options)
         stack.callback(run.close)
         start_s = time.monotonic()

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 Say = Callable[..., None]  # (rounds so far, the nodes that are there, anything else)
@@ -83,7 +84,7 @@ def gan(
 
     def end(survival: Survival) -> None:
         end_round(survival)
-        say(survival.training.done, survival.crew.present.nodes, told())
+        say(survival.loop.done, survival.crew.recovery.roster.nodes, told())
 
     Survival.end_round = end  # type: ignore[method-assign]
     wanted = {"layout": "model-parallel", "evaluate_every": 0, "evaluate_images": 16, "checkpoint_every": 5}
@@ -91,4 +92,8 @@ def gan(
     run(RunConfig(**{**wanted, **settings}), progress=False)
 
 
-MODES = {"local SGD": local_sgd, "gossip": gossip, "gan": gan}
+GANS: dict[str, Callable[..., None]] = {
+    "gan": gan,
+    "experts": partial(gan, algorithm="experts", layout="adaptive"),
+}
+MODES = {"local SGD": local_sgd, "gossip": gossip, **GANS}

@@ -6,13 +6,15 @@ another number of ranks.
 
 from __future__ import annotations
 
-import io
+import hashlib
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, ClassVar
 
+from dance.errors import PeerError
+
 _PART = "part of rank "  # and the rank's number
-_CHUNK_NBYTES = 1 << 26  # sent at a time, because NCCL groups send objects by way of the GPU
+_CHUNK_NBYTES = 1 << 26  # sent at a time, because NCCL groups send by way of the GPU
 
 REMEDY = (
     "every rank loads its own. Where one rank writes for all, save full_state_dict(), which all ranks call, "
@@ -152,36 +154,56 @@ def _gathered(state: dict[str, Any], group: Any, dst: int | None) -> tuple[dict[
     rank, world = rank_and_world(group)
     if dst is not None and dst not in range(world):
         raise ValueError(f"full_state_dict: expected dst to be a rank below {world}, got {dst!r}")
-    import torch
-    import torch.distributed as dist
+    from dance.base.packing import pack, unpack
 
-    stream = io.BytesIO()
-    torch.save(restored(state), stream)
+    try:
+        own = bytearray(pack(restored(state)))
+    except ValueError:
+        if world > 1:  # so that no rank waits for this one
+            _heads(bytearray(), group)
+        raise
     if world == 1:
-        return (_loaded(stream),)
-    own = stream.getbuffer()
-    sizes: list[int] = [0] * world
-    dist.all_gather_object(sizes, len(own), group=group)
+        return (unpack(own),)
+    heads = _heads(own, group)
+    if failed := [source for source, (size, _) in enumerate(heads) if not size]:
+        raise ValueError(f"full_state_dict: rank {failed[0]} has a state that cannot be saved; see its error")
     states = []
-    for source, size in enumerate(sizes):
-        stream = io.BytesIO()
-        for start in range(0, size, _CHUNK_NBYTES):
-            piece = [bytes(own[start : start + _CHUNK_NBYTES]) if source == rank else None]
-            at = source if group is None else dist.get_global_rank(group, source)
-            dist.broadcast_object_list(piece, src=at, group=group)
-            if dst in (None, rank):
-                stream.write(piece[0] or b"")
+    for source, (size, digest) in enumerate(heads):
+        data = own if source == rank else bytearray(size)
+        broadcast_bytes(data, source, group)
         if dst in (None, rank):
-            states.append(_loaded(stream))
+            if _digest(data) != digest:
+                raise PeerError(f"full_state_dict: rank {source} sent a state with a wrong checksum")
+            states.append(unpack(data))
     return tuple(states)
 
 
-def _loaded(stream: io.BytesIO) -> dict[str, Any]:
+def broadcast_bytes(data: bytearray, source: int, group: Any = None) -> None:
+    """Overwrites ``data`` with that of rank ``source`` of ``group``, which has the same length."""
     import torch
 
-    stream.seek(0)
-    state: dict[str, Any] = torch.load(stream, map_location="cpu", weights_only=False)  # for NumPy arrays
-    return state
+    for chunk in torch.split(torch.frombuffer(data, dtype=torch.uint8), _CHUNK_NBYTES):
+        moved = chunk.to(_device(group))
+        _distributed().broadcast(moved, group=group, group_src=source)
+        chunk.copy_(moved)
+
+
+def _heads(data: bytearray, group: Any) -> list[list[int]]:
+    """Returns the length and the digest of each rank's data."""
+    import torch
+
+    own = torch.tensor([len(data), _digest(data)], dtype=torch.int64, device=_device(group))
+    heads = [torch.empty_like(own) for _ in range(rank_and_world(group)[1])]
+    _distributed().all_gather(heads, own, group=group)
+    return [head.tolist() for head in heads]
+
+
+def _digest(data: bytearray) -> int:
+    return int.from_bytes(hashlib.sha256(data).digest()[:8], "little", signed=True)
+
+
+def _device(group: Any) -> str:
+    return "cpu" if "cpu:" in _distributed().get_backend_config(group) else "cuda"
 
 
 def _is_part(value: Any) -> bool:

@@ -104,6 +104,12 @@ def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> N
     if "generators_bytes" in summary:  # experts, which send nothing while they train
         every = megabytes(summary["generators_bytes"] * summary["rounds"])
         print(f"            the generators of all nodes, uncompressed after every round, would be {every}")
+    gaps = dict.fromkeys(map(str, summary.get("lost_nodes", ())), "its images were not learned since")
+    gaps |= {str(node): "its generator is missing" for node in summary.get("missing_experts", ())}
+    for node, done in summary.get("outdated_experts", {}).items():
+        gaps[node] = f"its generator is that of round {done}"
+    for node, what in gaps.items():
+        print(f"  lost      node {node}: {what}")
     if "switched" in summary:  # ac-gan's adaptive layout
         if summary["switched"] is not None:
             layout = f"model parallel since round {summary['switched']}"

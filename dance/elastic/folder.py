@@ -68,7 +68,7 @@ class Folder:
     def parts(self) -> list[Part]:
         """Returns what ranks have written completely, but for damaged JSON files."""
         found = []
-        for step in self._steps():
+        for step in self.steps():
             for file in sorted(self._of(step).iterdir()):
                 with suppress(OSError, ValueError, KeyError, TypeError):
                     if _RANK.fullmatch(file.name):
@@ -85,20 +85,32 @@ class Folder:
                 return data
         return None
 
-    def keep(self, steps: Collection[int]) -> None:
-        """Removes all checkpoints but those after ``steps``; other ranks may do so at the same time."""
-        for step in self._steps():
-            if step not in steps:
-                folder = self._of(step)
-                # Without these files a half-removed checkpoint does not count.
+    def remove(self, steps: Collection[int]) -> None:
+        """Removes the checkpoints after ``steps``; other ranks may do so at the same time."""
+        for folder in map(self._of, steps):
+            # Without these files a half-removed checkpoint does not count.
+            with suppress(OSError):
                 for file in folder.glob("rank-*.json"):
                     file.unlink(missing_ok=True)
-                shutil.rmtree(folder, ignore_errors=True)
+            shutil.rmtree(folder, ignore_errors=True)
+
+    def unfinished(self) -> set[int]:
+        """Returns the steps of which no rank has finished its files, and which nothing can load."""
+        return {step for step in self.steps() if not any(self._of(step).glob("rank-*.json"))}
+
+    def set_aside(self, steps: Collection[int], name: str) -> None:
+        """Moves the checkpoints after ``steps`` into the sub-folder ``name``; other ranks may do so, too."""
+        with writing(self.path / name):
+            (self.path / name).mkdir(exist_ok=True)
+            for folder in map(self._of, steps):
+                with suppress(FileNotFoundError):
+                    folder.rename(self.path / name / folder.name)
 
     def _of(self, step: int) -> Path:
         return self.path / f"step-{step:08d}"
 
-    def _steps(self) -> list[int]:
+    def steps(self) -> list[int]:
+        """Returns the steps that have a folder, complete or not."""
         with suppress(OSError):
             names = [_STEP.fullmatch(path.name) for path in self.path.iterdir()]
             return sorted(int(name[1]) for name in names if name)

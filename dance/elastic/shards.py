@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import copy
 import itertools
 import math
 import sys
@@ -10,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import torch
 
-from dance.elastic.packing import Piece
+from dance.base.packing import Piece
 
 if TYPE_CHECKING:  # its import takes half a second, which a program without sharded tensors need not wait
     from torch.distributed.tensor import DTensor
@@ -22,10 +23,39 @@ def cut(state: Any) -> Any:
         start, _ = _region(state)
         return Piece(state.to_local(), start, tuple(state.shape))
     if isinstance(state, Mapping):
-        return {key: cut(each) for key, each in state.items()}
+        return _of_type(state, {key: cut(each) for key, each in state.items()})
     if isinstance(state, (list, tuple)):
-        return (list if isinstance(state, list) else tuple)(map(cut, state))
+        return _of_type(state, [cut(each) for each in state])
     return state
+
+
+def retyped(state: Any, present: Any) -> Any:
+    """Returns ``state`` with the classes of containers that ``present`` has at the same places.
+
+    Files hold no classes of the user's, such as a named tuple or a subclass of dict.
+    """
+    if isinstance(state, Mapping) and isinstance(present, Mapping):
+        items = {key: retyped(each, present[key]) if key in present else each for key, each in state.items()}
+        return _of_type(state if hasattr(state, "_metadata") or type(present) is dict else present, items)
+    if type(state) in (list, tuple) and isinstance(present, type(state)) and len(state) == len(present):
+        return _of_type(present, [retyped(each, like) for each, like in zip(state, present, strict=True)])
+    return state
+
+
+def _of_type(like: Any, items: Any) -> Any:
+    """Returns a container of the class of ``like``, with its attributes, that holds ``items``."""
+    if isinstance(like, tuple):
+        plain = torch.Size(items) if isinstance(like, torch.Size) else tuple(items)
+        return getattr(like, "_make", lambda _: plain)(items)
+    if not isinstance(like, (dict, list)):
+        return items
+    made: Any = copy.copy(like)
+    made.clear()
+    if isinstance(like, list):
+        made.extend(items)
+    for key in items if isinstance(like, dict) else ():
+        made[key] = items[key]
+    return made
 
 
 def has_pieces(state: Any) -> bool:
@@ -44,7 +74,7 @@ def join(states: Sequence[Any], like: Callable[[Any], DTensor], at: tuple[Any, .
     if isinstance(first, Piece):
         return _joined(states, like(at))
     if isinstance(first, Mapping):
-        return {key: join([each[key] for each in states], like, (*at, key)) for key in first}
+        return _of_type(first, {key: join([each[key] for each in states], like, (*at, key)) for key in first})
     if isinstance(first, (list, tuple)):
         return type(first)(join(each, like, (*at, k)) for k, each in enumerate(zip(*states, strict=True)))
     return first

@@ -8,7 +8,7 @@ import logging
 import os
 import tempfile
 from collections.abc import Callable, Collection, Mapping, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -40,7 +40,7 @@ from dance.gan.output.following import Follower, OnEvaluation, check_tensorboard
 from dance.gan.output.progress import say, silent
 from dance.gan.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
 from dance.gan.processes.agreement import RUN, agreed, check_data
-from dance.gan.processes.crew import Crew, HubLostError, MissedEndError
+from dance.gan.processes.crew import Crew, MissedEndError, RestartError
 from dance.gan.processes.resuming import Start, last_common, sound
 from dance.gan.processes.sharing import shared
 from dance.gan.processes.stopping import Stop, stopping
@@ -54,6 +54,7 @@ from dance.gan.validation import validate
 _LOG = logging.getLogger("dance.gan")
 # How often a node is started again that the system has killed.
 _RESTARTS = 3
+_BEGINNINGS = 10  # in a row, without a round, after which a node gives up
 _Run = Training  # the name that programs written for 0.1.0 know
 
 
@@ -264,20 +265,26 @@ def _under_torchrun(
             own = _prepare(config, data, stop, _everyone, auto)
             exchange = ProcessGroupExchange(timeout_s=config.timeout)
             return _with_others(own, exchange, stop, on_evaluation, _everyone, auto)
+        crew, again, failures = None, False, 0
         while True:
-            crew = Crew(config)
+            kept, for_good = crew, True  # node 0's store lives as long as a crew does
             try:
+                crew = Crew(config, again=again)
                 return _in_crew(config, data, on_evaluation, auto, stop, crew)
             except MissedEndError as error:
                 say(str(error))
                 return Result(folder=config.folder, rounds=config.rounds, interrupted=False)
-            except HubLostError as error:
-                if stop.wanted or orphaned():
+            except RestartError as error:
+                again = crew is not None and crew.again
+                failures = 0 if crew is not None and crew.progressed else failures + 1
+                if stop.wanted or orphaned() or failures > _BEGINNINGS:
                     raise
-                if crew.node == 1 or os.environ.get("LOCAL_RANK") == "0":
+                for_good = False
+                if os.environ["RANK"] == "1" or os.environ.get("LOCAL_RANK", "0") == "0":
                     say(f"{error}; waiting up to {config.timeout:g} s for it")
             finally:
-                crew.close()
+                if crew is not None and crew is not kept:
+                    crew.close(for_good=for_good)
 
 
 def _in_crew(
@@ -288,37 +295,26 @@ def _in_crew(
     stop: Stop,
     crew: Crew,
 ) -> Result:
-    """Trains until the end, or raises HubLostError."""
-    auto = auto or crew.again
-    prepare = partial(_prepare, config, data, stop, crew.everyone, auto, crew)
-    # Who is late reads its data before the others have to wait for it.
-    early = _tried(prepare) if crew.late else None
+    """Trains until the end, or raises RestartError."""
+    prepare = partial(_prepare, config, data, stop, crew.everyone, crew=crew)
+    prepared, run = None, crew.run
+    if crew.late:  # it reads its data before the others have to wait for it
+        with suppress(DanceError, ValueError):  # of no matter if all begin anew; else it is raised below
+            prepared = prepare(auto=True)
     crew.enter()
-    if crew.late and isinstance(early, Exception):
-        raise early
-    if crew.late and isinstance(early, _Prepared):
-        prepared = early
-        _hear_others(stop, prepared.name, crew)
-    else:
-        prepared = prepare()
+    auto = auto or crew.again
+    with crew.starting():
+        if prepared is None or not crew.late or crew.run != run:
+            prepared = prepare(auto=auto or crew.late)
+        if crew.late:
+            _hear_others(stop, prepared.name, crew)
     if crew.again:  # with what has been saved since the beginning
         prepared = dataclasses.replace(prepared, config=dataclasses.replace(prepared.config, resume=None))
-    result = _with_others(prepared, crew.exchange(), stop, on_evaluation, crew.everyone, auto, crew)
-    if not result.interrupted:  # torchrun stops all nodes to start them again
-        crew.end()
-    return result
+    return _with_others(prepared, crew.exchange(), stop, on_evaluation, crew.everyone, auto, crew)
 
 
 def _hear_others(stop: Stop, name: str, crew: Crew | None) -> None:
-    stop.join(name, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), crew and crew.store)
-
-
-def _tried(prepare: Callable[[], _Prepared]) -> _Prepared | Exception:
-    """Returns what a late node has prepared, or an error, of no matter if all begin anew with it."""
-    try:
-        return prepare()
-    except (DanceError, ValueError) as error:
-        return error
+    stop.join(name, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), crew.notes if crew else None)
 
 
 @dataclass(frozen=True)
@@ -365,18 +361,19 @@ def _with_others(
     config, start = prepared.config, None
     with claimed(config.folder, prepared.name, say):
         if (config.resume is not None or auto) and not (crew and crew.late):
-            start = _start(config, exchange.nodes[0], auto, everyone)
+            with crew.starting() if crew else nullcontext():
+                start = _start(config, exchange.nodes[0], auto, everyone)
         return _run(config, exchange, prepared.data, stop, start, prepared.name, on_evaluation, crew)
 
 
 def _start(config: RunConfig, node: int, auto: bool, everyone: Gather) -> Start | None:
     """Returns where all nodes go on, or None: where there is nothing, "auto" begins."""
     d_nodes = range(config.num_nodes - config.d_nodes, config.num_nodes)
-    joining = () if config.spec.own_models else d_nodes
+    folder = Path(config.resume or config.folder)
     try:
-        return last_common(Path(config.resume or config.folder), node, everyone, joining)
+        return last_common(folder, node, everyone, d_nodes, own_models=config.spec.own_models)
     except DanceError as error:
-        if not auto:
+        if not auto or isinstance(error, PeerError):
             raise
         if node == 0:
             say(f"{str(error).partition(';')[0]}; beginning anew")
@@ -409,7 +406,10 @@ def _run(
         data = covered(config, data)
         introduce(config, exchange, data)
         algorithm = build(config, exchange, data.parts)
-        training = Training(config, exchange, data, algorithm, stop, start=start, session=session, crew=crew)
+        with crew.starting() if crew else nullcontext():
+            training = Training(
+                config, exchange, data, algorithm, stop, start=start, session=session, crew=crew
+            )
         training.on_evaluation = on_evaluation
         training.train()
         return Result(
@@ -421,7 +421,7 @@ def _run(
     except NonFiniteError as error:
         stop.tell(str(error))
         raise
-    except HubLostError:
+    except RestartError:
         if stop.wanted:
             raise KeyboardInterrupt from None
         raise

@@ -2,14 +2,12 @@
 
 The nodes' algorithm is made again for the nodes that are there, and each restores its state, as after a
 resume. So a state of the beginning of a round undoes all of a round that was broken off. Who joins takes the
-state of a peer, in packets, and drops what was only that peer's.
+state of a peer, and drops what was only that peer's.
 """
 
 from __future__ import annotations
 
-import json
 import logging
-import math
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -18,17 +16,19 @@ from typing import Any
 import torch
 from torch import Tensor
 
+from dance.base.packing import pack, unpack
+from dance.distributed.exchange import ProcessGroupExchange
+from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.network import NONE, Network
+from dance.gan.network import NONE
 from dance.gan.parts import NodeData
 
 State = tuple[dict[str, Tensor], dict[str, Any]]  # as `Algorithm.state` returns it
 
 JOINING = "joining"  # the kind of messages with a peer's state
-_HEAD = 64  # characters of the first message
-_MOST_TEXT = 1 << 22
-_KINDS = {"int64": torch.int64, "float64": torch.float64}
+_SLACK_NBYTES = 1 << 22  # of a state, beside its tensors
+_COPIES = 64  # of a node's networks in its state: optimizers, residuals, and those of neighbours
 
 
 def regrouped(
@@ -40,22 +40,23 @@ def regrouped(
 ) -> Algorithm:
     """Returns the algorithm for the nodes that its exchange does not call lost, which all call this together.
 
-    states: of the nodes of this process, but for those in `joined`, which take that of a peer.
+    states: of the nodes of this process, but for those in `joined`, which take that of a peer. Where
+    nodes have models of their own, one that joins without a state begins anew.
     """
     with silenced():  # of its settings it has warned before
         made = type(algorithm)(algorithm.config, algorithm.network.exchange, parts)
     for node, state in states.items():
         made.restore(node, *state)
-    donor = next((node for node in made.network.d_ids if node not in joined), None)
-    if joined and donor is None:
-        raise DanceError(
-            "no D-Node is left from which another could take its model; resume from a checkpoint"
-        )
-    if joined and donor is not None:
-        arrived = _handed_over(made.network, donor, sorted(joined), states.get(donor), round_index)
-        with _checked(donor):
-            for node, state in arrived.items():
-                made.restore(node, *state)
+    if joined and not made.config.spec.own_models:
+        donor = next((node for node in made.network.d_ids if node not in joined), None)
+        if donor is None:
+            raise DanceError("no D-Node is left to take a model from; resume from a checkpoint")
+        for node, state in _handed_over(made, donor, sorted(joined), states.get(donor), round_index).items():
+            with _checked(donor):
+                tensors, meta = state
+                if not all(bool(torch.isfinite(each).all()) for each in tensors.values()):
+                    raise ValueError("it is not finite")
+                made.restore(node, tensors, meta)
     made.admit(joined)
     return made
 
@@ -76,12 +77,9 @@ class Undo:
         kept = {node: own_copy(state, memory.get(node)) for node, state in states.items()}
         self._kept.append((round_index, kept))
 
-    def before(self, round_index: int) -> dict[int, State]:
-        """Returns the states before a round. Raises DanceError if they are not kept."""
-        for kept, states in self._kept:
-            if kept == round_index:
-                return states
-        raise DanceError(f"the state before round {round_index} is gone; resume from the last checkpoint")
+    def before(self, round_index: int) -> dict[int, State] | None:
+        """Returns the states before a round, or None if they are not kept."""
+        return next((states for kept, states in self._kept if kept == round_index), None)
 
 
 def own_copy(state: State, memory: State | None = None) -> State:
@@ -94,50 +92,32 @@ def own_copy(state: State, memory: State | None = None) -> State:
 
 
 def _handed_over(
-    network: Network, donor: int, joined: Sequence[int], state: State | None, round_index: int
-) -> dict[int, State]:
-    """Sends the donor's state to the nodes that join, and returns it for those of this process.
-
-    Parameters travel as they are; the rest, a few numbers, as JSON with a number for each character.
-    """
-    head, text, flat = torch.zeros(_HEAD), torch.zeros(0), torch.zeros(0)
-    if state is not None:
-        tensors, meta = state
-        whole = {name: tensor for name, tensor in tensors.items() if tensor.dtype == torch.float32}
-        rest = {name: (str(t.dtype)[6:], t.tolist()) for name, t in tensors.items() if name not in whole}
-        flat = torch.cat([torch.zeros(0), *(tensor.reshape(-1).cpu() for tensor in whole.values())])
-        shapes = {name: list(tensor.shape) for name, tensor in whole.items()}
-        text = _characters(json.dumps({"shapes": shapes, "rest": rest, "meta": meta}))
-        head = _characters(f"{len(text)} {len(flat)}".ljust(_HEAD))
-    edges = [(donor, node) for node in joined]
-
-    def passed_on(tensor: Tensor, numel: int) -> dict[int, Tensor]:
-        outgoing = {edge: tensor for edge in edges if state is not None}
-        arrived = network.transfer(JOINING, outgoing, edges, (numel,), round_index, codec=NONE, reports=False)
-        return {node: values for (_, node), values in arrived.items()}
-
-    heads = passed_on(head, _HEAD)
-    sizes = [len(text), len(flat)]
-    for values in heads.values():
-        sizes = [int(word) for word in _text(values).split()]
-        if len(sizes) != 2 or not 0 < sizes[0] < _MOST_TEXT or sizes[1] < 0:
-            raise PeerError(f"node {donor} announces no state of this run: {sizes}")
-    texts, flats = (passed_on(each, size) for each, size in zip((text, flat), sizes, strict=True))
-    return {node: _state(_text(texts[node]), flats[node], donor) for node in texts}
-
-
-def _state(text: str, flat: Tensor, donor: int) -> State:
-    """Returns the state that a peer has sent. Raises PeerError where its parts do not fit together."""
-    if not bool(torch.isfinite(flat).all()):
-        raise PeerError(f"node {donor} sent a model that is not finite")
+    made: Algorithm, donor: int, joined: Sequence[int], state: State | None, round_index: int
+) -> dict[int, Any]:
+    """Sends the donor's state to the nodes that join, and returns it for those of this process."""
+    network, exchange = made.network, made.network.exchange
+    if not isinstance(exchange, ProcessGroupExchange):
+        packed, edges = pack(state), [(donor, node) for node in joined]
+        load = torch.zeros(len(packed) // 4)  # for the simulated links' counts and clocks
+        outgoing = dict.fromkeys(edges, load)
+        network.transfer(JOINING, outgoing, edges, load.shape, round_index, codec=NONE, reports=False)
+        return {node: unpack(bytearray(packed)) for node in joined}
+    (own,), nets = exchange.nodes, (*made.generators.values(), *made.discriminators.values())
+    most = (_COPIES + exchange.num_nodes) * sum(each.net.theta.nbytes for each in nets) + _SLACK_NBYTES
+    present = sorted({*range(exchange.num_nodes)} - exchange.lost)
+    arrived = transfer(exchange.group, present, dict.fromkeys(joined, donor), lambda: state, most)
+    if own == donor and state is not None:
+        for _ in joined:
+            exchange.counts.sent(own, JOINING, *[_nbytes(state)] * 2)
+    if own not in joined:
+        return {}
     with _checked(donor):
-        given = json.loads(text)
-        sizes = [math.prod(shape) for shape in given["shapes"].values()]
-        shapes = zip(given["shapes"].items(), torch.split(flat, sizes), strict=True)
-        tensors = {name: part.view(shape) for (name, shape), part in shapes}
-        for name, (kind, values) in given["rest"].items():
-            tensors[name] = torch.tensor(values, dtype=_KINDS[kind])
-        return tensors, dict(given["meta"])
+        exchange.counts.received(own, JOINING, *[_nbytes(arrived)] * 2)
+    return {own: arrived}
+
+
+def _nbytes(state: State) -> int:
+    return sum(each.nbytes for each in state[0].values())
 
 
 @contextmanager
@@ -147,17 +127,6 @@ def _checked(donor: int) -> Iterator[None]:
         yield
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
         raise PeerError(f"node {donor} sent no state of this run: {error}") from error
-
-
-def _characters(text: str) -> Tensor:
-    return torch.tensor([*text.encode("ascii")], dtype=torch.float32)
-
-
-def _text(values: Tensor) -> str:
-    try:
-        return bytes(map(int, values.tolist())).decode("ascii")
-    except (OverflowError, ValueError) as error:
-        raise PeerError(f"a peer's state is no text: {error}") from error
 
 
 @contextmanager

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import math
 import os
 import time
-from collections.abc import Sequence
-from contextlib import suppress
+from collections.abc import Mapping, Sequence
+from functools import cached_property, partial
 from typing import Any
 
 import torch
@@ -36,8 +37,8 @@ from dance.gan.output.sent import sent
 from dance.gan.parts import FOLDERS, RunData
 from dance.gan.private_data import is_private
 from dance.gan.processes.agreement import RUN
-from dance.gan.processes.crew import Crew, HubLostError
-from dance.gan.processes.resuming import Start
+from dance.gan.processes.crew import Crew
+from dance.gan.processes.resuming import Start, own_state
 from dance.gan.processes.stopping import Stop
 from dance.gan.processes.survival import Survival
 from dance.gan.regrouping import State, regrouped
@@ -74,14 +75,15 @@ class Training:
         self.exchange = exchange
         self.algorithm = algorithm
         self.parts = data.parts
-        # The sums of "moments" need every node.
-        self.survival = None if crew is None or config.spec.private else Survival(self, crew)
         self.losses = parse_losses(config) if config.lose else None
         self._away: dict[int, State] = {}  # of simulated nodes that are lost and keep a model of their own
         self.stop = stop
         self.session = session
         self.alone = len(exchange.nodes) == exchange.num_nodes  # all nodes live in this process
         self.done = 0
+        # After a recovery nodes may be in different rounds: they ask and evaluate together from this one on.
+        self._meets, self._regrouped = 0, False
+        self._owes_evaluation = False  # which the recovery has interrupted
         self.saved = 0  # the round of the newest checkpoint, 0: none
         self.common = 0  # the newest that all nodes are known to have saved
         self.seconds = 0.0
@@ -98,6 +100,10 @@ class Training:
         if start is not None:
             self._restore(start)
         self.budget = Budget(config, exchange)
+        self._began = self.done
+        # A private run sends nothing twice, and needs every node.
+        self.survival = None if crew is None or config.spec.private else Survival(self, crew)
+        self._crew = crew
         # Only node 0's process writes the run's folder; the others write their checkpoints into it.
         self.writer: RunWriter | None = None
         self.board: Board | None = None
@@ -152,50 +158,79 @@ class Training:
         with self.stop.training(), shown as progress:
             if self.done and not self.saved:  # resumed into another folder, which may be all that is kept
                 self._save()
-            began = self.done
-            while True:
-                try:
-                    if self.survival is not None:
-                        self.survival.join()
-                    self._train_on(progress, shown_fields)
-                    if self.done:
-                        self._end(trained=self.done > began)
-                        progress.update(self.done, **self._fresh(shown_fields))
-                    break
-                except (PeerError, NonFiniteError) as error:
-                    if self.survival is None or isinstance(error, HubLostError):
-                        raise
-                    self.survival.go_on(error)
+            train = partial(self._train_and_end, progress, shown_fields)
+            if self.survival is not None:
+                self.survival.run(train)
+            else:
+                train()
+                # All wait until node 0 has written: torchrun takes an early end for a failure of the others.
+                self.exchange.any(False)
+                if self._crew is not None and not self.interrupted:
+                    self._crew.end()
             if self.board is not None:
                 self.board.close()
-            # All wait until node 0 has written: torchrun takes an early end for a failure of the others.
-            with suppress(*(() if self.survival is None else (PeerError,))):
-                self.exchange.any(False)
+
+    def _train_and_end(self, progress: Progress, shown_fields: Sequence[str]) -> None:
+        self._train_on(progress, shown_fields)
+        if self.done:
+            self._end(trained=self.done > self._began or self._regrouped)
+            progress.update(self.done, **self._fresh(shown_fields))
 
     def _train_on(self, progress: Progress, shown_fields: Sequence[str]) -> None:
         """Trains until the last round, the end of the budget or a stop."""
         config = self.config
         ended = config.simulate and self.budget.is_spent()  # a run that is resumed at its end
+        if 0 < self.done == self._meets < config.rounds:
+            self._between_rounds()
         while self.done < config.rounds and not ended:
             if not self.stop.may_begin(self.done):
                 self.interrupted = True
                 break
             ended = self._round()
-            due = _due(self.done, config.evaluate_every) or self.done in config.evaluate_at
-            due = self.budget.passes_mark() or due
+            passes_mark = self.budget.passes_mark()
             if ended or self.done == config.rounds:
                 break
-            # What is precious is written before what is slow.
-            if _due(self.done, config.checkpoint_every):
-                self._save_if_possible()
-            if due:
-                self._evaluate()
+            self._between_rounds(evaluate=passes_mark)
             progress.update(self.done, **self._fresh(shown_fields))
 
-    def take_over(self, algorithm: Algorithm, done: int) -> None:
-        """Goes on with the algorithm of another group of nodes, after so many rounds."""
-        self.algorithm, self.done, self.reported = algorithm, done, -1
+    def _between_rounds(self, *, evaluate: bool = False) -> None:
+        """Saves and evaluates, if that is due; what is precious is written before what is slow."""
+        if _due(self.done, self.config.checkpoint_every):
+            self._save_if_possible()
+        if self.done == self._meets:
+            evaluate = self._owes_evaluation
+        if evaluate or (self.done > self._meets and self._evaluates(self.done)):
+            self._evaluate()
+
+    def _evaluates(self, done: int) -> bool:
+        return _due(done, self.config.evaluate_every) or done in self.config.evaluate_at
+
+    def continue_with(self, states: Mapping[int, State], joined: frozenset[int], done: int) -> None:
+        """Goes on with the nodes that the exchange has now, after `done` rounds; all of them call it.
+
+        states: of this process's nodes. joined: nodes that take a peer's model, or go on with their own.
+        """
+        states = dict(states)
+        if self.config.spec.own_models:
+            for node in joined & {*self.exchange.nodes} - states.keys():
+                if (saved := own_state(self.config, node, self._digests[node])) is not None:
+                    states[node] = saved
+        self.algorithm = regrouped(self.algorithm, self.parts, states, joined, done)
+        self.done, self.reported, self.ending = done, -1, False
+        self._regrouped = self._regrouped or bool(joined)
+
+    def meet_after(self, rounds: int, evaluated: int) -> None:
+        """Lets nodes ask and evaluate together again after `rounds`. evaluated: node 0's last evaluation."""
+        self._meets = rounds
+        self._owes_evaluation = any(map(self._evaluates, range(max(0, evaluated) + 1, rounds + 1)))
         self.budget = Budget(self.config, self.exchange)
+
+    @cached_property
+    def _digests(self) -> dict[int, str]:
+        """Returns a digest of the images of each local D-Node, by which it knows its checkpoints."""
+        parts = zip(self.algorithm.network.all_d_ids, self.parts, strict=True)
+        own = {node: part.images.contiguous() for node, part in parts if node in self.exchange.nodes}
+        return {node: hashlib.sha256(images.numpy().data).hexdigest() for node, images in own.items()}
 
     def _fresh(self, names: Sequence[str]) -> dict[str, Any]:
         """Returns the shown fields of an evaluation after this round, if there was one."""
@@ -204,6 +239,10 @@ class Training:
     def _end(self, *, trained: bool) -> None:
         """Writes the last files; a run that is resumed at its end writes the same again."""
         self.ending = True
+        if self.survival is not None:
+            self._check_finite()
+            if not self.interrupted:
+                self.survival.wait_for_lost()
         self.drawable = self.algorithm.collect(self.done, "stop" if self.interrupted else "end")
         self._save(again=self.algorithm.keeps_collected)
         if made := not self.interrupted and self._made_last():
@@ -251,7 +290,7 @@ class Training:
         self.done += 1
         if self.survival is not None:
             self.survival.end_round()
-        if self.done % ASK_EVERY == 0 and (self.survival is None or self.done > self.survival.quiet):
+        if self.done % ASK_EVERY == 0 and self.done > self._meets:
             losses = [self.algorithm.losses(node) for node in self.exchange.nodes]
             if not all(pair is None or math.isfinite(pair[0]) for pair in losses):
                 self._check_finite()
@@ -261,6 +300,8 @@ class Training:
                 spent = self.exchange.any(spent)
             self.interrupted = ended and not (self.budget.limited and spent)
             self.common = self.saved  # all nodes that have come so far have saved that, too
+            if self._crew is not None:
+                self._crew.has_trained()
         self.seconds += time.perf_counter() - began
         return ended
 
@@ -275,7 +316,7 @@ class Training:
             states |= {node: self._away.pop(node) for node in back if node in self._away}
         exchange.lost = lost
         states = {node: state for node, state in states.items() if node not in lost}
-        self.algorithm = regrouped(algorithm, self.parts, states, back - states.keys(), self.done)
+        self.continue_with(states, back, self.done)
         for nodes, what in ((gone, "lost"), (back, "back")):
             if nodes:
                 there = len(self.algorithm.network.d_ids)
@@ -290,6 +331,8 @@ class Training:
         """
         if self.reported != self.done:  # all nodes ask alike
             if not self.ending:
+                if self.survival is not None:
+                    self._check_finite()
                 self.drawable = self.algorithm.collect(self.done, "preview")
             known = {row["node"]: row for row in self.rows if row["node"] in self.exchange.lost}
             known |= {row["node"]: row for row in gathered(self.algorithm, self.done)}
@@ -407,6 +450,8 @@ class Training:
                 head = {"seconds": self.seconds, "traffic": traffic, "algorithm": meta}
                 head |= {"config": self.config.to_json(), "session": self.session}
                 head["images"] = self.images
+                if self.config.spec.own_models and node in self._digests:
+                    head["data"] = self._digests[node]
                 head["job"] = os.environ.get("TORCHELASTIC_RUN_ID")
                 head["links"] = self.exchange.links.state_dict(node)
                 if isinstance(self.exchange, SimulatedExchange):
@@ -464,7 +509,7 @@ class Training:
         new = {*self.exchange.nodes} - states.keys() - self.exchange.lost if self.alone else start.joined
         self.done = checkpoint.round_of(folder)
         if new or self.exchange.lost:
-            self.algorithm = regrouped(self.algorithm, self.parts, states, new, self.done)
+            self.continue_with(states, frozenset(new), self.done)
             return
         for node, state in states.items():
             self.algorithm.restore(node, *state)
@@ -474,6 +519,7 @@ class Training:
         if self.writer is not None:
             with self.stop.saving():
                 self.summary = summary(self.config, self.last, self.interrupted)
+                self.summary["lost_nodes"] = sorted(self.exchange.lost)
                 if self.real is not None and self.real.class_names:
                     self.summary["class_names"] = list(self.real.class_names)
                 self.writer.summary(self.summary)

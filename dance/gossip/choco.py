@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from hashlib import blake2b
@@ -19,13 +18,10 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.same import check_same, everyones, gather_over
-from dance.errors import PeerError
-from dance.gossip.crew import Crew, found_members
+from dance.gossip.crew import Crew, found_members, guard
 from dance.gossip.node import GossipNode
-from dance.gossip.step_size import AGREE_EVERY, GossipOptions
+from dance.gossip.step_size import GossipOptions
 from dance.topology import Topology
-
-_LOG = logging.getLogger("dance.gossip")
 
 
 class ChocoGossip(HasRankState):
@@ -87,32 +83,42 @@ class ChocoGossip(HasRankState):
         elif elastic and (found := found_members(topology, group)) is not None:
             self._crew = Crew(found[0], topology, self._model, settings, found[1])
             finalize(self, self._crew.close).atexit = False  # members leave by themselves
-        self._group, self.exchange = (
-            self._crew.present() if self._crew else (group, ProcessGroupExchange(group))
-        )
-        if (self._crew is None or self._crew.begins) and topology.num_nodes != self.exchange.num_nodes:
-            raise ValueError(
-                f"gossip: {topology} needs as many ranks, the group has {self.exchange.num_nodes}"
-            )
         with self._model.inference_mode():
             numel = sum(parameter.numel() for parameter in self._parameters.values())
             theta = torch.empty(numel, dtype=torch.float32, device="cpu")
             self._views = self._split(theta)
-            if self._crew is not None and not self._crew.begins:
-                self._gather()
-                self._node = self._crew.newcomer(theta, options)
-                self._resume(self._crew)
+            if (crew := self._crew) is None:
+                self._group, self.exchange = group, ProcessGroupExchange(group)
+                self._node = self._first_node(theta, topology, options, settings)
                 return
-            check_same("gossip", settings, self._group)
-            self._model.synchronize(self._model.frozen, self._model.buffers, group=self._group)
-            self._gather()
-            # Nodes that start equal, as usual, start from that value, others from zero.
-            digest = {"theta": blake2b(theta.numpy().data, digest_size=16).hexdigest()}
-            equal = everyones(digest, gather_over(self._group, theta.device)) is None
-            reference = theta if equal else torch.zeros_like(theta)
-            self._node = GossipNode(theta, topology, self.exchange.nodes[0], options, reference=reference)
-            if self._crew is not None:
-                self._crew.begin(self._node)
+            while crew.begins:
+                self._group, self.exchange = crew.exchange.group, crew.exchange
+                try:
+                    crew.begin(self._first_node(theta, topology, options, settings))
+                    break
+                except RuntimeError:  # a node was lost meanwhile
+                    crew.enter_again()
+            else:
+                self._gather()
+                crew.join(theta, options)
+            self._follow(crew)
+
+    def _first_node(
+        self, theta: torch.Tensor, topology: Topology, options: GossipOptions, settings: Mapping[str, Any]
+    ) -> GossipNode:
+        """Returns this rank's node, of a run that all ranks begin together."""
+        if topology.num_nodes != self.exchange.num_nodes:
+            raise ValueError(
+                f"gossip: {topology} needs as many ranks, the group has {self.exchange.num_nodes}"
+            )
+        check_same("gossip", settings, self._group)
+        self._model.synchronize(self._model.frozen, self._model.buffers, group=self._group)
+        self._gather()
+        # Nodes that start equal, as usual, start from that value, others from zero.
+        digest = {"theta": blake2b(theta.numpy().data, digest_size=16).hexdigest()}
+        equal = everyones(digest, gather_over(self._group, theta.device)) is None
+        reference = theta if equal else torch.zeros_like(theta)
+        return GossipNode(theta, topology, self.exchange.nodes[0], options, reference=reference)
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: value for name, value in vars(self).items() if name != "_views"}
@@ -141,6 +147,11 @@ class ChocoGossip(HasRankState):
     def round(self) -> int:
         return self._node.round
 
+    @property
+    def members(self) -> Members | None:
+        """The ``members`` that it was made with."""
+        return self._crew.members if self._crew is not None and self._crew.is_explicit else None
+
     def step(self) -> None:
         """Exchanges packets with the neighbours and moves the parameters, in place. All ranks call it.
 
@@ -148,52 +159,36 @@ class ChocoGossip(HasRankState):
         `round`.
         """
         self._model.check_frozen()
-        if self._crew is None:
-            self._round()
+        crew = self._crew
+        if crew is not None and crew.rests():
             return
-        if self._crew.rests():
-            return
-        while not self._goes_through(self._crew):
-            self._crew.regroup()
-            self._resume(self._crew)
-
-    def _goes_through(self, crew: Crew) -> bool:
-        """Returns whether a round went through; otherwise nodes are lost, or ask to join."""
-        try:
-            if not crew.members.waiting():
-                self._round()
-                return True
-        except PeerError as error:
-            _LOG.warning("node %d: %s", crew.members.node, error)
-        return False
-
-    def _round(self) -> None:
         with self._model.inference_mode():
             self._gather()
-            if self._crew is not None:
-                self._crew.round(self._node)
-            else:
+            if crew is None:
                 received = self.exchange.deliver(self._node.messages(), self._node.expected())
                 self._node.receive({message.source: message.packet for message in received})
-            self._scatter()
-        if (
-            self._node.options.guard
-            and self._node.round % AGREE_EVERY == 0
-            and self.exchange.any(self._node.alarm)
-        ):
-            self._node.halve()
+                self._scatter()
+                guard(self._node, self.exchange)
+            else:
+                crew.recovery.run(crew.round)
+                self._follow(crew)
 
-    def _resume(self, crew: Crew) -> None:
-        """Goes on in the present group of ``crew``, or in a later one if more nodes are lost meanwhile."""
+    def _follow(self, crew: Crew) -> None:
+        """Takes over the node and the group of ``crew``, which change when nodes are lost or join."""
+        self._node, self._group, self.exchange = crew.node, crew.exchange.group, crew.exchange
+        self._scatter()
+
+    def rejoin(self, state: Mapping[str, Any]) -> None:
+        """With ``members``: goes on from this node's snapshot, whose parameters are loaded already.
+
+        Where the other nodes have come further, it takes a neighbour's model instead. They need not call it.
+        """
+        if self._crew is None:
+            raise ValueError("gossip: rejoin needs members; call load_state_dict at all ranks instead")
         with self._model.inference_mode():
-            while True:
-                try:
-                    self._node = crew.resume(self._node)
-                    break
-                except PeerError:
-                    crew.regroup()
-            self._scatter()
-        self._group, self.exchange = crew.present()
+            self._gather()
+            self._crew.rejoin(int(restored(state)["round"]))
+            self._follow(self._crew)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot without the parameters, which the module saves; vectors by parameter name."""

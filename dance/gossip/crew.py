@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import json
+import logging
 import math
-import threading
 import time
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
-from functools import partial
 from hashlib import blake2b
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -24,16 +23,16 @@ from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.members import Members, OutlierError, outliers, size_of
 from dance.distributed.members.spares import Spares
 from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.same import everyones, gather_over
+from dance.distributed.recovery import Recovery, Roster, take_finite, transfer
 from dance.errors import PeerError
 from dance.gossip.edges import RECENT, Facts, Sending, around, own_copy, resumed, sendings, whole
 from dance.gossip.live import among
 from dance.gossip.node import GossipNode
-from dance.gossip.step_size import GossipOptions
+from dance.gossip.step_size import AGREE_EVERY, GossipOptions
 from dance.gossip.vectors import Sums
 from dance.topology import Topology
 
-_ANSWERS_S = 5.0  # for a store
+_LOG = logging.getLogger("dance.gossip")
 _SLOW_S = 1.0  # for a payload, if that is also ten times what the fastest one took
 _REST, _MOST_REST_S = 4.0, 30.0  # times as long as a slow payload took, nodes train alone
 _LEAST = 3  # ranks of which more than half are left without one
@@ -43,8 +42,8 @@ _FOUND: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()  # calls
 class Crew:
     """The nodes that gossip at present, their graph, and the counts of packets on this node's edges.
 
-    ``topology`` is that of all nodes, and ``settings`` must be equal at all of them. With ``spares`` they go
-    on only while more than half of the present ones are left, because the others may have met elsewhere.
+    It is the replica of `Recovery`. ``topology`` is that of all nodes, and ``settings`` must be equal at all
+    of them. ``node`` is this one's state, once it has begun.
     """
 
     def __init__(
@@ -52,75 +51,73 @@ class Crew:
         members: Members,
         topology: Topology,
         model: ModelTensors,
-        settings: Any,
+        settings: Mapping[str, Any],
         spares: Spares | None = None,
     ) -> None:
-        self.members = members
-        self._spares = spares
+        self.is_explicit = spares is None
+        """Whether the user has given the members, so that nodes may return."""
         self._topology = topology
         self._model = model
         layout = {name: f"{tuple(each.shape)}" for name, each in model.trained.items()}
         layout |= {name: f"{each.dtype} {tuple(each.shape)}" for name, each in self._others().items()}
-        text = json.dumps([settings, layout], sort_keys=True)
-        self._settings = blake2b(text.encode(), digest_size=16).hexdigest()
+        digest = blake2b(json.dumps(layout, sort_keys=True).encode(), digest_size=8).hexdigest()
+        compared = {**{name: str(value) for name, value in settings.items()}, "model": digest}
+        self.recovery = Recovery(members, "gossip", compared, spares=spares, report=_LOG.warning)
+        self.node: GossipNode
+        self._loaded = False  # from a checkpoint, since the last group
         self._sent: dict[int, int] = {}  # by neighbour: packets in the copy that it has of this node
         self._held: dict[int, int] = {}  # packets in this node's copy of it
         self._recent: list[Packet] = []  # the last two, on a fixed graph
         self._least_s = math.inf  # that the payloads of a round took
         self._before_s = 0.0  # that those of the last one took
         self._ended_s = 0.0  # the last round
-        self.group = members.regroup()
-        self.exchange = ProcessGroupExchange(self.group.process_group, members=members)
+        self._retried = False
+        self.exchange = self._entered()
+
+    @property
+    def members(self) -> Members:
+        return self.recovery.members
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        return self.group.nodes
+        return self.recovery.roster.nodes
 
     @property
     def begins(self) -> bool:
         """Returns whether all nodes begin together, and none has a model that others must take over."""
-        return not self.group.joined
+        roster = self.recovery.roster
+        first = not (self._retried or roster.group.left_out or roster.group.joined)
+        whole = len(roster.nodes) == self._topology.num_nodes or first
+        return not roster.statuses and whole
 
-    def present(self) -> tuple[dist.ProcessGroup, ProcessGroupExchange]:
-        return self.group.process_group, self.exchange
+    def enter_again(self) -> None:
+        """Waits for another group, after a node was lost at the beginning."""
+        self._retried, self.exchange = True, self._entered()
 
-    def newcomer(self, theta: torch.Tensor, options: GossipOptions) -> GossipNode:
-        """Returns the node of a process that joins, for `resume`."""
-        graph, position = among(self._topology, self.nodes), self.nodes.index(self.members.node)
-        return GossipNode(theta, graph, position, options, ids=self.nodes)
-
-    def regroup(self) -> None:
-        """Waits for a new group of those who are there; the counts of bytes go on."""
-        former = self.members
-        if self._spares is None:
-            self.group = former.regroup()
-        else:
-            lost = former.lost()
-            if self._spares.host in lost or former.is_cut_off():
-                self._move(self._spares, lost)
-            self.group = self.members.regroup(least=len(self.nodes) // 2 + 1)
-            if self.members is not former:  # a store that is gone takes long to time out
-                threading.Thread(target=former.close, daemon=True).start()
-        counts = self.exchange.counts
-        self.exchange = ProcessGroupExchange(self.group.process_group, members=self.members)
-        self.exchange.counts = counts
-
-    def _move(self, spares: Spares, lost: Collection[int]) -> None:
-        """Meets the others at the next store: the present one is lost."""
-        gone = {*lost, spares.host}
-        self.members.end_group()
-        store = spares.next(gone, _ANSWERS_S)
-        left = [node for node in self.nodes if node not in gone]
-        self.members = Members(store, self.members.node, left)
+    def _entered(self) -> ProcessGroupExchange:
+        return ProcessGroupExchange(self.recovery.enter().group.process_group, members=self.members)
 
     def close(self) -> None:
         self.members.close()
 
     def begin(self, node: GossipNode) -> None:
         """Counts from the start of ``node``, whose copies are equal at all nodes."""
+        self.node = node
         self._sent, self._held = dict.fromkeys(around(node), 0), dict.fromkeys(around(node), 0)
-        self._recent = []
-        self.members.joins = False
+        self.recovery.attach(self, begun=True)
+
+    def join(self, theta: torch.Tensor, options: GossipOptions) -> None:
+        """Takes the model of a neighbour into ``theta``."""
+        graph, position = among(self._topology, self.nodes), self.nodes.index(self.members.node)
+        self.node = GossipNode(theta, graph, position, options, ids=self.nodes)
+        self.recovery.attach(self)
+
+    def rejoin(self, round_index: int) -> None:
+        """Goes on with a theta that was saved after so many rounds, unless the others have come further."""
+        self.members.joins = self.members.joins or round_index < self.node.round
+        self.node.round = max(self.node.round, round_index)
+        self._sent, self._held, self._loaded = {}, {}, True  # so that all copies are sent again
+        self.recovery.recover()
 
     def rests(self) -> bool:
         """Returns whether to train on without a round, because the link of some node has become slow.
@@ -130,12 +127,15 @@ class Crew:
         another in a collective.
         """
         members = self.members
-        if self._spares is not None or not (slow_s := members.slowest_s()) or members.lost():
+        if not self.is_explicit or not (slow_s := members.slowest_s()) or members.lost():
             return False
         return time.monotonic() < self._ended_s + min(_REST * slow_s, _MOST_REST_S)
 
-    def round(self, node: GossipNode) -> None:
-        """Exchanges the packets of a round. Raises PeerError with nothing received."""
+    def round(self) -> None:
+        """Exchanges the packets of a round. Raises PeerError if nodes are lost or ask to join."""
+        if self.recovery.changed():
+            raise PeerError("gossip: the nodes have changed")
+        node = self.node
         outbox, expected = node.messages(), node.expected()
         for message in outbox:
             self._sent[message.target] += 1
@@ -157,6 +157,7 @@ class Crew:
         node.receive({message.source: message.packet for message in received})
         for message in received:
             self._held[message.source] += 1
+        guard(node, self.exchange)
 
     def _refuse_outliers(self, node: GossipNode, received: Sequence[Message], most: float) -> None:
         sizes = {message.source: size_of(message.packet) for message in received}
@@ -165,29 +166,34 @@ class Crew:
         found = outliers(sizes, most)
         found.pop(node.node, None)  # its neighbours judge it
         if found:
-            self.members.expel(found)
             raise OutlierError(found)
 
-    def resume(self, node: GossipNode) -> GossipNode:
-        """Returns the node that goes on in the present group with the theta and the copies of ``node``.
+    def status(self) -> Mapping[str, Any]:
+        node = self.node
+        facts = Facts(
+            round=node.round,
+            halvings=round(-math.log2(node._backoff)),
+            sums=isinstance(node._theirs, Sums),
+            sent=self._sent,
+            held=self._held,
+        )
+        return {"round": node.round, "facts": facts.values(), "loaded": self._loaded}
 
-        All nodes of the group call it. One that has joined gets its model from a neighbour. Raises PeerError
-        if a node is lost meanwhile: regroup and call it again.
-        """
-        me, joined = self.members.node, self.group.joined
-        facts = self._everyones_facts(node)
+    def rebuild(self, roster: Roster) -> None:
+        """Goes on in a new group with the theta and the copies of this node, or those of a neighbour."""
+        counts, group = self.exchange.counts, roster.group.process_group
+        self.exchange = ProcessGroupExchange(group, members=self.members)
+        self.exchange.counts = counts
+        node, me, joined = self.node, self.members.node, roster.joined
+        sums = isinstance(node._theirs, Sums)
+        facts = dict.fromkeys(self.nodes, Facts(round=0, halvings=0, sums=sums, sent={}, held={}))
+        facts |= {each: Facts.of(status["facts"]) for each, status in roster.statuses.items()}
+        if any(status["loaded"] for status in roster.statuses.values()):  # others may have no checkpoint
+            joined = tuple(each for each in self.nodes if each in joined or not facts[each].round)
+        facts |= {each: replace(facts[each], sent={}, held={}) for each in joined}
         if len(joined) == len(self.nodes):  # then the most advanced one has the model
             best = max(joined, key=lambda each: (facts[each].round, -each))
             joined = tuple(each for each in joined if each != best)
-        first = next(each for each in self.nodes if each not in joined)
-        if refused := [each for each in self.nodes if facts[each].settings != facts[first].settings]:
-            if me in refused:
-                self.members.close()
-                raise ValueError(
-                    "gossip: the others have another model, topology, codec or step size; start this node "
-                    "with theirs"
-                )
-            raise PeerError(f"gossip: nodes {refused} have other settings and cannot join")
         graph = among(self._topology, self.nodes)
         neighbors = {
             each: [self.nodes[k] for k in graph.distinct_neighbors(position)]
@@ -206,11 +212,10 @@ class Crew:
         received = self._deliver(outbox, expected)
         self._share_others({each.target: each.source for each in needed if each.of == each.target})
         arrived = [(each, message.packet) for each, message in zip(due, received, strict=True)]
-        fresh = resumed(node, graph, self.nodes, facts, arrived)
+        self.node = resumed(node, graph, self.nodes, facts, arrived)
         self._sent = {peer: facts[me].sent.get(peer, 0) for peer in neighbors[me]}
         self._held = {peer: facts[peer].sent.get(me, 0) for peer in neighbors[me]}
-        self.members.joins = False
-        return fresh
+        self._loaded = False
 
     def _packets(self, node: GossipNode, sending: Sending) -> Sequence[Packet]:
         if sending.packets:
@@ -220,20 +225,6 @@ class Crew:
     def _expects(self, node: GossipNode, sending: Sending) -> Expected:
         codec, shape = None if sending.packets else Uncompressed(), tuple(node.theta.shape)
         return Expected(source=sending.source, target=node.node, kind="copy", shape=shape, codec=codec)
-
-    def _everyones_facts(self, node: GossipNode) -> dict[int, Facts]:
-        counts = ({}, {}) if node.node in self.group.joined else (self._sent, self._held)
-        own = Facts(
-            settings=self._settings,
-            round=node.round,
-            halvings=round(-math.log2(node._backoff)),
-            sums=isinstance(node._theirs, Sums),
-            sent=counts[0],
-            held=counts[1],
-        ).values()
-        group = self.group.process_group
-        given = self._or_peer_error(lambda: everyones(own, gather_over(group, torch.device("cpu"))))
-        return {each: Facts.of((given or [own] * len(self.nodes))[k]) for k, each in enumerate(self.nodes)}
 
     def _deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
         """Delivers messages between nodes, which the exchange calls by their ranks in the group."""
@@ -250,34 +241,19 @@ class Crew:
 
     def _share_others(self, sources: Mapping[int, int]) -> None:
         """Sends what is not gossiped to the nodes that have joined, by node, from their sources."""
-        others, group, me = list(self._others().values()), self.group.process_group, self.members.node
-        if not others or me not in {*sources, *sources.values()}:
+        others = self._others()
+        if not others:
             return
-        raw = [each.detach().contiguous().reshape(-1).view(torch.uint8) for each in others]
-        message = torch.cat([each.cpu() for each in raw])
-        for target, source in sources.items():
-            if me == source:
-                self._or_peer_error(partial(_send, group, message, self.nodes.index(target)))
-        if me not in sources:
-            return
-        self._or_peer_error(partial(_receive, group, message, self.nodes.index(sources[me])))
-        for each, part in zip(others, torch.split(message, [len(k) for k in raw]), strict=True):
-            with torch.no_grad():
-                each.copy_(part.clone().view(each.dtype).view(each.shape))
-
-    def _or_peer_error(self, body: Callable[[], Any]) -> Any:
-        try:
-            return body()
-        except RuntimeError as error:
-            raise self.members.explain(error) from error
+        most = sum(each.nbytes + 4096 for each in others.values())
+        arrived = transfer(self.exchange.group, self.nodes, sources, lambda: others, most)
+        if arrived is not None:
+            take_finite(others, arrived)
 
 
-def _send(group: dist.ProcessGroup, message: torch.Tensor, rank: int) -> None:
-    group.send([message], rank, 0).wait()
-
-
-def _receive(group: dist.ProcessGroup, message: torch.Tensor, rank: int) -> None:
-    group.recv([message], rank, 0).wait()
+def guard(node: GossipNode, exchange: ProcessGroupExchange) -> None:
+    """Halves the step size at all nodes if the guard of one has raised an alarm."""
+    if node.options.guard and node.round % AGREE_EVERY == 0 and exchange.any(node.alarm):
+        node.halve()
 
 
 def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[Members, Spares] | None:

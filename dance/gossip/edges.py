@@ -30,7 +30,6 @@ class Facts:
     of it, ``held`` in its copy of the neighbour. An edge without copies has no entry.
     """
 
-    settings: str
     round: int
     halvings: int
     sums: bool  # whether it keeps a sum in place of copies

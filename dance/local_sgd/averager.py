@@ -53,6 +53,7 @@ class Averager:
     _in_lockstep = False  # whether all ranks must have taken equally many steps when they send
     _low_memory = _folds = _owns_feedback = _skipped = _warned = False
     _low_rank: int | None = None
+    _landed = 0  # messages so far
     _resumed: tuple[int, int] | None = (
         None  # digest of a loaded start, and its step, until ranks compare them
     )
@@ -245,7 +246,7 @@ class Averager:
             if message.failed:
                 raise NonFiniteError(message.failed)
             return
-        self._skipped = False
+        self._skipped, self._landed = False, self._landed + 1
         if message.is_new:
             self._resumed = None
         if self.feedback is not None:

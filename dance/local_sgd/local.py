@@ -21,6 +21,7 @@ from dance.base.snapshot import HasRankState, check_group, check_place, rank_and
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
+from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters, digest
 from dance.distributed.same import GroupGather, check_same, codec_in_words, gather_nbytes
 from dance.local_sgd import checks
@@ -37,6 +38,7 @@ from dance.local_sgd.limits import (
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging, is_elementwise, rebind
+from dance.local_sgd.replica import LocalReplica
 from dance.local_sgd.snapshot import VERSION, for_model, upgraded_message
 from dance.local_sgd.vectors import Spans, copy, count, even_parts, pieces_of, sample, whole_parts
 from dance.plan import CHUNK_NUMEL
@@ -81,6 +83,9 @@ class LocalSGD(Averager, HasRankState):
         low_memory: Keep 2 bytes a parameter instead of 8: the start is bfloat16, and encoding errors stay in
             each rank's own weights. Ranks then differ until `sync`, whose codec is int8 at least.
         group: The process group; None for the default one.
+        members: In place of a group: nodes that are started one by one. The others go on when one is lost,
+            and one that is started again takes their model and `round`; end the loop by `round`. A node
+            whose weights are not finite goes back to the common model (docs/elastic.md).
         steps: With ``every="auto"``, the inner steps of the whole run.
         deadline: With ``every="auto"``, the end of the run: seconds from now, a timedelta, a datetime, or a
             text such as "18:00".
@@ -104,6 +109,8 @@ class LocalSGD(Averager, HasRankState):
     _checked = _told_unsent = (
         False  # whether the checks of the first step are done; that of `sync` has warned
     )
+    _replica: LocalReplica | None = None  # with members
+    _least, _wait_s = 1, 600.0  # nodes below which the others wait for more, and for how long
     _resuming: checks.Resumed | None = None
     _copied_nbytes = 0  # of tensors that the constructor had to copy
     _parts: tuple[Any, list[Spans]] = (None, [])  # what they were made for, and the spans of each
@@ -122,6 +129,7 @@ class LocalSGD(Averager, HasRankState):
         feedback: bool | ErrorFeedback = True,
         low_memory: bool = False,
         group: dist.ProcessGroup | None = None,
+        members: Members | None = None,
         steps: int | None = None,
         deadline: float | str | datetime | timedelta | None = None,
         budget: float | str | None = None,
@@ -129,13 +137,16 @@ class LocalSGD(Averager, HasRankState):
     ) -> None:
         limits = Limits.of(steps, deadline, budget, clock())
         check_arguments(every, delay, decay, outer_optimizer, feedback, limits)
+        if members is not None and group is not None:
+            raise ValueError("local_sgd: members make their own groups; pass them or a group, not both")
+        self._atomic = members is not None
         if low_memory:
             check_low_memory(decay, outer_optimizer, feedback, atomic=self._atomic)
         if low_rank is not None:
             check_low_rank(low_rank, every, as_codec(codec))
-        check_group_is_ready(group, automatic=every == "auto")
+        if members is None:
+            check_group_is_ready(group, automatic=every == "auto")
         self._model = model = TrackedModel(parameters, ModelTensors.of("local_sgd", parameters))
-        model.check_shards(group)
         self.every, self.delay = 1 if every == "auto" else every, delay or 0
         self.codec, self.decay, self._low_rank = as_codec(codec), decay, low_rank
         self.sync_codec = None if sync_codec is None else to_codec(sync_codec)
@@ -154,9 +165,14 @@ class LocalSGD(Averager, HasRankState):
         self.round = self.bytes_sent = self.raw_bytes = self._since = 0
         self._message: Message | None = None  # that is still on its way
         self._trained, self._group = set(), group
+        if members is not None:
+            self._replica = LocalReplica(self, members, settings)
+            group = self._group
+        model.check_shards(group)
         self._has_ddp = checks.check_ddp((each for _, each in model.modules()), model.trained.values(), group)
         with self._inference_mode():
-            self._begin(settings)
+            if members is None:
+                self._begin(settings)
             model.agree_on_all()
             self._make_start(model.weights())
         self._has_rule = outer_optimizer is None
@@ -167,9 +183,15 @@ class LocalSGD(Averager, HasRankState):
         self._learning: Learning | None = None
         if every == "auto":
             sizes, world = [each.numel() for each in self._start.values()], dist.get_world_size(group)
-            sent = int(self._most(self.bytes_sent)) if budget is not None else self.bytes_sent
+            sent = (
+                int(self._most(self.bytes_sent))
+                if budget is not None and members is None
+                else self.bytes_sent
+            )
             self._learning = Learning(sizes, world, codecs, delay, limits, clock, None, sent=sent)
             self._follow(self._learning.choice)
+        if self._replica is not None:
+            self._replica.recovery.attach(self._replica)
 
     def _begin(self, settings: Mapping[str, Any]) -> None:
         """Compares the settings of all ranks, and copies what differs from the model of the first one."""
@@ -197,6 +219,9 @@ class LocalSGD(Averager, HasRankState):
             NonFiniteError: At all ranks, if any rank's weights were not finite; nothing has changed.
             ValueError: At all ranks, if they were resumed from different rounds or hold different layers.
         """
+        return self._timed_step() if self._replica is None else self._replica.step(self._timed_step)
+
+    def _timed_step(self) -> bool:
         if self._learning is None:
             return self._step()
         self._learning.entered()
@@ -212,6 +237,29 @@ class LocalSGD(Averager, HasRankState):
     def done(self) -> bool:
         """Whether the last step was taken that ``steps`` and ``deadline`` allow; the same at all ranks."""
         return self._learning is not None and self._learning.is_over
+
+    @property
+    def members(self) -> Members | None:
+        """The ``members`` that it was made with."""
+        return None if self._replica is None else self._replica.recovery.members
+
+    @property
+    def nodes(self) -> tuple[int, ...]:
+        """The nodes that train together at present; without ``members`` the ranks of the group."""
+        if self._replica is None:
+            return tuple(range(dist.get_world_size(self._group)))
+        return self._replica.recovery.roster.nodes
+
+    def close(self) -> None:
+        """With ``members``: leaves the others, who go on."""
+        if self.members is not None:
+            self.members.close()
+
+    def rejoin(self, state: Mapping[str, Any]) -> None:
+        """Loads this node's snapshot; with ``members`` all then go on from the most advanced model."""
+        self.load_state_dict(state)
+        if self._replica is not None:
+            self._replica.meet()
 
     def _step(self) -> bool:
         self._look()
@@ -263,6 +311,12 @@ class LocalSGD(Averager, HasRankState):
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
         """
+        if self._replica is None:
+            self._sync()
+        else:
+            self._replica.sync(self._sync)
+
+    def _sync(self) -> None:
         self._look()
         codec = self.sync_codec
         if codec is None and self._folds:  # what this message leaves out is lost
@@ -429,11 +483,14 @@ class LocalSGD(Averager, HasRankState):
             weights = {"digests": self._digests(), "sample": self._sample_weights()}
         else:  # no step was taken since a snapshot was loaded
             weights = {"digests": dict(self._resuming.saved), "sample": self._resuming.saved_sample.clone()}
+        if self._replica is not None:
+            self._replica.wait()
         state = {
             "version": VERSION,
             "message": None if self._message is None else self._message.state_dict(),  # first: it waits
             "round": self.round,
             "since": self._since,
+            "landed": self._landed,
             "trained": sorted(self._trained),
             "frozen": [*self._model.frozen],
             "bytes_sent": self.bytes_sent,
@@ -470,6 +527,8 @@ class LocalSGD(Averager, HasRankState):
             ValueError: With nothing changed, for other parameters, for residuals of another rank or world
                 size (see `reshard`), and for residuals without feedback.
         """
+        if self._replica is not None:
+            state = self._replica.placed(state)
         model = self._model
         model.survey(buffers=False)  # finds tensors that were loaded with assign=True
         state, trained = for_model(state, model, rank_and_world(self._group))
@@ -493,6 +552,7 @@ class LocalSGD(Averager, HasRankState):
             self.outer_optimizer.load_state_dict(state["outer_optimizer"])
             self._load_message(state.get("message"))
         self.round, self._since = int(state["round"]), int(state["since"])
+        self._landed = int(state.get("landed", self.round))
         self._trained = set(state.get("trained", ()))
         self.bytes_sent, self.raw_bytes = (
             int(state["bytes_sent"]) + self._copied_nbytes,

@@ -21,8 +21,8 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 import dance
+from dance.base.packing import Piece, pack, unpack
 from dance.elastic import Checkpoints
-from dance.elastic.packing import Piece, pack, unpack
 from dance.local_sgd import LocalSGD
 
 ULP = 2.0**-24  # the largest relative error of one rounding to float32

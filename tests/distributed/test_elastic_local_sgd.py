@@ -5,6 +5,7 @@ from __future__ import annotations
 import hashlib
 import time
 from collections.abc import Callable
+from pathlib import Path
 from signal import SIGKILL
 from typing import Any
 
@@ -14,8 +15,11 @@ import torch.distributed as dist
 from faults import nodes
 from torch import nn
 
+import dance
 from dance.distributed.members import Members
-from dance.elastic import ElasticLocalSGD
+from dance.elastic import Checkpoints, ElasticLocalSGD
+from dance.errors import NonFiniteError
+from dance.local_sgd import LocalSGD
 
 ALL = (0, 1, 2)
 WAITS = 4  # rounds, until node 2 waits to be killed
@@ -38,15 +42,17 @@ def train(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], A
     owed: dict[str, torch.Tensor] = {}
     kept = []
 
-    class Watched(ElasticLocalSGD):
-        def _regroup(self) -> None:
-            former = len(self.nodes)
-            super()._regroup()
-            now = self.feedback.state_dict()["residuals"]
-            share = len(self.nodes) / former
-            kept.append(all(torch.equal(now[name], each * share) for name, each in owed.items()))
+    local = ElasticLocalSGD(model, members, every=3, codec="int4:block=64")
+    rebuild = local._replica.rebuild
 
-    local = Watched(model, members, every=3, codec="int4:block=64")
+    def watched(roster: Any) -> None:
+        former = local._replica._world
+        rebuild(roster)
+        now = local.feedback.state_dict()["residuals"]
+        share = len(local.nodes) / former
+        kept.append(all(torch.equal(now[name], each * share) for name, each in owed.items()))
+
+    local._replica.rebuild = watched
     optimizer = torch.optim.SGD(model.parameters(), lr=0.01)
     say((local.round, local.nodes, digest(model), []))
     told: tuple[int, ...] = ()
@@ -109,7 +115,74 @@ def test_a_node_with_another_model_is_refused_and_the_others_go_on() -> None:
         assert run.next(0, 1) == [(1, (0, 1))] * 2
 
 
-def test_wrong_arguments_are_told() -> None:
-    for wrong in ({"every": "auto"}, {"every": 4, "delay": 1}, {"every": 4, "group": None}):
-        with pytest.raises(ValueError, match="neither delay nor group"):
-            ElasticLocalSGD(nn.Linear(1, 1), None, **wrong)
+def spoils(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Weights and statistics of node 1 turn to NaN once; the weights of node 2 do so in every step."""
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    model = nn.Sequential(nn.Linear(4, 4), nn.BatchNorm1d(4))
+    local = LocalSGD(model, every=4, delay=hear(), members=Members(store, node, ALL))
+    steps = 0
+    while local.round < 12:
+        steps += 1
+        spoilt = (node == 1 and steps == 7) or (node == 2 and steps >= 21)
+        with torch.no_grad():
+            model(torch.randn(8, 4) * (torch.nan if spoilt else 1.0))
+            model[0].weight += torch.nan if spoilt else 1.0
+        try:
+            local.step()
+        except NonFiniteError as error:
+            say(str(error))
+            return
+    local.sync()
+    say((local.nodes, model[0].weight.mean().item(), model[1].running_mean.isfinite().all().item()))
+    hear()
+
+
+@pytest.mark.parametrize("delay", [None, 2])
+def test_nan_at_one_node_does_not_harm_the_others(delay: int | None) -> None:
+    with nodes(spoils, *ALL) as run:
+        run.tell(delay, *ALL)
+        assert "weights of node 2 were not finite 3 times" in run.next(2)[0]
+        first, second = run.next(0, 1)
+        assert first == second
+        assert (first[0], first[2]) == ((0, 1), True)
+        assert 30.0 < first[1] < 60.0  # 48 steps that add 1, less those that nodes 1 and 2 have lost
+
+
+def saves(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Adds 1 to its weight in each round, and saves as often as it is told."""
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    method, folder, rounds, save = hear()
+    model, members = nn.Linear(1, 1, bias=False), Members(store, node, (0, 1))
+    nn.init.zeros_(model.weight)
+    if method == "gossip":
+        method = dance.ChocoGossip(model, dance.topology.ring(2), "none", members=members)
+    else:
+        method = LocalSGD(model, every=1, codec="none", members=members)
+    saved = Checkpoints(folder, model=model, method=method)
+    step = saved.resume()
+    while method.round < rounds:
+        model.weight.data += 1.0
+        method.step()
+        if method.round in save:
+            saved.save(method.round)
+    say((step, model.weight.item()))
+    hear()
+
+
+@pytest.mark.parametrize("method", ["local", "gossip"])
+def test_after_the_loss_of_all_nodes_the_newest_checkpoint_of_any_counts(method: str, tmp_path: Path) -> None:
+    with nodes(saves, 0, 1) as run:
+        run.tell((method, tmp_path, 6, ()), 0)
+        run.tell((method, tmp_path, 6, (3, 5)), 1)
+        assert run.next(0, 1) == [(0, 6.0)] * 2
+    with nodes(saves, 0, 1) as run:
+        run.tell((method, tmp_path, 10, ()), 0, 1)
+        (none, first), (step, second) = run.next(0, 1)
+    assert (none, step) == (0, 5)
+    assert first == pytest.approx(second)
+    assert 8.0 <= first <= 10.0  # in gossip a regrouping takes the number of a round
+
+
+def test_members_exclude_a_group() -> None:
+    with pytest.raises(ValueError, match="not both"):
+        LocalSGD(nn.Linear(1, 1), every=4, members=object(), group=object())

@@ -140,6 +140,13 @@ class ProcessGroupExchange:
         return waiters
 
     @property
+    def group(self) -> dist.ProcessGroup:
+        """The process group in use; its ranks are the nodes that are not lost, in their order."""
+        group = dist.group.WORLD if self._group is None else self._group
+        assert group is not None
+        return group
+
+    @property
     def links(self) -> Meters:
         return self._links
 

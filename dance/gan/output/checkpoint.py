@@ -209,7 +209,7 @@ def _is_complete(path: Path, node_id: int | None) -> bool:
         return False
     for name in heads:
         with suppress(OSError, ValueError, KeyError, TypeError):
-            return len(heads) == int(json.loads((path / name).read_bytes())["num_nodes"])
+            return len(heads) >= int(json.loads((path / name).read_bytes())["num_nodes"])
     # All unreadable: `load` says which file is corrupt, instead of a silent start from an older round.
     return bool(heads)
 

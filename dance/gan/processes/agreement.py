@@ -33,7 +33,7 @@ _OWN = {
     "image_size",
     "image_channels",
 }
-_OWN |= {"public_test"}
+_OWN |= {"public_test", "num_classes"}  # the latter follows from the data; only a resumed config has it
 _OWN |= {
     "simulate",
     "links",
@@ -101,6 +101,11 @@ def settings_of(config: RunConfig) -> dict[str, Any]:
         elif field not in _OWN:
             values[field] = value
     return values
+
+
+def shared_settings(config: RunConfig) -> dict[str, Any]:
+    """Returns the settings that a node must have to join a run in progress."""
+    return {name: value for name, value in settings_of(config).items() if name not in _FIRST}
 
 
 def check_equal(given: Sequence[Mapping[str, Any]]) -> None:

@@ -1,7 +1,7 @@
-"""The nodes of a run in processes of their own: a process group that is made anew when some are lost or join.
+"""The nodes of a run in processes of their own: how they find each other, begin together, and end.
 
-Who joins a run that goes on must know what all have agreed on before the first round. So the first node keeps
-the answers of those questions in the store, in their order, and a late node asks the store instead.
+A node that joins a run in progress must know what all have agreed on before the first round. So the first
+node keeps the answers to those questions in the store, in their order, and a late node asks the store.
 """
 
 from __future__ import annotations
@@ -9,29 +9,34 @@ from __future__ import annotations
 import json
 import os
 import threading
-from collections.abc import Callable
-from contextlib import suppress
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from datetime import timedelta
 
 import torch
-import torch.distributed as dist
 from torch import Tensor
-from torch.distributed.distributed_c10d import PrefixStore
-from torch.distributed.rendezvous import rendezvous
+from torch._C._distributed_c10d import TCPStore
 
 from dance.distributed.exchange import ProcessGroupExchange
-from dance.distributed.members import Group, Members, OutlierError
+from dance.distributed.members import Members
+from dance.distributed.members.connection import listens
+from dance.distributed.recovery import AbortError, Recovery, Roster
+from dance.distributed.same import gather_over
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.output.progress import say
+from dance.gan.processes.agreement import shared_settings
 
-# A node that waits for its peers prints so after this time.
-_SILENT_S = 10.0
 HUB = 0
+_SILENT_S = 10.0  # after which a node says that it waits for the others
+_LINGER_S = 10.0  # for which node 0 keeps its store, so that the others can read how the run has ended
+_POLL_S = 0.1
+_TRIES = 3  # failures in a row although no node was lost
 
 
-class HubLostError(PeerError):
-    """Node 0 or all D-Nodes are lost. The run goes on from a checkpoint once they are back."""
+class RestartError(AbortError):
+    """All nodes must go back to their last checkpoint: node 0 is lost, or no model is left to take over."""
 
 
 class MissedEndError(DanceError):
@@ -44,75 +49,122 @@ _ended: set[int] = set()  # runs that this process has taken part in to their en
 class Crew:
     """The nodes that train together at present, as one of them sees it.
 
-    `again` says that the run began before this process, `late` that it goes on and this node joins it.
-    `timeout_s` is how long others are waited for.
+    `again` says that the run has trained before, so that it goes on from its own checkpoints; `late` that it
+    is in progress and this node joins it. The argument `again` says that this process has seen it train,
+    `progressed` that it has done so with this crew.
     """
 
-    def __init__(self, config: RunConfig) -> None:
+    def __init__(self, config: RunConfig, *, again: bool = False) -> None:
         self.timeout_s = config.timeout
         self.node, self.num_nodes = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        self._keep_own = config.spec.own_models
+        self._own_models = config.spec.own_models
         self._d_ids = {*range(self.num_nodes - config.d_nodes, self.num_nodes)}
-        with _said_late(self.num_nodes):
-            try:
-                store, _, _ = next(rendezvous("env://", timeout=timedelta(seconds=config.timeout)))
-            except dist.DistError as error:
-                raise PeerError(f"node {HUB} has not come within {config.timeout:g} s: {error}") from error
-        self.store = PrefixStore("dance/gan", store)
-        self.members = Members(
-            store, self.node, range(self.num_nodes), group_timeout=timedelta(seconds=config.timeout)
+        self._hosts = self.node == HUB and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True)
+        with self._said_late():
+            store = self._store()
+        try:
+            timeout = timedelta(seconds=config.timeout)
+            self.members = Members(store, self.node, range(self.num_nodes), group_timeout=timeout)
+        except RuntimeError as error:
+            raise RestartError(f"node {HUB} is lost: {str(error).splitlines()[0]}") from error
+        self.notes = self.members.notes()
+        self.recovery = Recovery(
+            self.members,
+            "settings",
+            shared_settings(config),
+            # A hub without D-Nodes has nothing to do; silent ones may come back with their models.
+            least=2 if self.node == HUB and HUB not in self._d_ids else 1,
+            wait_s=config.timeout,
+            tries=_TRIES,
+            check=self.check_end,
+            report=self.say,
         )
-        self.store.compare_set("run", "", "0")
-        self.run = int(self.store.get("run"))  # the generation that began the run
-        self.again = self.run > 0  # this run has begun before
-        self.late = self.members.joins and self.again
-        self.asked = 0
-        self.group: Group | None = None
+        self.run = int(self._note("run") or 0)  # the generation that began the run
+        self.again, self.progressed = again, False
+        if again:  # node 0 may have come back with an empty store
+            self._write("trained", "yes")
+        self.late = self.run > 0
+        self._asked = 0
+
+    def _store(self) -> TCPStore:
+        """Returns the store at MASTER_ADDR and MASTER_PORT, which node 0 starts unless its launcher has."""
+        address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+        until_s = time.monotonic() + self.timeout_s
+        while not self._hosts and not listens(address, port, _SILENT_S):
+            if time.monotonic() > until_s:
+                raise PeerError(f"node {HUB} has not come to {address}:{port} within {self.timeout_s:g} s")
+            time.sleep(5 * _POLL_S)
+        timeout = timedelta(seconds=self.timeout_s)
+        try:
+            return TCPStore(address, port, None, self._hosts, timeout, False, multi_tenant=True)
+        except RuntimeError as error:
+            if not self._hosts:
+                raise RestartError(f"node {HUB} is lost: {str(error).splitlines()[0]}") from error
+            raise DanceError(
+                f"node {HUB} cannot listen at port {port}: {str(error).splitlines()[0]}; if it is running "
+                "already, give this process another RANK, else choose another MASTER_PORT"
+            ) from error
 
     def enter(self) -> None:
         """Waits until all nodes have come, or until those who train let this one join."""
-        with _said_late(self.num_nodes):
-            try:
-                group = self.members.regroup(
-                    least=self.num_nodes, timeout_s=self.timeout_s, unless=self._missed_end
-                )
-            except PeerError as error:
-                if self._missed_end():
-                    raise MissedEndError(f"the run has ended without node {self.node}") from error
-                raise
-        self.group = group
-        self.late = self.members.joins and {*group.joined} != {*group.nodes}
-        if self.late:
-            self._check_models(group)
+        with self._said_late():
+            while True:
+                roster = self.recovery.enter(least=self.num_nodes)
+                self.late = self.lacks(roster) is None
+                if self.late or (not roster.statuses and len(roster.nodes) == self.num_nodes):
+                    break
+        self.run = int(self._note("run") or 0) if self.late else roster.group.generation
+        self.again, self._asked = self.again or bool(self._note("trained")), 0
         if not self.late:
-            self.members.joins = False
-            self.run, self.asked = group.generation, 0
-            self.store.set("run", str(self.run))
+            self._write("run", str(self.run))
+
+    def lacks(self, roster: Roster) -> str | None:
+        """Returns why the nodes of `roster` cannot train on from where they are, or None."""
+        if HUB not in roster.current:
+            return f"node {HUB} is lost: {roster.group.left_out.get(HUB) or 'it was started again'}"
+        return None if self._own_models or self._d_ids & {*roster.current} else "all D-Nodes were lost"
+
+    @contextmanager
+    def starting(self) -> Iterator[None]:
+        """Begins anew if a node is lost within the block, but not if it has ended with an error."""
+        try:
+            yield
+        except PeerError as error:
+            reason = error if self._has_failed() else self.members.explain(error)
+            if self._has_failed():
+                raise
+            raise RestartError(str(reason)) from error
+        except BaseException:
+            if not self.late:
+                self._write(f"failed/{self.run}", "yes")
+            raise
+
+    def _has_failed(self) -> bool:
+        return not self.again and not self.late and bool(self._note(f"failed/{self.run}"))
+
+    def has_trained(self) -> None:
+        """Notes that the checkpoints in the run's folder are this run's, and none of an earlier one."""
+        if not self.progressed:
+            self.again = self.progressed = True
+            self._write("trained", "yes")
 
     def end(self) -> None:
         """Tells nodes that come back later that there is nothing left to do."""
         _ended.add(self.run)
         if self.node == HUB:
-            with suppress(RuntimeError):
-                self.store.set(f"ended/{self.run}", "")
+            self._write("trained", "")  # the processes may go on to train another GAN
+            self._write(f"ended/{self.run}", "yes")
 
-    def _missed_end(self) -> bool:
-        # A process that trains several GANs has been there.
-        if not self.again or self.run in _ended or self.members.is_cut_off():
-            return False
-        return bool(self.store.check([f"ended/{self.run}"]))
-
-    @property
-    def present(self) -> Group:
-        """The nodes that train together, and their process group."""
-        assert self.group is not None
-        return self.group
+    def check_end(self) -> None:
+        """Raises MissedEndError if node 0 has ended the run."""
+        if self.run not in _ended and not self.members.is_cut_off() and self._note(f"ended/{self.run}"):
+            raise MissedEndError(f"the run has ended without node {self.node}")
 
     def exchange(self) -> ProcessGroupExchange:
         """Returns a new exchange between the nodes that are there."""
-        group = self.present.process_group
-        exchange = ProcessGroupExchange(group, timeout_s=self.timeout_s)
-        exchange.continue_in(group, self.present.nodes, self.num_nodes)
+        group = self.recovery.roster.group
+        exchange = ProcessGroupExchange(group.process_group, timeout_s=self.timeout_s)
+        exchange.continue_in(group.process_group, group.nodes, self.num_nodes)
         return exchange
 
     def everyone(self, values: Tensor) -> Tensor:
@@ -120,94 +172,58 @@ class Crew:
 
         A late node gets the rows of those who train. Raises PeerError if another node has ended.
         """
-        key, self.asked = f"said/{self.run}/{self.asked}", self.asked + 1
+        key, self._asked = f"said/{self.run}/{self._asked}", self._asked + 1
         if self.late:
-            if not self.store.check([key]):
+            if (text := self._note(key)) is None:
                 raise DanceError(
                     f"the settings of node {self.node} are not those of the run that it joins; start it with "
                     "the same command as the others"
                 )
-            return torch.tensor(json.loads(self.store.get(key)), dtype=values.dtype)
+            return torch.tensor(json.loads(text), dtype=values.dtype)
         try:
-            rows = self.gather(values)
-        except PeerError as error:
-            if self.again:  # its settings were right before, so it was lost
-                raise HubLostError(str(error)) from error
-            raise
-        if self.node == HUB:
-            self.store.set(key, json.dumps(rows.tolist()))
-        return rows
-
-    def gather(self, values: Tensor) -> Tensor:
-        """Returns the vectors of the nodes of the group, a row each in their order."""
-        group = self.present.process_group
-        rows = [torch.empty_like(values) for _ in self.present.nodes]
-        try:
-            dist.all_gather(rows, values, group=group)
+            rows = gather_over(self.recovery.roster.group.process_group, values.device)(values)
         except RuntimeError as error:
             raise PeerError("another node ended before the first round; its own terminal says why") from error
-        return torch.stack(rows)
-
-    def changed(self) -> bool:
-        """Returns whether a node of the group is lost, or another one waits to join it."""
-        return bool(self.members.lost() or self.members.waiting())
-
-    def regroup(self, error: Exception) -> tuple[list[int], dict[int, str]]:
-        """Makes a new group of all who are there, after an error.
-
-        Returns the nodes that join, and those that are lost with the reasons.
-
-        Raises HubLostError if node 0 is not among them.
-        """
-        before = self.present.nodes
-        if isinstance(error, OutlierError):
-            self.members.expel(error.reasons)
-        if not self.changed() and not self.members.joins:
-            self.members.explain(error)  # waits until it is known who is lost
-        lost = self.members.lost()
-        try:
-            # A hub without D-Nodes has nothing to do; silent ones may come back with their models.
-            least = 2 if self.node == HUB and HUB not in self._d_ids else 1
-            self.group = self.members.regroup(least=least, timeout_s=self.timeout_s)
-        except PeerError as error:
-            raise HubLostError(f"node {HUB} cannot be reached: {error}") from error
-        group = self.group
-        lost = {**lost, **group.left_out}
-        gone = {node: lost.get(node, "it has left") for node in before if node not in group.nodes}
-        if HUB not in group.nodes or HUB in group.joined:
-            raise HubLostError(f"node {HUB} is lost: {gone.get(HUB, 'its process has ended')}")
-        self._check_models(group)
-        return list(group.joined), gone
-
-    def _check_models(self, group: Group) -> None:
-        """Raises HubLostError if no D-Node of `group` has a model that others could take over."""
-        if not self._keep_own and not self._d_ids & ({*group.nodes} - {*group.joined}):
-            raise HubLostError("all D-Nodes were lost")
+        if self.node == HUB:
+            self._write(key, json.dumps(rows.tolist()))
+        return rows
 
     def say(self, text: str) -> None:
         """Prints a line at one node of each machine."""
         if os.environ.get("LOCAL_RANK", "0") == "0":
             say(text)
 
-    def close(self) -> None:
+    def close(self, *, for_good: bool = True) -> None:
+        """Leaves the group. for_good: this process will not take part in the run again."""
+        members, until_s = self.members, time.monotonic() + _LINGER_S
+        others = len(members.alive()) > 1
+        members.end_group()
+        while for_good and self._hosts and others and time.monotonic() < until_s:
+            time.sleep(_POLL_S)
+            others = bool({*members.alive()} - {HUB, *members.lost()})
         with suppress(RuntimeError):
-            self.members.close()
+            members.close()
 
+    def _note(self, key: str) -> str | None:
+        """Returns a note of the store. If that is gone, so is node 0, which the next message shows."""
+        with suppress(RuntimeError):
+            return self.notes.get(key)
+        return None
 
-class _said_late:  # noqa: N801  # used like a function
-    """Prints a line if the block takes long because nodes of other machines are late."""
+    def _write(self, key: str, text: str) -> None:
+        with suppress(RuntimeError):
+            self.notes.set(key, text)
 
-    def __init__(self, num_nodes: int) -> None:
-        text = f"waiting until all {num_nodes} nodes have started"
-        self.timer = threading.Timer(_SILENT_S, say, [text])
-        self.timer.daemon = True
-        apart = os.environ.get("LOCAL_WORLD_SIZE") != str(num_nodes)
-        self.wanted = apart and os.environ.get("LOCAL_RANK", "0") == "0"
-
-    def __enter__(self) -> Callable[[], None]:
-        if self.wanted:
-            self.timer.start()
-        return self.timer.cancel
-
-    def __exit__(self, *_: object) -> None:
-        self.timer.cancel()
+    @contextmanager
+    def _said_late(self) -> Iterator[None]:
+        """Prints a line if the block takes long because nodes of other machines are late."""
+        timer = threading.Timer(
+            _SILENT_S, self.say, [f"waiting until all {self.num_nodes} nodes have started"]
+        )
+        timer.daemon = True
+        if os.environ.get("LOCAL_WORLD_SIZE") != str(self.num_nodes):
+            timer.start()
+        try:
+            yield
+        finally:
+            timer.cancel()

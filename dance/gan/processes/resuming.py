@@ -7,6 +7,7 @@ import json
 import math
 import os
 from collections.abc import Collection, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -21,6 +22,7 @@ from dance.gan.named_settings import flat
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.private_data import is_one_node
+from dance.gan.processes.agreement import shared_settings
 from dance.gan.settings import WHERE_AND_WHEN
 
 # Settings that may change: also hardware, simulation, and the remedy for a run that has diverged.
@@ -151,12 +153,15 @@ class Start:
     joined: frozenset[int] = frozenset()
 
 
-def last_common(folder: Path, node: int, gather: Gather, d_nodes: Collection[int] = ()) -> Start:
+def last_common(
+    folder: Path, node: int, gather: Gather, d_nodes: Collection[int] = (), *, own_models: bool = False
+) -> Start:
     """Returns the newest round at `folder` that all nodes have saved, each at least on its own machine.
 
     gather: returns the int64 vectors of all nodes, a row each. d_nodes: those that may begin with the model
-    of a peer, if they have no checkpoint, or there is no round that all have kept. Raises DanceError, at all
-    nodes, without a common round.
+    of a peer, if they have no checkpoint, or there is no round that all have kept. own_models: they
+    catch up from earlier checkpoints of their own instead. Raises DanceError, at all nodes, without a common
+    round.
     """
     try:
         own = sound(checkpoint.rounds(folder, node), [node])
@@ -164,7 +169,7 @@ def last_common(folder: Path, node: int, gather: Gather, d_nodes: Collection[int
         say(str(error).partition(";")[0])
         own = []
     new = {each for each, number in enumerate(_newest(own, gather)) if number == 0}
-    number, found = _common(own, gather, d_nodes, new)
+    number, found = _common(own, gather, d_nodes, d_nodes if own_models else new)
     if number == 0:
         number, found = _common(own, gather, d_nodes, d_nodes)
     if number == 0:
@@ -183,8 +188,26 @@ def last_common(folder: Path, node: int, gather: Gather, d_nodes: Collection[int
             "start without --resume"
         )
     if node in joined:
-        say(f"node {node} has no checkpoint of round {number}; it takes the model of another node")
+        remedy = "catches up" if own_models else "takes the model of another node"
+        say(f"node {node} has no checkpoint of round {number}; it {remedy}")
     return Start(folder / f"round-{number:08d}" if node in joined else own[-1], joined)
+
+
+def own_state(config: RunConfig, node: int, digest: str) -> tuple[dict[str, torch.Tensor], Any] | None:
+    """Returns the newest readable state that a node has saved with these settings and images, or None.
+
+    digest: of the node's images. Its folder may hold checkpoints of an earlier run.
+    """
+    wanted = {name: value for name, value in shared_settings(config).items() if name not in _FREE}
+    for folder in dict.fromkeys((config.folder, Path(config.resume or config.folder))):
+        for path in reversed(checkpoint.rounds(folder, node)):
+            with suppress(DanceError, KeyError, ValueError):
+                saved = checkpoint.load(path, node)
+                settings = shared_settings(RunConfig.from_json(saved.meta["config"]))
+                same = wanted.items() <= settings.items() and saved.meta.get("data", digest) == digest
+                if same and saved.round <= config.rounds:
+                    return saved.tensors, saved.meta["algorithm"]
+    return None
 
 
 def _common(

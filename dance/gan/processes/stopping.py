@@ -19,9 +19,9 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from types import FrameType
-from typing import Any
 
 from dance.base.launch import INTERRUPTED, STOPPING, handle, orphaned
+from dance.distributed.members.connection import Meeting, Notes
 from dance.gan.output.progress import mute
 
 # A second Ctrl-C this long after the first aborts at once; a sooner one is the same, passed on twice.
@@ -55,7 +55,8 @@ class Stop:
         self._changed = threading.Condition()
         self._begun = 0
         self._until: int | None = None
-        self._store: Any = None
+        self._store: Notes | None = None
+        self._name = ""
         self._lone = False  # asked, and the others gave no answer
         self._node = 0
         self.present: Sequence[int] = (0,)  # the nodes that agree on a last round
@@ -87,28 +88,27 @@ class Stop:
         for number, handler in self._kept.items():
             signal.signal(number, handler)
 
-    def join(self, name: str, node: int, num_nodes: int, store: Any = None) -> None:
+    def join(self, name: str, node: int, num_nodes: int, store: Notes | None = None) -> None:
         """Connects the nodes of the run `name`, which receive each other's requests from now on.
 
         store: one that all reach; None: that of the process group.
         """
-        from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
+        from torch.distributed.distributed_c10d import _get_default_store
 
         self._node, self.present = node, tuple(range(num_nodes))
-        self._store = PrefixStore(f"dance/{name}", store or _get_default_store())
+        self._name, self._store = name, store or Notes(Meeting(_get_default_store(), _ANSWER_S))
 
     def tell(self, why: str) -> None:
         """Publishes why this node ends, for `told` at the others."""
         if self._store is not None:
             with suppress(RuntimeError):
-                self._store.set("why", why)
+                self._store.set(f"{self._name}/why", why)
 
     def told(self) -> str | None:
         """Returns why another node has ended, if it has called `tell`."""
         if self._store is not None:
             with suppress(RuntimeError):
-                if self._store.check(["why"]):
-                    return str(self._store.get("why").decode())
+                return self._store.get(f"{self._name}/why")
         return None
 
     # ------------------------------------------------------------------------------ calls of the main thread
@@ -229,13 +229,15 @@ class Stop:
     def _request(self) -> float | None:
         """Returns the seconds that are left if another node was asked to stop."""
         with suppress(RuntimeError):
-            if self._store is not None and not orphaned() and self._store.check(["stop"]):
-                return float(self._store.get("stop"))
+            if self._store is not None and not orphaned():
+                text = self._store.get(f"{self._name}/stop")
+                return None if text is None else float(text)
         return None
 
     def _agree(self, patience_s: float) -> None:
         """Publishes the request, and finds the round after which all nodes stop."""
-        own = f"begun/{self._node}"
+        store, name = self._store, self._name
+        assert store is not None
         until: int | None = None
         with self._changed:
             self.asked = True  # from now on no round begins here before all have answered
@@ -243,14 +245,13 @@ class Stop:
         with suppress(RuntimeError):
             if orphaned():  # the process that started this one was the store's host
                 raise RuntimeError
-            if not self._store.check(["stop"]):
-                self._store.set("stop", str(patience_s))
-            self._store.set(own, str(begun))
+            if store.get(f"{name}/stop") is None:
+                store.set(f"{name}/stop", str(patience_s))
+            store.set(f"{name}/begun/{self._node}", str(begun))
             deadline_s = time.monotonic() + _ANSWER_S
             while until is None and time.monotonic() < deadline_s and not self._closed.is_set():
-                names = [f"begun/{each}" for each in self.present]
-                if self._store.check(names):
-                    until = max(int(self._store.get(name)) for name in names)
+                if texts := store.get_all([f"{name}/begun/{each}" for each in self.present]):
+                    until = max(map(int, texts))
                 else:
                     time.sleep(0.05)
         with self._changed:

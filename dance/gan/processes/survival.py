@@ -1,54 +1,97 @@
-"""How a node trains on when others are lost, come back or join, and when its own model is spoilt."""
+"""A GAN node as a replica of `Recovery`: rolls back an interrupted round, and replaces a diverged model."""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING
-
-import torch
+from typing import Any, Protocol
 
 from dance.base.launch import orphaned
 from dance.distributed.exchange import ProcessGroupExchange
+from dance.distributed.recovery import AbortError, Roster
 from dance.errors import NonFiniteError, PeerError
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.output import checkpoint
+from dance.gan.ending import check_finite
 from dance.gan.output.progress import say
-from dance.gan.processes.crew import Crew, HubLostError
-from dance.gan.regrouping import State, Undo, regrouped
+from dance.gan.processes.crew import HUB, Crew, MissedEndError, RestartError
+from dance.gan.processes.stopping import Stop
+from dance.gan.regrouping import State, Undo, own_copy
 
-if TYPE_CHECKING:
-    from dance.gan.training import Training
+_REPLACEMENTS = 3  # of a node's diverged model
+_RETURN_S = 60.0  # after its loss, for which the end of a run waits for a node with a model of its own
+_POLL_S = 0.1
 
-# Failures in a row although no node was lost or came, and models that a node may spoil.
-_TRIES = 3
+
+class Loop(Protocol):
+    """What recovery needs of the training loop."""
+
+    algorithm: Algorithm
+    stop: Stop
+    done: int
+    evaluated: int
+    interrupted: bool
+
+    def continue_with(self, states: Mapping[int, State], joined: frozenset[int], done: int) -> None: ...
+
+    def meet_after(self, rounds: int, evaluated: int) -> None: ...
 
 
 class Survival:
-    """Goes on with `training` after errors that came from other nodes.
+    """Continues `loop` after errors that came from other nodes, and after this node's model has diverged."""
 
-    Nodes ask each other nothing between rounds until `quiet` rounds are done: some had asked already.
-    """
-
-    def __init__(self, training: Training, crew: Crew) -> None:
-        self.training = training
+    def __init__(self, loop: Loop, crew: Crew) -> None:
+        self.loop = loop
         self.crew = crew
-        self.quiet = 0
+        self._config = loop.algorithm.config
         self._undo = Undo()
         self._busy = False  # within a round whose beginning `_undo` knows
-        self._failures = self._spoilt = 0
-        self._began_s = 0.0
+        self._has_model = not crew.late
+        self._replaced = 0
+        self._began_s = self._lost_s = 0.0
+        self._delivered = False  # all that node 0 needs for the end
+
+    def run(self, train: Callable[[], None]) -> None:
+        """Calls `train` until it has come to the end at all nodes that are left."""
+        recovery = self.crew.recovery
+        recovery.check = self._check
+        try:
+            recovery.attach(self, begun=not self.crew.late)
+            while True:
+                try:
+                    recovery.run(partial(self._to_the_end, train))
+                    return
+                except NonFiniteError as error:
+                    if not self._gives_up_model(str(error).partition(";")[0]):
+                        raise
+                recovery.recover()
+        except MissedEndError:
+            if not self._delivered:
+                raise
+            self.crew.end()
+
+    def _to_the_end(self, train: Callable[[], None]) -> None:
+        """Trains, and waits until node 0 has written its files: it may need the others once more."""
+        loop, crew = self.loop, self.crew
+        self._delivered = False
+        train()
+        self._delivered = True
+        if crew.node == HUB and not loop.interrupted:  # torchrun stops all nodes to start them again
+            crew.end()
+        with suppress(*((PeerError,) if crew.node == HUB or loop.interrupted else ())):
+            loop.algorithm.network.exchange.any(False)
+        if crew.node != HUB and not loop.interrupted:
+            crew.end()
 
     def begin_round(self) -> None:
         """Notes the state before a round, which others may break off; PeerError if nodes have changed."""
-        if self.crew.changed():
-            raise PeerError("the nodes of the run have changed")
-        training = self.training
-        if training.algorithm.talks(training.done):
-            keep = partial(self._undo.keep, training.algorithm, training.done)
-            if training.algorithm.waits_first and isinstance(training.exchange, ProcessGroupExchange):
-                training.exchange.meanwhile = keep  # it costs no time then
+        self._check_group()
+        algorithm, done = self.loop.algorithm, self.loop.done
+        if algorithm.talks(done):
+            keep = partial(self._undo.keep, algorithm, done)
+            if algorithm.waits_first:
+                self._exchange.meanwhile = keep  # it costs no time then
             else:
                 keep()
             self._busy, self._began_s = True, time.monotonic()
@@ -58,93 +101,91 @@ class Survival:
             self.crew.members.allow(2.0 * (time.monotonic() - self._began_s))
         self._busy = False
 
-    def join(self) -> None:
-        """Takes the model of a peer, if this node joins a run that goes on."""
-        if self.crew.late:
-            self._meet(self.crew.present.joined)
+    def wait_for_lost(self) -> None:
+        """Gives nodes whose models would be missing from the result the time to be started again."""
+        lost = sorted(self._exchange.lost)
+        until_s = self._lost_s + min(_RETURN_S, self._config.timeout / 2.0)
+        if not (lost and self._config.spec.own_models and self.crew.node == HUB):
+            return
+        if (left_s := until_s - time.monotonic()) > 1.0:
+            say(f"waiting up to {left_s:.0f} s for node {', '.join(map(str, lost))} before the run ends")
+        while time.monotonic() < until_s and not self.loop.stop.asked:
+            self._check_group()
+            time.sleep(_POLL_S)
 
-    def go_on(self, error: PeerError | NonFiniteError) -> None:
-        """Trains on with the nodes that are there. Raises the error if that does not help."""
-        failure: PeerError | NonFiniteError | None = error
-        while failure is not None:
-            failure = self._tried(failure)
+    def status(self) -> Mapping[str, Any]:
+        loop, algorithm = self.loop, self.loop.algorithm
+        if self._exchange.meanwhile is not None:  # the round was broken off before anything has changed
+            self._exchange.meanwhile, self._busy = None, False
+        state = self._before(loop.done) if self._has_model else None
+        if state is not None and (what := check_finite(state[0])) is not None:
+            self._gives_up_model(f"{what} are no longer finite")  # so that no node takes it over
+        rounds = range(loop.done, self._config.rounds)
+        talks = next((each for each in rounds if algorithm.talks(each)), max(loop.done, self._config.rounds))
+        return {"round": loop.done, "talks": talks, "evaluated": loop.evaluated}
 
-    def _tried(self, error: PeerError | NonFiniteError) -> PeerError | None:
-        """Begins to work with those who are there; returns an error if one more was lost meanwhile."""
-        try:
-            self._meet(self._regrouped(error))
-        except PeerError as another:
-            if another is error or isinstance(another, HubLostError):
-                raise
-            return another
-        return None
-
-    def _regrouped(self, error: PeerError | NonFiniteError) -> Sequence[int]:
-        """Makes a new group, says who is lost, and returns who joins."""
-        training, crew = self.training, self.crew
-        if training.stop.asked or training.stop.told() is not None or orphaned():
-            raise error
-        if isinstance(error, NonFiniteError):
-            d_ids = training.algorithm.network.d_ids
-            self._spoilt += 1
-            if crew.node not in d_ids or len(d_ids) == 1 or self._spoilt > _TRIES or self._keeps_own():
-                raise error
-            say(f"node {crew.node} takes the model of another node: {str(error).partition(';')[0]}")
-            crew.members.joins = True
-        joined, lost = crew.regroup(error)
-        self._failures = 0 if joined or lost else self._failures + 1
-        if self._failures > _TRIES:
-            raise error
-        for node, why in lost.items():
-            crew.say(f"node {node} is lost after round {training.done}: {why}")
-        for node in joined:
-            crew.say(f"node {node} joins after round {training.done}")
-        return joined
-
-    def _meet(self, joined: Sequence[int]) -> None:
-        """Begins the work of a new group: all go on before the same messages, and who joins gets a model."""
-        training, crew, exchange = self.training, self.crew, self.training.exchange
-        assert isinstance(exchange, ProcessGroupExchange)
-        if exchange.meanwhile is not None:  # the round was broken off before anything has changed
-            exchange.meanwhile, self._busy = None, False
-        nodes, own, algorithm = crew.present.nodes, crew.node, training.algorithm
-        exchange.continue_in(crew.present.process_group, nodes, crew.num_nodes)
-        training.stop.present = nodes
-        following = next_talk(algorithm, training.done, training.config.rounds)
-        rows = crew.gather(torch.tensor([training.done, following])).tolist()
-        there = {node: row for node, row in zip(nodes, rows, strict=True) if node not in joined}
-        # Who has finished the round that others lost goes back to its beginning.
-        talk = min(later for _, later in there.values())
-        begins = {node: talk if later > talk else done for node, (done, later) in there.items()}
-        done = begins.get(own, 0)
-        states: dict[int, State] = {}
-        if own in joined:
-            done = next(begins[node] for node in begins if node in algorithm.network.all_d_ids)
-            states = self._own_states() if self._keeps_own() else {}
-        elif self._busy or done != training.done:
-            states = self._undo.before(done)
+    def rebuild(self, roster: Roster) -> None:
+        """Lets all nodes go on before the same messages; those that join get a model."""
+        loop, own, exchange = self.loop, self.crew.node, self._exchange
+        if (reason := self.crew.lacks(roster)) is not None:
+            raise RestartError(reason)
+        before = exchange.lost
+        exchange.continue_in(roster.group.process_group, roster.nodes, self.crew.num_nodes)
+        if exchange.lost - before:
+            self._lost_s = time.monotonic()
+        loop.stop.present = roster.nodes
+        # A node that has finished the round which others have lost goes back to its beginning.
+        there = {node: roster.statuses[node] for node in roster.current}
+        talks = min(each["talks"] for each in there.values())
+        begins = {node: talks if each["talks"] > talks else each["round"] for node, each in there.items()}
+        if own in begins:
+            done, state = begins[own], self._before(begins[own])
+            if state is None:
+                raise RestartError(f"node {own} is too far ahead of round {done}")
+        elif self._config.spec.own_models:
+            done, state = max(begins.values()), self._before(loop.done) if self._has_model else None
         else:
-            states = {own: algorithm.state(own)}
-        made = regrouped(
-            algorithm, training.parts, states, () if self._keeps_own() else joined, max(begins.values())
-        )
-        training.take_over(made, done)
-        self._busy, self.quiet = False, max(begins.values())
-        crew.members.joins = crew.late = False
+            done, state = next(begins[n] for n in begins if n in loop.algorithm.network.all_d_ids), None
+        states = {} if state is None else {own: own_copy(state)}
+        loop.continue_with(states, frozenset(roster.joined), done)
+        loop.meet_after(max(begins.values()), there[HUB]["evaluated"])
+        self._undo = Undo()
+        self._busy, self._has_model, self.crew.late = False, True, False
 
-    def _keeps_own(self) -> bool:
-        """Returns whether every node has a model of its own, which no peer can give it."""
-        return self.training.config.spec.own_models
+    def _before(self, round_index: int) -> State | None:
+        """Returns this node's state before a round, None if that is no longer kept."""
+        if round_index == self.loop.done and not self._busy:
+            return self.loop.algorithm.state(self.crew.node)
+        return (self._undo.before(round_index) or {}).get(self.crew.node)
 
-    def _own_states(self) -> dict[int, State]:
-        """Returns the last saved state of this process's node, if there is one."""
-        saved = checkpoint.latest(self.training.config.folder, self.crew.node)
-        if saved is None:
-            return {}
-        found = checkpoint.load(saved, self.crew.node)
-        return {self.crew.node: (found.tensors, found.meta["algorithm"])}
+    @property
+    def _exchange(self) -> ProcessGroupExchange:
+        exchange = self.loop.algorithm.network.exchange
+        assert isinstance(exchange, ProcessGroupExchange)
+        return exchange
 
+    def _check_group(self) -> None:
+        if self.crew.recovery.changed():
+            raise PeerError("the nodes of the run have changed")
 
-def next_talk(algorithm: Algorithm, done: int, rounds: int) -> int:
-    """Returns the first round from `done` on in which messages travel, `rounds` if there is none."""
-    return next((each for each in range(done, rounds) if algorithm.talks(each)), rounds)
+    def _check(self) -> None:
+        """Raises an error where there is no use in a new group."""
+        stop, members = self.loop.stop, self.crew.members
+        if stop.asked or orphaned() or (not members.is_cut_off() and stop.told() is not None):
+            raise AbortError("another node has ended")
+        self.crew.check_end()
+        if (why := members.lost().get(HUB)) is not None:
+            raise RestartError(f"node {HUB} is lost: {why}")
+
+    def _gives_up_model(self, why: str) -> bool:
+        """Lets this node join the next group without a model. Returns False where that would not help."""
+        crew, d_ids = self.crew, self.loop.algorithm.network.d_ids
+        own_models = self._config.spec.own_models
+        self._replaced += 1
+        has_source = crew.node in d_ids and (own_models or len(d_ids) > 1)
+        if not has_source or self._replaced > _REPLACEMENTS or self.loop.stop.asked:
+            return False
+        source = "goes back to its last checkpoint" if own_models else "takes the model of another node"
+        say(f"node {crew.node} {source}: {why}")
+        self._has_model, crew.members.joins = False, True
+        return True

@@ -1,4 +1,4 @@
-"""Planned experts: every node trains a generator on a few alike kinds of its images, and sends it once.
+"""Planned experts: every node trains a generator on a few alike kinds of its images, and sends it.
 
     node:  images, as a small network sees them (features.py) -> means of their kinds
            (summary.py)                                                                    -> hub

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from typing import Any
 
 import torch
@@ -41,6 +41,7 @@ from dance.gan.simulation.computing import WHOLE
 HUB = 0
 KINDS = 32  # of a node, at most
 TOGETHER = 10  # rounds that a simulated node trains in a row, with its weights in the processor's cache
+CATCH_UP = 10  # rounds that a node which was away trains in one round of the others
 SUMMARY_SEED = 0  # of all runs and nodes: a summary may be older than the run that it is for
 CENTRE, COUNT, WEIGHT, EXPERT = "centre", "count", "weight", "expert"
 
@@ -50,7 +51,8 @@ class Experts(Algorithm):
 
     A generator travels as its difference to `first`, the weights that all start from. At the hub `received`
     has those that came, and `shown` the ones to draw from, which a simulated run need not have sent.
-    Nodes may be some rounds behind; `state`, `losses` and `collect` let them catch up first.
+    Nodes may be some rounds behind; `state`, `losses` and `collect` let them catch up first. A node that was
+    lost goes on from its own last state, and makes up for the rounds that it has missed.
     """
 
     keeps_collected = True
@@ -60,19 +62,19 @@ class Experts(Algorithm):
         self.settings = config.experts
         self.sizes = [len(part) for part in parts]
         self.shares = [size / sum(self.sizes) for size in self.sizes]
-        for node, part in zip(self.network.all_d_ids, parts, strict=True):
+        self._parts = dict(zip(self.network.all_d_ids, parts, strict=True))
+        self.trained: dict[int, int] = {}  # rounds by node, once it has begun
+        for node in self._parts:
             if node in self.network.local_nodes:
-                batch = min(config.batch_size * self.settings.batches, len(part))
-                own = dataclasses.replace(config, batch_size=batch)
-                batches = Batches(images=part, size=batch, seed=config.seed, node=node)
-                self.discriminators[node] = build_discriminator(own, own.choose_d_optimizer(), batches)
-                self.generators[node] = build_generator(own, self.shape, node - 1)
+                self._build(node)
         self._waiting: list[int] = []  # rounds that the nodes have not trained yet
         # One node gains nothing, and modelled computing times belong to their own rounds.
         self._most_waiting = TOGETHER if len(self.generators) > 1 and config.compute is None else 1
         self.collected = 0  # the round after which generators were sent
         self.summaries: dict[int, Summary] = {}
         self.weights: dict[int, Tensor] = {}
+        self.plans: dict[int, list[float]] = {}  # the weights of all nodes, at the hub
+        self.rounds: dict[int, int] = {}  # after which the hub has received each generator
         self.first = build_generator(config, self.shape, 0).net.theta.cpu()
         self.received: dict[int, Tensor] = {}
         self.shown: dict[int, Tensor] = {}
@@ -80,8 +82,19 @@ class Experts(Algorithm):
         if self.settings.distil and HUB in self.network.local_nodes:
             new_student(config, self.shape, len(parts))  # own networks may take no labels
 
+    def _build(self, node: int) -> None:
+        config, part = self.config, self._parts[node]
+        batch = min(config.batch_size * self.settings.batches, len(part))
+        own = dataclasses.replace(config, batch_size=batch)
+        batches = Batches(images=part, size=batch, seed=config.seed, node=node)
+        self.discriminators[node] = build_discriminator(own, own.choose_d_optimizer(), batches)
+        self.generators[node] = build_generator(own, self.shape, node - 1)
+
+    def talks(self, round_index: int) -> bool:
+        return round_index == 0
+
     def round(self, round_index: int) -> None:
-        wanted = self.settings.plan != "none" and len(self.sizes) > 1
+        wanted = self.settings.plan != "none" and len(self.network.d_ids) > 1
         if round_index == 0 and wanted and not self.weights:  # which a plan sent by hand has set
             self.plan()
         self._waiting.append(round_index)
@@ -90,11 +103,39 @@ class Experts(Algorithm):
 
     def _train(self) -> None:
         """Trains the rounds that wait. Call it before reading anything that training changes."""
-        for node, d in self.discriminators.items():
-            with self.network.computing(node, share=WHOLE):
-                for round_index in self._waiting:
-                    local_round(self.generators[node], d, round_index)
+        for node in self.discriminators if self._waiting else ():
+            first = self.trained.setdefault(node, self._waiting[0])
+            self._train_until(node, min(self._waiting[-1] + 1, first + CATCH_UP * len(self._waiting)))
         self._waiting.clear()
+
+    def _train_until(self, node: int, rounds: int) -> None:
+        with self.network.computing(node, share=WHOLE):
+            for round_index in range(self.trained[node], rounds):
+                local_round(self.generators[node], self.discriminators[node], round_index)
+                self.trained[node] = round_index + 1
+
+    def admit(self, nodes: Collection[int]) -> None:
+        """Tells nodes that join their part of the plan; one that has learned by another plan begins anew."""
+        super().admit(nodes)
+        self.collected = 0  # a collection that was broken off may have ended at some nodes
+        edges = [(HUB, node) for node in sorted(nodes)]
+        outgoing = {}
+        if HUB in self.network.local_nodes:
+            outgoing = {edge: torch.tensor(self.plans.get(edge[1], [0.0] * KINDS)) for edge in edges}
+        arrived = self.network.transfer(WEIGHT, outgoing, edges, (KINDS,), 0, codec=NONE, reports=False)
+        for (_, node), weights in arrived.items():
+            # A state that does not count its rounds is of version 0.2, whose hub has kept no plans.
+            if node in self.weights and node not in self.trained:
+                continue
+            if not torch.equal(weights, self.weights.get(node, torch.zeros(KINDS))):
+                self._build(node)
+                self.trained[node] = 0
+                self.weights.pop(node, None)
+                if weights.any():
+                    rows = self._seen(node)
+                    self.summaries[node] = summarise(rows, KINDS, SUMMARY_SEED)
+                    self._learn(node, weights, rows)
+            self.trained.setdefault(node, 0)
 
     def losses(self, node: int) -> tuple[float, float] | None:
         self._train()
@@ -114,17 +155,19 @@ class Experts(Algorithm):
         counts = {(node, HUB): summary.counts for node, summary in self.summaries.items()}
         centres = network.transfer(CENTRE, centres, up, (KINDS, numel), 0)
         counts = network.transfer(COUNT, counts, up, (KINDS,), 0, codec=NONE, reports=False)
-        answers = {}
+        answers, sizes = {}, [self.sizes[node - 1] for node in network.d_ids]
         if HUB in network.local_nodes:
             with network.computing(HUB):
                 plan = planned(
                     [Summary(centres[edge], counts[edge]) for edge in up],
-                    self.sizes,
+                    sizes,
                     least=self.settings.least_images,
                     seed=derive_seed(network.seed, 0, HUB, CENTRE, "plan"),
                 )
-            self.shares = plan.shares
+            for node, share in zip(network.d_ids, plan.shares, strict=True):  # a lost node keeps its own
+                self.shares[node - 1] = share * (sum(sizes) / sum(self.sizes))
             answers = {(HUB, node): own for node, own in zip(network.d_ids, plan.weights, strict=True)}
+            self.plans = {node: own.tolist() for (_, node), own in answers.items()}
         down = [(HUB, node) for node in network.d_ids]
         arrived = network.transfer(WEIGHT, answers, down, (KINDS,), 0, codec=NONE, reports=False)
         for (_, node), weights in arrived.items():
@@ -151,14 +194,16 @@ class Experts(Algorithm):
         self._train()
         if self.collected == round_index:
             return True
+        for node in self.trained if when == "end" else ():
+            self._train_until(node, round_index)
         network, sizes = self.network, (len(self.first),)
         changes = {node: self._change(node) for node in self.generators}
         if when == "preview" and not self.settings.previews:
-            alone = len(changes) == len(self.sizes)
+            alone = HUB in network.local_nodes and len(changes) == len(network.d_ids)
             if alone:  # what would have arrived
                 codec = network.fixed.get(EXPERT, NONE)
                 sent = {node: dance.encode(change, codec, seed=node) for node, change in changes.items()}
-                self.shown = {node: self.first + content(packet) for node, packet in sent.items()}
+                self.shown = self._with_earlier({node: content(packet) for node, packet in sent.items()})
             return alone
         edges = [(node, HUB) for node in network.d_ids]
         outgoing = {(node, HUB): change for node, change in changes.items()}
@@ -166,9 +211,15 @@ class Experts(Algorithm):
         arrived = network.transfer(
             EXPERT, outgoing, edges, sizes, round_index, every=every, reports=network.is_auto
         )
-        self.received = {node: self.first + change for (node, _), change in arrived.items()}
+        self.received = self._with_earlier({node: change for (node, _), change in arrived.items()})
+        self.rounds |= {node: round_index for node, _ in arrived}
         self.shown, self.student, self.collected = self.received, None, round_index
         return True
+
+    def _with_earlier(self, changes: Mapping[int, Tensor]) -> dict[int, Tensor]:
+        """Returns the generators of `changes`, and those that lost nodes have sent before."""
+        found = self.received | {node: self.first + change for node, change in changes.items()}
+        return dict(sorted(found.items()))
 
     def finish(self, tell: Callable[[str], None]) -> bool:
         if not self.settings.distil or self.student is not None or HUB not in self.network.local_nodes:
@@ -229,12 +280,22 @@ class Experts(Algorithm):
             return torch.cat([module(part) for part in torch.split(given, 1000)]).cpu()
 
     def metrics(self) -> dict[str, Any]:
-        return {"generators_bytes": 4 * len(self.first) * len(self.sizes)}
+        """Returns the size of all generators, and the nodes whose generators are missing or outdated."""
+        newest = max(self.rounds.values(), default=0)
+        gaps = {
+            "missing_experts": [node for node in self._parts if self.shown and node not in self.shown],
+            "outdated_experts": {str(node): done for node, done in self.rounds.items() if done < newest},
+        }
+        size = 4 * len(self.first) * len(self.sizes)
+        return {"generators_bytes": size, **{name: found for name, found in gaps.items() if found}}
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         self._train()
         tensors, meta = super().state(node)
+        if node in self.discriminators:
+            meta["trained"] = self.trained.get(node)
         if node == HUB:
+            meta |= {"plans": [*self.plans.items()], "rounds": [*self.rounds.items()]}
             tensors["shares"] = torch.tensor(self.shares, dtype=torch.float64)
             if self.received:
                 tensors["received"] = torch.stack([*self.received.values()])
@@ -251,13 +312,14 @@ class Experts(Algorithm):
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         super().restore(node, tensors, meta)
         self.collected = meta["collected"]
+        if meta.get("trained") is not None:
+            self.trained[node] = meta["trained"]
         if node == HUB:
+            self.plans, self.rounds = dict(meta.get("plans", ())), dict(meta.get("rounds", ()))
             self.shares = tensors["shares"].tolist()
             if "received" in tensors:
                 received = tensors["received"].clone()
-                nodes = (
-                    tensors["received.nodes"].tolist() if "received.nodes" in tensors else self.network.d_ids
-                )
+                nodes = tensors["received.nodes"].tolist() if "received.nodes" in tensors else self._parts
                 self.received = self.shown = dict(zip(nodes, received, strict=True))
             if "student" in tensors:
                 self.student = new_student(self.config, self.shape, len(self.received))

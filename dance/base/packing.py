@@ -8,7 +8,8 @@ from __future__ import annotations
 import json
 import math
 import struct
-from collections.abc import Mapping
+from collections import Counter, OrderedDict, defaultdict, deque
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
@@ -25,12 +26,27 @@ _DTYPES = {
     "I16": torch.int16,
     "I8": torch.int8,
     "U8": torch.uint8,
+    "U16": torch.uint16,
+    "U32": torch.uint32,
+    "U64": torch.uint64,
+    "C128": torch.complex128,
     "BOOL": torch.bool,
     "C64": torch.complex64,
     "F8_E4M3": torch.float8_e4m3fn,
     "F8_E5M2": torch.float8_e5m2,
 }
 _NAMES = {dtype: name for name, dtype in _DTYPES.items()}
+# The only types that reading creates by their names.
+_MAPPINGS: Mapping[str, Any] = {kind.__name__: kind for kind in (OrderedDict, Counter, defaultdict)}
+_FACTORIES: Mapping[str, Any] = {kind.__name__: kind for kind in (int, float, list, dict, set)}
+_SETS: Mapping[str, Any] = {"set": set, "frozenset": frozenset}
+_PLAIN: Mapping[str, Callable[[Any], Any]] = {
+    "bytes": bytes.fromhex,
+    "complex": lambda parts: complex(*parts),
+    "size": torch.Size,
+    "device": torch.device,
+    "dtype": {str(each)[6:]: each for each in vars(torch).values() if type(each) is torch.dtype}.__getitem__,
+}
 
 
 @dataclass(frozen=True)
@@ -42,13 +58,15 @@ class Piece:
     shape: tuple[int, ...]
 
 
-def pack(state: Any) -> bytes:
-    """Returns ``state``: dictionaries, lists, tuples, numbers, texts, None, tensors, arrays and pieces.
+def pack(state: Any, name: str = "state") -> bytes:
+    """Returns ``state``: containers, numbers, texts, bytes, None, tensors, arrays, dtypes and pieces.
 
-    Equal states give equal bytes. Raises ValueError that names what else it found.
+    Equal states give equal bytes. Built-in containers and those of `collections` keep their types; other
+    mappings, lists and tuples become plain ones. Raises ValueError that names what else it found, and its
+    place below ``name``.
     """
     tensors: list[torch.Tensor] = []
-    tree = _to_json(state, tensors, "state")
+    tree = _to_json(state, tensors, name)
     entries: dict[str, Any] = {"__metadata__": {"state": json.dumps(tree)}}
     parts: list[bytes] = []
     end = 0
@@ -76,7 +94,15 @@ def unpack(data: bytearray) -> Any:
         tree = json.loads(entries.pop("__metadata__")["state"])
         tensors = {name: _tensor(data, 8 + size, entry) for name, entry in entries.items()}
         return _from_json(tree, tensors)
-    except (struct.error, KeyError, TypeError, AttributeError, IndexError, RecursionError) as error:
+    except (
+        struct.error,
+        KeyError,
+        TypeError,
+        AttributeError,
+        IndexError,
+        RuntimeError,
+        OverflowError,
+    ) as error:
         raise ValueError(f"no packed state: {type(error).__name__} {error}") from error
 
 
@@ -96,23 +122,54 @@ def _to_json(value: Any, tensors: list[torch.Tensor], at: str) -> Any:
     if value is None or type(value) in (bool, int, float, str):
         return value
     if isinstance(value, np.generic):
-        return value.item()
+        return (
+            {"scalar": _to_json(np.asarray(value), tensors, at)}
+            if value.dtype.kind in "biufc"
+            else value.item()
+        )
+    if type(value) is bytes:
+        return {"bytes": value.hex()}
+    if type(value) is complex:
+        return {"complex": [value.real, value.imag]}
+    if isinstance(value, (torch.dtype, torch.device)):
+        return {type(value).__name__: str(value).removeprefix("torch.")}
+    if type(value) in (set, frozenset):
+        items = [_to_json(each, tensors, at) for each in value]
+        return {"items": sorted(items, key=json.dumps), "kind": type(value).__name__}
+    if type(value) is deque:
+        return {"deque": _to_json(list(value), tensors, at), "maxlen": value.maxlen}
+    if isinstance(value, torch.Size):
+        return {"size": list(value)}
     if isinstance(value, list):
         return [_to_json(each, tensors, f"{at}[{k}]") for k, each in enumerate(value)]
     if isinstance(value, tuple):
         return {"tuple": [_to_json(each, tensors, f"{at}[{k}]") for k, each in enumerate(value)]}
     if isinstance(value, Mapping):
         pairs = [(_to_json(k, tensors, at), _to_json(v, tensors, f"{at}[{k!r}]")) for k, v in value.items()]
-        return {"dict": pairs}
+        return {"dict": pairs, **_kind_of(value, tensors, at)}
     if isinstance(value, Piece):
         return {"piece": _to_json(value.local, tensors, at), "start": value.start, "shape": value.shape}
-    if isinstance(value, np.ndarray):
-        return {"array": _to_json(torch.from_numpy(np.ascontiguousarray(value)), tensors, at)}
+    if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
+        return {"array": _to_json(torch.from_numpy(np.require(value, requirements=["C", "W"])), tensors, at)}
+    if type(value).__module__.startswith("cupy"):
+        return _to_json(value.get(), tensors, at)
     if isinstance(value, torch.Tensor) and value.dtype in _NAMES and value.layout == torch.strided:
         tensors.append(value)
         return {"tensor": len(tensors) - 1}
     kind = f"{value.dtype} {value.layout}" if isinstance(value, torch.Tensor) else type(value).__name__
-    raise ValueError(f"checkpoint: {at} is a {kind}, which cannot be saved; leave it out of the state")
+    raise ValueError(f"{at} is a {kind}, which cannot be saved; leave it out of the state")
+
+
+def _kind_of(mapping: Any, tensors: list[torch.Tensor], at: str) -> dict[str, Any]:
+    """Returns what a mapping has beside its items, such as the versions in a module's state."""
+    if type(mapping) not in _MAPPINGS.values():
+        return {}
+    about: dict[str, Any] = {"kind": type(mapping).__name__}
+    if getattr(mapping, "default_factory", None) in _FACTORIES.values():
+        about["factory"] = mapping.default_factory.__name__
+    if hasattr(mapping, "_metadata"):
+        about["metadata"] = _to_json(mapping._metadata, tensors, f"{at}._metadata")
+    return about
 
 
 def _from_json(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
@@ -121,7 +178,22 @@ def _from_json(value: Any, tensors: Mapping[str, torch.Tensor]) -> Any:
     if not isinstance(value, dict):
         return value
     if "dict" in value:
-        return {_from_json(key, tensors): _from_json(each, tensors) for key, each in value["dict"]}
+        mapping: Any = _MAPPINGS[value["kind"]]() if "kind" in value else {}
+        for key, each in value["dict"]:
+            mapping[_from_json(key, tensors)] = _from_json(each, tensors)
+        if "factory" in value:
+            mapping.default_factory = _FACTORIES[value["factory"]]
+        if "metadata" in value:
+            mapping._metadata = _from_json(value["metadata"], tensors)
+        return mapping
+    if "items" in value:
+        return _SETS[value["kind"]](_from_json(value["items"], tensors))
+    if "deque" in value:
+        return deque(_from_json(value["deque"], tensors), value["maxlen"])
+    if "scalar" in value:
+        return _from_json(value["scalar"], tensors)[()]
+    if len(value) == 1 and (name := next(iter(value))) in _PLAIN:
+        return _PLAIN[name](value[name])
     if "tuple" in value:
         return tuple(_from_json(each, tensors) for each in value["tuple"])
     if "piece" in value:

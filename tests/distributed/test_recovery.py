@@ -1,0 +1,260 @@
+"""Every way to train, with its defaults, through killed nodes, a restarted hub and reset connections.
+
+Nodes are processes that are started again as by a service manager, and node 0 hosts the store. Each fault
+comes a seeded random time after a seeded random round has begun; DANCE_FAULT_SEED tries other ones.
+"""
+
+from __future__ import annotations
+
+import json
+import os
+import random
+import signal
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import torch
+import torch.distributed as dist
+from processes import HANGS_S, forkserver
+
+import dance
+from dance.distributed.members import Members
+from dance.distributed.recovery import Recovery
+from dance.gan import AcganConfig, RunConfig, load_generator
+from dance.gan.engine import train
+from dance.gan.processes.survival import Survival
+from dance.gan.resolving import resolve
+from dance.gan.specs import SPECS
+from dance.local_sgd import LocalSGD
+
+NODES = 3
+STAGE = 20  # rounds with one fault, after which the others wait for a node that is still away
+ROUNDS = 4 * STAGE
+SPOILT = 3 * STAGE + 3  # the round in which the discriminator of node 1 turns to NaN
+SEED = os.environ.get("DANCE_FAULT_SEED", "0")
+
+
+@dataclass(frozen=True)
+class Fault:
+    kind: str
+    node: int
+    round: int
+    delay_s: float
+
+
+def _faults(name: str) -> list[Fault]:
+    chance = random.Random(f"{SEED} {name}")
+    kinds = [("kill", chance.randint(1, 2)), ("kill", 0), ("reset", chance.randint(0, 2))]
+    chance.shuffle(kinds)
+    return [
+        Fault(kind, node, STAGE * stage + chance.randrange(STAGE - 5), chance.uniform(0.0, 0.02))
+        for stage, (kind, node) in enumerate(kinds)
+    ]
+
+
+def _reset_connections() -> None:
+    """Breaks all TCP connections of this process, as a firewall does that is restarted."""
+    for name in os.listdir("/proc/self/fd"):
+        with suppress(OSError):
+            if os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                with socket.socket(fileno=os.dup(int(name))) as connection:
+                    if connection.family in (socket.AF_INET, socket.AF_INET6) and connection.getpeername():
+                        connection.shutdown(socket.SHUT_RDWR)
+
+
+def _before_round(folder: Path, faults: Sequence[Fault], done: int, recovery: Recovery) -> None:
+    """Sets off this node's faults, each once, and keeps the run from ending before all are over."""
+    for fault in faults:
+        mark = folder / f"fault-{fault.round}"
+        if fault.node == recovery.members.node and done >= fault.round and not mark.exists():
+            mark.touch()
+            kill = partial(os.kill, os.getpid(), signal.SIGKILL)
+            threading.Timer(fault.delay_s, kill if fault.kind == "kill" else _reset_connections).start()
+    time.sleep(0.005)
+    while (
+        (done % STAGE == 0 or done == ROUNDS - 1)
+        and len(recovery.roster.nodes) < NODES
+        and not recovery.changed()
+    ):
+        time.sleep(0.01)
+
+
+def _node(work: Callable[..., None], folder: Path, port: int, node: int, faults: Sequence[Fault]) -> None:
+    log = os.open(folder / f"{node}.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    for stream in (sys.stdout, sys.stderr):
+        os.dup2(log, stream.fileno())
+    os.environ |= {"RANK": str(node), "WORLD_SIZE": str(NODES), "GLOO_SOCKET_IFNAME": "lo"}
+    os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
+    torch.set_num_threads(1)
+    work(folder, node, partial(_before_round, folder, faults))
+
+
+def _supervise(work: Callable[..., None], folder: Path, faults: Sequence[Fault]) -> str:
+    """Runs all nodes to their end, and starts killed ones again. Returns what they have printed."""
+    # Bound, so that no other socket is given this port while node 0 is away.
+    with socket.socket() as kept:
+        kept.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        kept.bind(("127.0.0.1", 0))
+
+        def start(node: int) -> Any:
+            arguments = work, folder, kept.getsockname()[1], node, faults
+            process = forkserver().Process(target=_node, args=arguments)
+            process.start()
+            return process
+
+        def printed() -> str:
+            return "".join(f"--- {path.name}\n{path.read_text()}" for path in sorted(folder.glob("*.log")))
+
+        processes = [start(node) for node in range(NODES)]
+        deadline_s = time.monotonic() + HANGS_S
+        try:
+            while (codes := [each.exitcode for each in processes]) != [0] * NODES:
+                assert {*codes} <= {None, 0, -signal.SIGKILL}, f"{faults}\n{printed()}"
+                assert time.monotonic() < deadline_s, f"{faults}\n{printed()}"
+                for node, code in enumerate(codes):
+                    if code == -signal.SIGKILL:
+                        processes[node] = start(node)
+                time.sleep(0.02)
+        finally:
+            for process in processes:
+                process.kill()
+                process.join()
+    assert len([*folder.glob("fault-*")]) == len(faults)
+    assert "frame #" not in printed()
+    return printed()
+
+
+def _config(algorithm: str, out: Path) -> RunConfig:
+    """What `dance train` makes of an algorithm, with small networks and all periods scaled to few rounds."""
+    config = RunConfig(
+        d_nodes=NODES - SPECS[algorithm].has_hub(RunConfig()),
+        rounds=ROUNDS,
+        g_widths=(16,),
+        d_widths=(16,),
+        evaluate_every=25,
+        data=str(out.with_name("data")),
+        partition="folders",
+        checkpoint_every=15,
+        out=str(out),
+    )
+    named = () if algorithm == "experts" else ("algorithm",)
+    config = resolve(replace(config, algorithm=algorithm), named, choose=True).config
+    assert config.algorithm == algorithm
+    return replace(config, acgan=AcganConfig(sync_period=6, switch_after=2 * STAGE, switch_above=-1.0))
+
+
+@pytest.fixture
+def images(tmp_path: Path, one_thread: None) -> None:
+    """A folder of images for each node, each of another brightness."""
+    for node in range(1, NODES + 1):
+        (tmp_path / "data" / f"node-{node}").mkdir(parents=True)
+        pixels = np.random.default_rng(node).integers(64, size=(120, 8, 8), dtype=np.uint8) + 60 * node
+        np.save(tmp_path / "data" / f"node-{node}" / "images.npy", pixels)
+
+
+def _gan(algorithm: str, folder: Path, node: int, before_round: Callable[..., None]) -> None:
+    begin_round = Survival.begin_round
+
+    def begin(survival: Survival) -> None:
+        before_round(survival.loop.done, survival.crew.recovery)
+        if node == 1 and survival.loop.done == SPOILT and not (folder / "spoilt").exists():
+            (folder / "spoilt").touch()
+            survival.loop.algorithm.discriminators[node].net.theta.fill_(torch.nan)
+        begin_round(survival)
+
+    Survival.begin_round = begin  # type: ignore[method-assign]
+    train(_config(algorithm, folder / f"run-{node}"))
+
+
+def _assert_as_undisturbed(folder: Path) -> None:
+    train(replace(_config("experts", folder / "calm"), simulate=True))
+    ours, calm = (load_generator(folder / name).state_dict() for name in ("run-0", "calm"))
+    assert ours.keys() == calm.keys()
+    assert all(torch.equal(ours[name], calm[name]) for name in calm)
+
+
+@pytest.mark.usefixtures("images")
+@pytest.mark.parametrize("algorithm", [n for n, spec in SPECS.items() if not (spec.pooled or spec.private)])
+def test_a_gan_ends_with_all_its_nodes(algorithm: str, tmp_path: Path) -> None:
+    printed = _supervise(partial(_gan, algorithm), tmp_path, _faults(algorithm))
+    summary = json.loads((tmp_path / "run-0" / "summary.json").read_text())
+    assert (summary["rounds"], summary["interrupted"], summary["lost_nodes"]) == (ROUNDS, False, [])
+    assert "node 0 is lost" in printed
+    assert "no longer finite" in printed
+    if SPECS[algorithm].own_models:
+        _assert_as_undisturbed(tmp_path)
+
+
+@pytest.mark.usefixtures("images")
+def test_experts_survive_kills_in_the_plan_and_at_the_end(tmp_path: Path) -> None:
+    faults = [Fault("kill", 1, 0, 0.0), Fault("kill", 2, ROUNDS - 1, 0.0), Fault("kill", 0, ROUNDS - 2, 0.1)]
+    _supervise(partial(_gan, "experts"), tmp_path, faults)
+    summary = json.loads((tmp_path / "run-0" / "summary.json").read_text())
+    assert (summary["rounds"], summary["lost_nodes"]) == (ROUNDS, [])
+    assert not {"missing_experts", "outdated_experts"} & summary.keys()
+
+
+def _members(node: int) -> Members:
+    port = int(os.environ["MASTER_PORT"])
+    return Members(
+        dist.TCPStore("127.0.0.1", port, None, node == 0, wait_for_workers=False), node, range(NODES)
+    )
+
+
+def _leave_together(folder: Path, node: int, weights: torch.Tensor) -> None:
+    torch.save(weights, folder / f"weights-{node}")
+    while len([*folder.glob("weights-*")]) < NODES:  # node 0 has the store
+        time.sleep(0.01)
+
+
+def _gossip(folder: Path, node: int, before_round: Callable[..., None]) -> None:
+    """The first processes begin at 1, 2 and 3, those that were started again far from there."""
+    weights = torch.full((100,), 1000.0 if (folder / f"begun-{node}").exists() else node + 1.0)
+    gossip = dance.ChocoGossip({"w": weights}, dance.topology.ring(NODES), "int8", members=_members(node))
+    (folder / f"begun-{node}").touch()
+    while gossip.round < ROUNDS:
+        before_round(gossip.round, gossip._crew.recovery)
+        gossip.step()
+    _leave_together(folder, node, weights)
+
+
+def test_gossip_reaches_a_consensus_of_the_first_values(tmp_path: Path) -> None:
+    _supervise(_gossip, tmp_path, _faults("gossip"))
+    weights = torch.stack([torch.load(tmp_path / f"weights-{node}") for node in range(NODES)])
+    assert 1.0 <= weights.min() <= weights.max() <= min(3.0, weights.min() + 1e-3)
+
+
+def _local_sgd(options: dict[str, Any], folder: Path, node: int, before_round: Callable[..., None]) -> None:
+    """Each step adds 1 to all weights. Processes that were started again begin far from the others."""
+    weights = torch.full((3000,), 1e6 if (folder / f"begun-{node}").exists() else 0.0)
+    local = LocalSGD({"w": weights}, members=_members(node), **options)
+    (folder / f"begun-{node}").touch()
+
+    def steps() -> int:
+        return local._learning.steps if local._learning else 4 * local.round + local._since
+
+    while steps() < 4 * ROUNDS:
+        before_round(steps() // 4, local._replica.recovery)
+        weights += 1.0
+        local.step()
+    local.sync()
+    _leave_together(folder, node, weights)
+
+
+@pytest.mark.parametrize("options", [{"every": 4}, {"every": 4, "delay": 2}, {"every": "auto"}], ids=str)
+def test_local_sgd_ends_with_one_model_that_has_taken_all_steps(options: Any, tmp_path: Path) -> None:
+    _supervise(partial(_local_sgd, options), tmp_path, _faults(str(options)))
+    first, *others = (torch.load(tmp_path / f"weights-{node}") for node in range(NODES))
+    assert all(torch.equal(first, each) for each in others)
+    # A node that joins has not taken the earlier steps of its round, which in an automatic run may be long.
+    assert first.mean().item() == pytest.approx(4 * ROUNDS, rel=0.05 if options["every"] == 4 else 0.5)
