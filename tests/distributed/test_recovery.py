@@ -80,6 +80,7 @@ def _before_round(folder: Path, faults: Sequence[Fault], done: int, recovery: Re
             mark.touch()
             kill = partial(os.kill, os.getpid(), signal.SIGKILL)
             threading.Timer(fault.delay_s, kill if fault.kind == "kill" else _reset_connections).start()
+    recovery.members.allow(HANGS_S)  # no node freezes here, however busy the machine is
     time.sleep(0.005)
     while (
         (done % STAGE == 0 or done == ROUNDS - 1)

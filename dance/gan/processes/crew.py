@@ -31,6 +31,7 @@ from dance.gan.processes.agreement import shared_settings
 HUB = 0
 _SILENT_S = 10.0  # after which a node says that it waits for the others
 _LINGER_S = 10.0  # for which node 0 keeps its store, so that the others can read how the run has ended
+_HUB_SILENT_S = 60.0
 _POLL_S = 0.1
 _TRIES = 3  # failures in a row although no node was lost
 
@@ -68,6 +69,7 @@ class Crew:
         except RuntimeError as error:
             raise RestartError(f"node {HUB} is lost: {str(error).splitlines()[0]}") from error
         self.notes = self.members.notes()
+        self.allow(0.0)
         self.recovery = Recovery(
             self.members,
             "settings",
@@ -117,6 +119,10 @@ class Crew:
         self.again, self._asked = self.again or bool(self._note("trained")), 0
         if not self.late:
             self._write("run", str(self.run))
+
+    def allow(self, seconds: float) -> None:
+        """Lets the others wait so long for this node's heartbeats; for node 0's longer, as they need it."""
+        self.members.allow(max(seconds, _HUB_SILENT_S if self.node == HUB else 0.0))
 
     def lacks(self, roster: Roster) -> str | None:
         """Returns why the nodes of `roster` cannot train on from where they are, or None."""
@@ -196,11 +202,9 @@ class Crew:
     def close(self, *, for_good: bool = True) -> None:
         """Leaves the group. for_good: this process will not take part in the run again."""
         members, until_s = self.members, time.monotonic() + _LINGER_S
-        others = len(members.alive()) > 1
         members.end_group()
-        while for_good and self._hosts and others and time.monotonic() < until_s:
+        while for_good and self._hosts and len(members.alive()) > 1 and time.monotonic() < until_s:
             time.sleep(_POLL_S)
-            others = bool({*members.alive()} - {HUB, *members.lost()})
         with suppress(RuntimeError):
             members.close()
 

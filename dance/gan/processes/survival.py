@@ -98,7 +98,7 @@ class Survival:
 
     def end_round(self) -> None:
         if self._busy:
-            self.crew.members.allow(2.0 * (time.monotonic() - self._began_s))
+            self.crew.allow(2.0 * (time.monotonic() - self._began_s))
         self._busy = False
 
     def wait_for_lost(self) -> None:
