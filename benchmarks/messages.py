@@ -20,9 +20,9 @@ from dance.gan.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.algorithms.experts.features import CLASS_SIZE, SIZE
 from dance.gan.algorithms.standalone import Standalone
 from dance.gan.config import image_block
-from dance.gan.engine import build
-from dance.gan.network import Network
-from dance.gan.nodes import discriminator_net
+from dance.gan.nodes.network import Network
+from dance.gan.nodes.node import discriminator_net
+from dance.gan.runner.engine import build
 
 PAGE = Path(__file__).parent / "results" / "messages.md"
 N, B, ROUNDS, EPOCH = 8, 16, 20, 10

@@ -21,10 +21,10 @@ from dance.data import ImageData, load
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
 from dance.gan.algorithms.experts import Experts
+from dance.gan.config.settings import ExpertsConfig
 from dance.gan.metrics import Evaluator, usefulness
 from dance.gan.metrics.network import BATCH
-from dance.gan.parts import parts_of
-from dance.gan.settings import ExpertsConfig
+from dance.gan.nodes.parts import parts_of
 
 RESULTS = Path(__file__).parent / "results" / "more_nodes.json"
 PLANNED, ALONE = "planned", "alone"

@@ -71,7 +71,7 @@ def gan(
     told: called after each round for what else to say. settings: others of the run.
     """
     from dance.gan import RunConfig, run
-    from dance.gan.processes.survival import Survival
+    from dance.gan.runner.survival import Survival
 
     os.environ |= {
         "RANK": str(node),

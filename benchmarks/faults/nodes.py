@@ -42,7 +42,9 @@ class Run:
     def __init__(self, train: Train, num_nodes: int, bed: Testbed | Loopback, **options: Any) -> None:
         context = multiprocessing.get_context("forkserver")
         assert isinstance(context, ForkServerContext)
-        context.set_forkserver_preload(["torch._dynamo", "dance.elastic", "dance.gossip", "dance.gan.engine"])
+        context.set_forkserver_preload(
+            ["torch._dynamo", "dance.elastic", "dance.gossip", "dance.gan.runner.engine"]
+        )
         self._context, self._train, self._bed, self._options = context, train, bed, options
         self.nodes = tuple(range(num_nodes))
         self.processes: dict[int, Any] = {}

@@ -13,7 +13,7 @@ from dance.base.files import write_atomic
 from dance.gan.compare import Method, PlannedRun, read_run
 from dance.gan.compare.contents import machine
 from dance.gan.config import RunConfig
-from dance.gan.validation import validate
+from dance.gan.config.validation import validate
 from dance.gossip import default_step_size
 
 RESULTS = Path(__file__).parents[1] / "results"

@@ -28,7 +28,7 @@ from dance.gan import AcganConfig, RunConfig
 from dance.gan.algorithms.acgan import DataParallel
 from dance.gan.algorithms.acgan.adaptive import WINDOW, decides_after
 from dance.gan.algorithms.acgan.skew import SIZE
-from dance.gan.parts import parts_of
+from dance.gan.nodes.parts import parts_of
 
 SEEDS = (0, 1)
 # Four nodes of two classes each cannot hold ten classes.

@@ -11,7 +11,7 @@ from dance.base.launch import INTERRUPTED
 from dance.base.write_text import file_name, in_shell, visible
 from dance.cli.parsing import joined, parse
 from dance.gan.config import RunConfig
-from dance.gan.settings import BY_HAND
+from dance.gan.config.settings import BY_HAND
 
 
 @dataclass(frozen=True, kw_only=True)

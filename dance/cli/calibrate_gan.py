@@ -2,9 +2,9 @@
 
     time to target = (compute + code + bytes / rate + latency) * rounds
 
-for each recipe of dance.gan.auto.recipes, mean rate and deviation: rounds through a hub are simulated over a
-seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here. All links have the
-rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
+for each recipe of dance.gan.algorithms.auto.recipes, mean rate and deviation: rounds through a hub are
+simulated over a seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here. All
+links have the rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
 """
 
 from __future__ import annotations
@@ -23,9 +23,9 @@ from dance.bandwidth import Trace
 from dance.cli.calibrate import checked_links, print_links, trace_of
 from dance.codecs.speed import measure_speed
 from dance.data import load
-from dance.gan.auto.recipes import KINDS, ROUNDS, Recipe, RecipeTable
+from dance.gan.algorithms.auto.recipes import KINDS, ROUNDS, Recipe, RecipeTable
 from dance.gan.config import RunConfig
-from dance.gan.validation import validate
+from dance.gan.config.validation import validate
 
 _STARTS = 20  # places on a trace, at equal distances, at which simulated rounds begin
 _TIMED = 8  # rounds of which the median computing time counts
@@ -143,7 +143,7 @@ def mean_round_s(
 
 
 def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: int) -> dict[str, Load]:
-    from dance.gan.auto.controller import recipe_codec
+    from dance.gan.algorithms.auto.controller import recipe_codec
 
     image_numel = math.prod(shape)
     loads = {}
@@ -164,7 +164,7 @@ def _round_s(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """
     import torch
 
-    from dance.gan.nodes import Batches, build_discriminator, build_generator
+    from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 
     threads = torch.get_num_threads()
     torch.set_num_threads(run.threads)

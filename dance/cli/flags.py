@@ -19,7 +19,7 @@ import shtab
 from dance.codecs import CODECS
 from dance.data.sources import SOURCES, names
 from dance.gan.config import EXPERIMENTAL, HEADINGS, MOST_USED, RunConfig
-from dance.gan.specs import CODEC_KINDS, Algorithm
+from dance.gan.config.specs import CODEC_KINDS, Algorithm
 
 _OWN, _FIRST, _LAST = "options", "most used", "for experiments"
 # Flags that the help only names, at its end.

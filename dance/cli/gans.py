@@ -15,7 +15,7 @@ from dance.base.launch import INTERRUPTED
 from dance.base.write_text import in_shell, visible
 from dance.cli.parsing import joined, parse
 from dance.gan.config import RunConfig
-from dance.gan.named_settings import config_file, named_in
+from dance.gan.config.named_settings import config_file, named_in
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -49,8 +49,8 @@ examples:
     config = parse(TrainConfig, "dance train", description, arguments, default).run
     if default is not None:  # a flag changes the codecs that it names, and keeps the file's others
         config = replace(config, codecs={**default.run.codecs, **config.codecs})
-    from dance.gan.engine import run
     from dance.gan.output.progress import mute
+    from dance.gan.runner.engine import run
 
     result = run(config, named=named, choose=True)
     mute()  # a terminal that was closed
@@ -164,7 +164,7 @@ examples:
     from rich.progress import Progress
 
     from dance.gan.output.sampling import check_free, write_sample
-    from dance.gan.trained import load_generator
+    from dance.gan.output.trained import load_generator
 
     out = Path(config.out or Path(config.run) / "generated")
     check_free(out)

@@ -7,13 +7,13 @@ from typing import TYPE_CHECKING
 
 from dance.errors import needed_by
 from dance.gan.config import RunConfig
-from dance.gan.settings import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig
+from dance.gan.config.settings import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig
 
 if TYPE_CHECKING:
-    from dance.gan.engine import Result as Result
-    from dance.gan.engine import run as run
-    from dance.gan.trained import TrainedGenerator as TrainedGenerator
-    from dance.gan.trained import load_generator as load_generator
+    from dance.gan.output.trained import TrainedGenerator as TrainedGenerator
+    from dance.gan.output.trained import load_generator as load_generator
+    from dance.gan.runner.engine import Result as Result
+    from dance.gan.runner.engine import run as run
 
 __all__ = [
     "AcganConfig",
@@ -27,7 +27,8 @@ __all__ = [
     "load_generator",
     "run",
 ]
-_LAZY = {"Result": "engine", "run": "engine", "TrainedGenerator": "trained", "load_generator": "trained"}
+_LAZY = dict.fromkeys(("Result", "run"), "runner.engine")
+_LAZY |= dict.fromkeys(("TrainedGenerator", "load_generator"), "output.trained")
 
 
 if not TYPE_CHECKING:  # a checker that saw this would take any name for right

@@ -11,9 +11,9 @@ from dance.base.launch import DIVERGED, INTERRUPTED, LOST
 from dance.base.write_text import print_anything, visible
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.config import RunConfig
-from dance.gan.engine import train
-from dance.gan.named_settings import kinds_by_name
-from dance.gan.processes.sharing import received
+from dance.gan.config.named_settings import kinds_by_name
+from dance.gan.runner.engine import train
+from dance.gan.runner.sharing import received
 
 
 def main(arguments: list[str]) -> int:

@@ -1,9 +1,9 @@
 """Policies: they choose the codec of each send, fixed, replayed from a log, or from measurements of the link.
 
 For a packet to a peer the sender decides, but the receiver measures the link. It may report a `LinkEstimate`,
-which a `Send` takes in place of a meter (as in dance.gan.network). The sender's own meter of the way back is
-right only for links with equal rates both ways. For collectives, all ranks of a group decide alike, from
-figures that they have agreed on (`Policy`).
+which a `Send` takes in place of a meter (as in dance.gan.nodes.network). The sender's own meter of the way
+back is right only for links with equal rates both ways. For collectives, all ranks of a group decide alike,
+from figures that they have agreed on (`Policy`).
 """
 
 from dance.policy.auto import Auto

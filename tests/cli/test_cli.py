@@ -19,14 +19,14 @@ import dance
 from dance import cli
 from dance.base import launch
 from dance.gan.config import MOST_USED, RunConfig
-from dance.gan.settings import (
+from dance.gan.config.settings import (
     AcganConfig,
     ExpertsConfig,
     FlganConfig,
     GossipganConfig,
     MdganConfig,
 )
-from dance.gan.specs import SPECS
+from dance.gan.config.specs import SPECS
 
 COMMANDS = ["info", "bench", "train", "compare", "data list", "data fetch"]
 

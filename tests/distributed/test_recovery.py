@@ -31,10 +31,10 @@ import dance
 from dance.distributed.members import Members
 from dance.distributed.recovery import Recovery
 from dance.gan import AcganConfig, RunConfig, load_generator
-from dance.gan.engine import train
-from dance.gan.processes.survival import Survival
-from dance.gan.resolving import resolve
-from dance.gan.specs import SPECS
+from dance.gan.config.specs import SPECS
+from dance.gan.runner.engine import train
+from dance.gan.runner.resolving import resolve
+from dance.gan.runner.survival import Survival
 from dance.local_sgd import LocalSGD
 
 NODES = 3

@@ -16,9 +16,9 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.acgan import ModelParallel, acgan
 from dance.gan.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.config import RunConfig
-from dance.gan.network import Network
-from dance.gan.nodes import discriminator_net
-from dance.gan.settings import AcganConfig
+from dance.gan.config.settings import AcganConfig
+from dance.gan.nodes.network import Network
+from dance.gan.nodes.node import discriminator_net
 
 SHAPE = (1, 6, 8)
 CONFIG = replace(

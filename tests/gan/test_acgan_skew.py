@@ -12,7 +12,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.algorithms.acgan.skew import SIZE, Sketcher, skew
 from dance.gan.config import RunConfig
-from dance.gan.network import Network
+from dance.gan.nodes.network import Network
 
 
 def vectors() -> dict[str, Tensor]:

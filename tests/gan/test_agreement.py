@@ -18,10 +18,10 @@ import dance
 from dance.data import ImageData
 from dance.errors import DanceError
 from dance.gan import AcganConfig, RunConfig
-from dance.gan.engine import _everyone
 from dance.gan.output import checkpoint
-from dance.gan.processes.agreement import agreed, check_data
-from dance.gan.processes.resuming import last_common
+from dance.gan.runner.agreement import agreed, check_data
+from dance.gan.runner.engine import _everyone
+from dance.gan.runner.resuming import last_common
 from dance.local_sgd import LocalSGD
 
 BASE = RunConfig(d_nodes=2)

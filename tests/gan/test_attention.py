@@ -12,9 +12,9 @@ from numpy.typing import NDArray
 from torch import nn
 
 from dance.gan import RunConfig, load_generator, run
+from dance.gan.config.validation import validate
 from dance.gan.models.attention import Attention
 from dance.gan.models.build import discriminator, generator
-from dance.gan.validation import validate
 
 Floats = NDArray[np.float64]
 

@@ -33,8 +33,8 @@ from dance.gan.compare.plan import PlannedRun, growing, plan
 from dance.gan.compare.report import spans_of
 from dance.gan.compare.running import Estimate
 from dance.gan.config import RunConfig
-from dance.gan.engine import train
-from dance.gan.named_settings import flat
+from dance.gan.config.named_settings import flat
+from dance.gan.runner.engine import train
 
 SMALL = ["--simulate", "--rounds", "20", "--d-nodes", "2", "--evaluate-images", "100", "--batch-size", "8"]
 

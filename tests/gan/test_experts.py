@@ -35,15 +35,15 @@ from dance.gan.algorithms.experts.summary import (
     thumbnails,
 )
 from dance.gan.algorithms.standalone import Standalone
-from dance.gan.from_noise import FromNoise
+from dance.gan.config.settings import ExpertsConfig
 from dance.gan.models import FlatModule, NetShape, mlp
 from dance.gan.models.build import seeded_generator
-from dance.gan.network import content
-from dance.gan.nodes import Batches
+from dance.gan.models.from_noise import FromNoise
+from dance.gan.nodes.network import content
+from dance.gan.nodes.node import Batches
+from dance.gan.nodes.parts import NodeData
 from dance.gan.output import checkpoint
-from dance.gan.parts import NodeData
-from dance.gan.processes.stopping import Stop
-from dance.gan.settings import ExpertsConfig
+from dance.gan.runner.stopping import Stop
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 CONFIG = replace(BASE, algorithm="experts")

@@ -16,12 +16,12 @@ from dance.data import load
 from dance.data.picture import Fit, fitted
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.augment import augmented, mirrored
 from dance.gan.config import RunConfig
-from dance.gan.engine import build
 from dance.gan.models import FlatModule
 from dance.gan.models.build import doubt
-from dance.gan.nodes import Batches, DNode, discriminator_optimizer
+from dance.gan.nodes.augment import augmented, mirrored
+from dance.gan.nodes.node import Batches, DNode, discriminator_optimizer
+from dance.gan.runner.engine import build
 
 Image = pytest.importorskip("PIL.Image")
 pytestmark = pytest.mark.usefixtures("one_thread")

@@ -14,9 +14,9 @@ import torch
 from dance import cli
 from dance.data import ImageData, load
 from dance.gan import RunConfig, run
+from dance.gan.config.named_settings import config_file
 from dance.gan.metrics import Evaluator, usefulness
 from dance.gan.metrics.usefulness import as_common
-from dance.gan.named_settings import config_file
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

@@ -10,9 +10,9 @@ from tiny_gan import BASE, SHAPE, parts
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.config import ALGORITHMS
-from dance.gan.engine import build
-from dance.gan.from_noise import Choice
-from dance.gan.nodes import build_generator
+from dance.gan.models.from_noise import Choice
+from dance.gan.nodes.node import build_generator
+from dance.gan.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

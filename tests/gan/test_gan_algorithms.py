@@ -19,11 +19,11 @@ from dance.gan.algorithms.flgan import Flgan
 from dance.gan.algorithms.mdgan import Mdgan, swap_pairs
 from dance.gan.algorithms.standalone import Standalone
 from dance.gan.config import RunConfig
-from dance.gan.engine import build
-from dance.gan.network import Network
-from dance.gan.nodes import build_generator
-from dance.gan.optimizers import BlockAdam
-from dance.gan.settings import AcganConfig, FlganConfig, MdganConfig
+from dance.gan.config.settings import AcganConfig, FlganConfig, MdganConfig
+from dance.gan.nodes.network import Network
+from dance.gan.nodes.node import build_generator
+from dance.gan.nodes.optimizers import BlockAdam
+from dance.gan.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, d_nodes=2, r1=0.5, r1_every=2)

@@ -15,9 +15,9 @@ from dance.bandwidth.units import BYTES_PER_MEGABIT
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig, run
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.engine import build
-from dance.gan.simulation.computing import ABSORB, FEEDBACK, GENERATE, UPDATE, parse_computing
-from dance.gan.validation import validate
+from dance.gan.config.computing import ABSORB, FEEDBACK, GENERATE, UPDATE, parse_computing
+from dance.gan.config.validation import validate
+from dance.gan.runner.engine import build
 
 CONFIG = RunConfig(
     layout="model-parallel", d_nodes=3, batch_size=4, latent=6, g_widths=(16,), d_widths=(24,), simulate=True

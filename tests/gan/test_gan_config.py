@@ -10,7 +10,7 @@ import pytest
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig, run
 from dance.gan.config import codec_text, image_block
-from dance.gan.validation import validate
+from dance.gan.config.validation import validate
 
 
 @pytest.mark.parametrize(
@@ -99,7 +99,9 @@ def test_a_bad_value_is_named_with_its_remedy(changes: dict[str, Any], words: li
 def test_a_run_that_cannot_be_is_refused_before_any_process_starts(
     changes: dict[str, Any], words: list[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("dance.gan.engine.launch", lambda *_, **__: pytest.fail("a process was started"))
+    monkeypatch.setattr(
+        "dance.gan.runner.engine.launch", lambda *_, **__: pytest.fail("a process was started")
+    )
     with pytest.raises((ValueError, DanceError)) as caught:
         run(replace(RunConfig(), **changes))
     for word in words:

@@ -19,12 +19,12 @@ from short_training import CONVOLUTIONS, RUNS, found, states_of, trained
 from torch._subclasses import FakeTensorMode
 
 from dance.gan import RunConfig
-from dance.gan.augment import augmented
-from dance.gan.device import node_device
-from dance.gan.engine import train
+from dance.gan.config.device import node_device
+from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
+from dance.gan.nodes.augment import augmented
 from dance.gan.output import checkpoint
-from dance.gan.validation import validate
+from dance.gan.runner.engine import train
 
 GPU = "cuda:1"  # not the one that is current
 WHOLE = "a run with files and evaluations"

@@ -22,10 +22,10 @@ from dance.base.files import write_atomic
 from dance.base.launch import launch
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
-from dance.gan.auto.recipes import Recipe, RecipeTable
-from dance.gan.engine import train
+from dance.gan.algorithms.auto.recipes import Recipe, RecipeTable
 from dance.gan.output import checkpoint
 from dance.gan.output.report import RunWriter
+from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = RunConfig(

@@ -14,12 +14,12 @@ from dance.bandwidth import Link, LinkEstimate, Links
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
 from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.auto.controller import DWELL, make_guide
-from dance.gan.auto.forecast import Forecast, RoundTraffic
-from dance.gan.auto.recipes import KINDS, ROUNDS, Recipe
+from dance.gan.algorithms.auto.controller import DWELL, make_guide
+from dance.gan.algorithms.auto.forecast import Forecast, RoundTraffic
+from dance.gan.algorithms.auto.recipes import KINDS, ROUNDS, Recipe
 from dance.gan.config import RunConfig
-from dance.gan.parts import NodeData
-from dance.gan.validation import validate
+from dance.gan.config.validation import validate
+from dance.gan.nodes.parts import NodeData
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)

@@ -14,18 +14,18 @@ from torch.nn.functional import softplus
 from dance.data import ImageData
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.config import RunConfig
-from dance.gan.engine import build
-from dance.gan.losses import r1_penalty
-from dance.gan.nodes import (
+from dance.gan.config.settings import AcganConfig
+from dance.gan.config.validation import validate
+from dance.gan.models.losses import r1_penalty
+from dance.gan.nodes.node import (
     Batches,
     build_discriminator,
     build_generator,
     drawn_labels,
     shown_labels,
 )
-from dance.gan.parts import NodeData, parts_of, run_data, with_classes
-from dance.gan.settings import AcganConfig
-from dance.gan.validation import validate
+from dance.gan.nodes.parts import NodeData, parts_of, run_data, with_classes
+from dance.gan.runner.engine import build
 
 CONFIG = RunConfig(
     layout="model-parallel",

@@ -12,8 +12,8 @@ from torch import Tensor, nn
 
 from dance.gan.config import LOSSES as NAMES
 from dance.gan.config import RunConfig
-from dance.gan.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
-from dance.gan.nodes import Batches, build_discriminator
+from dance.gan.models.losses import LOSSES, gradient_penalty, loss_named, r1_penalty
+from dance.gan.nodes.node import Batches, build_discriminator
 
 # Those of one discriminator; test_two_discriminators.py has the other.
 ALONE = [name for name, loss in LOSSES.items() if loss.discriminators == 1]

@@ -10,8 +10,8 @@ from torch import Tensor
 from torch.nn.functional import softplus
 
 from dance.gan.config import RunConfig
-from dance.gan.losses import r1_penalty
-from dance.gan.nodes import Batches, build_discriminator, build_generator
+from dance.gan.models.losses import r1_penalty
+from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 
 CONFIG = RunConfig(batch_size=4, latent=5, g_widths=(7,), d_widths=(6, 5), r1=0.5)
 

@@ -18,10 +18,10 @@ from torch import nn
 from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
-from dance.gan.engine import _everyone
 from dance.gan.models import Models, NetShape
-from dance.gan.parts import Folders, parts_of, run_data
-from dance.gan.processes.sharing import received, shared
+from dance.gan.nodes.parts import Folders, parts_of, run_data
+from dance.gan.runner.engine import _everyone
+from dance.gan.runner.sharing import received, shared
 
 CONFIG = RunConfig(
     layout="model-parallel",

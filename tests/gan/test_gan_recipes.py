@@ -18,10 +18,10 @@ from dance.codecs.speed import Speed
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
 from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.auto.controller import DWELL
-from dance.gan.auto.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
+from dance.gan.algorithms.auto.controller import DWELL
+from dance.gan.algorithms.auto.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
 from dance.gan.config import RunConfig
-from dance.gan.validation import validate
+from dance.gan.config.validation import validate
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 PLAIN = Recipe(gossip="none", period=1, image="none", feedback="none")

@@ -22,11 +22,11 @@ from dance.gan.algorithms.gossipgan import Gossipgan, peer_of
 from dance.gan.algorithms.mdgan import Mdgan
 from dance.gan.algorithms.standalone import Standalone
 from dance.gan.config import RunConfig
-from dance.gan.engine import build
+from dance.gan.config.settings import FlganConfig, GossipganConfig, MdganConfig
 from dance.gan.models import FlatModule
-from dance.gan.network import LINK, Network
-from dance.gan.parts import NodeData, run_data
-from dance.gan.settings import FlganConfig, GossipganConfig, MdganConfig
+from dance.gan.nodes.network import LINK, Network
+from dance.gan.nodes.parts import NodeData, run_data
+from dance.gan.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, r1=0.5, r1_every=2)

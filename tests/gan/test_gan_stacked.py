@@ -11,11 +11,11 @@ import torch
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, MdganConfig, RunConfig
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.engine import build
-from dance.gan.nodes import Batches, DNode, build_discriminator
-from dance.gan.optimizers import BlockAdam, Rates
-from dance.gan.simulation import stacked
-from dance.gan.simulation.stacked import StackedNodes, StackedOptimizer
+from dance.gan.nodes import stacked
+from dance.gan.nodes.node import Batches, DNode, build_discriminator
+from dance.gan.nodes.optimizers import BlockAdam, Rates
+from dance.gan.nodes.stacked import StackedNodes, StackedOptimizer
+from dance.gan.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 ROUNDS = 10

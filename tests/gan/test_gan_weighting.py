@@ -9,7 +9,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import softplus
 
-from dance.gan.losses import SCHEMES, Weighting
+from dance.gan.models.losses import SCHEMES, Weighting
 
 N, BATCH = 3, 5
 SHARES = (0.5, 0.3, 0.2)

@@ -13,7 +13,7 @@ import torch
 
 from dance import cli
 from dance.gan import ExpertsConfig, RunConfig, load_generator
-from dance.gan.engine import train
+from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

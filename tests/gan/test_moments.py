@@ -23,7 +23,7 @@ from dance.gan.algorithms.moments.packing import pack, unpack
 from dance.gan.algorithms.moments.sums import Means
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.algorithms.moments.waves import waves
-from dance.gan.parts import NodeData, parts_of
+from dance.gan.nodes.parts import NodeData, parts_of
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 CONFIG = RunConfig(epsilon=30.0, d_nodes=2, simulate=True, evaluate_images=1000, evaluate_accuracy="on")

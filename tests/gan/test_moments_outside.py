@@ -16,13 +16,14 @@ import torch
 from dance.data import ImageData
 from dance.distributed.exchange import Message, SimulatedExchange
 from dance.errors import DanceError
-from dance.gan import RunConfig, training
+from dance.gan import RunConfig
 from dance.gan.algorithms.moments import moments
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw
 from dance.gan.algorithms.moments.stages import Terms
-from dance.gan.engine import train
-from dance.gan.parts import NodeData
+from dance.gan.nodes.parts import NodeData
+from dance.gan.runner import training
+from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 CLASSES, NODES = 2, 3

@@ -25,8 +25,8 @@ from dance.gan.algorithms.moments.noise import Draw, from_system, released
 from dance.gan.algorithms.moments.stages import Sizes, Terms
 from dance.gan.algorithms.moments.sums import unpacked, within
 from dance.gan.algorithms.moments.waves import waves
-from dance.gan.parts import NodeData, run_data
-from dance.gan.processes.agreement import check_data
+from dance.gan.nodes.parts import NodeData, run_data
+from dance.gan.runner.agreement import check_data
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 SHAPE, CLASSES = (1, 4, 8), 3

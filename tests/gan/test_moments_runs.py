@@ -22,11 +22,12 @@ from processes import HANGS_S, forkserver
 
 from dance.data import load
 from dance.errors import DanceError
-from dance.gan import RunConfig, by_hand, engine, load_generator, training
+from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.algorithms.moments.account import Account, allow
 from dance.gan.algorithms.moments.node import Node
-from dance.gan.engine import train
 from dance.gan.output import report
+from dance.gan.runner import engine, training
+from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 CONFIG = RunConfig(epsilon=8.0, data="photos", partition="folders", d_nodes=3, simulate=True, out="run")

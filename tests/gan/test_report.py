@@ -19,7 +19,7 @@ from dance.gan.output import pictures, report
 from dance.gan.output.progress import Progress, megabytes
 from dance.gan.output.report import RunWriter
 from dance.gan.output.sampling import write_sample
-from dance.gan.trained import TrainedGenerator
+from dance.gan.output.trained import TrainedGenerator
 
 Image = pytest.importorskip("PIL.Image")
 

@@ -12,9 +12,9 @@ import pytest
 from dance import cli
 from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.config import ALGORITHMS
+from dance.gan.config.specs import SPECS
 from dance.gan.models.build import d_learning_rate, g_learning_rate
-from dance.gan.resolving import resolve
-from dance.gan.specs import SPECS
+from dance.gan.runner.resolving import resolve
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

@@ -13,9 +13,9 @@ from tiny_gan import BASE
 from dance.base.files import writing
 from dance.cli.gans import train as command
 from dance.gan import RunConfig
-from dance.gan.engine import Result, train
+from dance.gan.config.settings import AcganConfig
 from dance.gan.output import checkpoint
-from dance.gan.settings import AcganConfig
+from dance.gan.runner.engine import Result, train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 

@@ -11,10 +11,10 @@ import torch
 from torch.nn.functional import cross_entropy, softplus
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
-from dance.gan.losses import loss_named, r1_penalty, told_apart
+from dance.gan.config.validation import validate
 from dance.gan.models.build import check_models, generator
-from dance.gan.nodes import Batches, build_discriminator, drawn_labels
-from dance.gan.validation import validate
+from dance.gan.models.losses import loss_named, r1_penalty, told_apart
+from dance.gan.nodes.node import Batches, build_discriminator, drawn_labels
 
 CONFIG = RunConfig(mixture=3, latent=5, g_widths=(7,), d_widths=(6,), channels=4, batch_size=6)
 

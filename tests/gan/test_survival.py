@@ -19,9 +19,9 @@ from torch import Tensor, nn
 from dance.base.launch import INTERRUPTED
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.engine import train
 from dance.gan.models import NetShape
 from dance.gan.output import checkpoint
+from dance.gan.runner.engine import train
 
 SMALL = (
     "--layout",

@@ -24,7 +24,7 @@ from dance.data import Fit, ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.output.sampling import as_files_have_them, png, write_sample
-from dance.gan.trained import TrainedGenerator
+from dance.gan.output.trained import TrainedGenerator
 
 Image = pytest.importorskip("PIL.Image")
 pytestmark = pytest.mark.usefixtures("one_thread")

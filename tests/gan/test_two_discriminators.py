@@ -10,9 +10,9 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
-from dance.gan.losses import loss_named, r1_penalty
+from dance.gan.config.validation import validate
 from dance.gan.models.build import check_models, discriminator
-from dance.gan.validation import validate
+from dance.gan.models.losses import loss_named, r1_penalty
 
 # How often each of four images is there among real and among generated ones.
 REAL, FAKE = torch.tensor([1, 4, 2, 3]), torch.tensor([6, 1, 2, 1])

@@ -11,9 +11,9 @@ from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.engine import build
-from dance.gan.parts import NodeData
-from dance.gan.torch_defaults import plain_torch
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.parts import NodeData
+from dance.gan.runner.engine import build
 
 CONVOLUTIONS = "convolutions, few photos"
 RUNS = {

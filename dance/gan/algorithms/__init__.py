@@ -1,1 +1,1 @@
-"""The training algorithms, a file or a package for each; `dance.gan.specs` lists them."""
+"""The training algorithms, a file or a package for each; `dance.gan.config.specs` lists them."""

@@ -5,7 +5,8 @@ from __future__ import annotations
 import logging
 import math
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, Literal, Protocol
 
@@ -13,10 +14,10 @@ from torch import Tensor, nn
 
 from dance.distributed.exchange import Exchange
 from dance.gan.config import RunConfig
-from dance.gan.device import node_device
-from dance.gan.network import Network
-from dance.gan.nodes import Batches, DNode, GNode, build_discriminator, prefixed, under
-from dance.gan.parts import NodeData
+from dance.gan.config.device import node_device
+from dance.gan.nodes.network import Network
+from dance.gan.nodes.node import Batches, DNode, GNode, build_discriminator, prefixed, under
+from dance.gan.nodes.parts import NodeData
 
 # An evaluation during the run, a stop on request, or the end of all rounds.
 When = Literal["preview", "stop", "end"]
@@ -208,3 +209,13 @@ def epoch_rounds(config: RunConfig, parts: Sequence[NodeData]) -> int:
     """Rounds in which the mean worker sees each of its images once."""
     images = sum(map(len, parts)) // config.d_nodes
     return max(1, images // (config.batch_size * config.local_steps))
+
+
+@contextmanager
+def silenced() -> Iterator[None]:
+    """Drops warnings about settings within the block."""
+    kept, _LOG.disabled = _LOG.disabled, True
+    try:
+        yield
+    finally:
+        _LOG.disabled = kept

@@ -25,10 +25,10 @@ from dance.gan.algorithms.acgan.average import ModelAverage
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
-from dance.gan.network import NONE
-from dance.gan.nodes import build_generator, discriminator_net
-from dance.gan.parts import NodeData
-from dance.gan.simulation.computing import WHOLE
+from dance.gan.config.computing import WHOLE
+from dance.gan.nodes.network import NONE
+from dance.gan.nodes.node import build_generator, discriminator_net
+from dance.gan.nodes.parts import NodeData
 
 SERVER = 0
 

@@ -21,11 +21,11 @@ from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
+from dance.gan.config.computing import WHOLE
 from dance.gan.models import FlatModule
-from dance.gan.network import content
-from dance.gan.nodes import build_generator
-from dance.gan.parts import NodeData
-from dance.gan.simulation.computing import WHOLE
+from dance.gan.nodes.network import content
+from dance.gan.nodes.node import build_generator
+from dance.gan.nodes.parts import NodeData
 
 
 def peer_of(seed: int, round_index: int, node: int, kind: str, num_nodes: int) -> int:

@@ -18,10 +18,10 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.config import RunConfig
-from dance.gan.nodes import build_generator
-from dance.gan.parts import NodeData
-from dance.gan.simulation.computing import ABSORB, GENERATE
-from dance.gan.simulation.stacked import DiscriminatorGroup
+from dance.gan.config.computing import ABSORB, GENERATE
+from dance.gan.nodes.node import build_generator
+from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.stacked import DiscriminatorGroup
 
 SERVER = 0
 

@@ -31,13 +31,13 @@ from dance.gan.by_hand.terms import (
     terms_of,
 )
 from dance.gan.config import RunConfig
+from dance.gan.config.settings import BY_HAND, refusal
 from dance.gan.models.build import doubt
-from dance.gan.network import NONE
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.network import NONE
+from dance.gan.nodes.parts import NodeData
 from dance.gan.output.progress import say
-from dance.gan.parts import NodeData
-from dance.gan.resolving import with_rates
-from dance.gan.settings import BY_HAND, refusal
-from dance.gan.torch_defaults import plain_torch
+from dance.gan.runner.resolving import with_rates
 
 
 @plain_torch()

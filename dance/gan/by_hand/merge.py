@@ -27,14 +27,14 @@ from dance.gan.by_hand.terms import images_of, size, terms_of
 from dance.gan.metrics import Evaluation, Evaluator
 from dance.gan.metrics.network import BATCH
 from dance.gan.models.build import generator
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.parts import fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.gallery import Gallery
 from dance.gan.output.progress import say
 from dance.gan.output.report import RunWriter
-from dance.gan.parts import fit_of
-from dance.gan.torch_defaults import plain_torch
-from dance.gan.trained import export, load_generator
-from dance.gan.training import in_words
+from dance.gan.output.trained import export, load_generator
+from dance.gan.runner.training import in_words
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -29,20 +29,20 @@ from dance.gan.by_hand.container import File, read, writable, write
 from dance.gan.by_hand.mail import Mail
 from dance.gan.by_hand.terms import IMAGES, Terms, about_images, check_name, images_of, terms_of
 from dance.gan.config import RunConfig
-from dance.gan.device import check_device
-from dance.gan.engine import Result
+from dance.gan.config.device import check_device
+from dance.gan.config.settings import ExpertsConfig
+from dance.gan.config.validation import validate
 from dance.gan.metrics import Evaluator
 from dance.gan.models.build import doubt
-from dance.gan.network import NONE, content
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.network import NONE, content
+from dance.gan.nodes.parts import NodeData, RunData, fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
-from dance.gan.parts import NodeData, RunData, fit_of
-from dance.gan.processes.resuming import Start
-from dance.gan.processes.stopping import stopping
-from dance.gan.settings import ExpertsConfig
-from dance.gan.torch_defaults import plain_torch
-from dance.gan.training import Training
-from dance.gan.validation import validate
+from dance.gan.runner.engine import Result
+from dance.gan.runner.resuming import Start
+from dance.gan.runner.stopping import stopping
+from dance.gan.runner.training import Training
 
 CENTRES = dance.codec("int8")
 # Centres come back rounded to 8 bits of values up to 1.

@@ -26,13 +26,13 @@ from dance.gan.algorithms.moments.terms import MOST_DELTA, settled, terms_of
 from dance.gan.by_hand.container import File, writable, write
 from dance.gan.by_hand.terms import LARGEST_SIDE, about_images, check_name, name_of, shape_of
 from dance.gan.config import RunConfig
-from dance.gan.network import NONE, content
+from dance.gan.config.validation import validate
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.network import NONE, content
+from dance.gan.nodes.parts import FOLDERS, NodeData, check_labels, fit_of
+from dance.gan.nodes.private_data import as_declared
 from dance.gan.output.progress import say
 from dance.gan.output.shown import columns_for
-from dance.gan.parts import FOLDERS, NodeData, check_labels, fit_of
-from dance.gan.private_data import as_declared
-from dance.gan.torch_defaults import plain_torch
-from dance.gan.validation import validate
 
 KIND = "private"
 _FP16 = dance.codec("fp16")

@@ -19,12 +19,12 @@ from dance.gan.by_hand.node import summary_in
 from dance.gan.by_hand.private import drawn
 from dance.gan.by_hand.terms import Terms, name_of, shape_of, terms_of
 from dance.gan.config import RunConfig
-from dance.gan.named_settings import flat
-from dance.gan.network import NONE, content
-from dance.gan.nodes import build_generator
+from dance.gan.config.named_settings import flat
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.network import NONE, content
+from dance.gan.nodes.node import build_generator
 from dance.gan.output.pictures import are_points, grid_png, scatter_png
 from dance.gan.output.shown import column_names, columns_for
-from dance.gan.torch_defaults import plain_torch
 
 _DRAWN = 64
 

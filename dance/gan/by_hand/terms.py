@@ -16,10 +16,10 @@ from dance.data import ImageData
 from dance.data.images import shape_text
 from dance.gan.by_hand.container import File
 from dance.gan.config import MODELS, RunConfig
+from dance.gan.config.settings import BY_HAND
+from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
-from dance.gan.network import codec_named
-from dance.gan.settings import BY_HAND
-from dance.gan.validation import validate
+from dance.gan.nodes.network import codec_named
 
 # Those that bring images of a folder to one shape. A node's summary has them, and its plan brings them back.
 IMAGES = ("image_size", "image_fit", "image_channels", "image_range")

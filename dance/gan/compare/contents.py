@@ -17,7 +17,7 @@ from dance.data.images import counted
 from dance.gan.compare.curves import MEGABYTES, ROUNDS, VIRTUAL, WALL, Axis, at_most, marks_of
 from dance.gan.compare.folder import Finished, by_label
 from dance.gan.config import RunConfig
-from dance.gan.named_settings import flat
+from dance.gan.config.named_settings import flat
 from dance.gan.output.progress import megabytes
 
 # A figure of a run; None: it was not measured.

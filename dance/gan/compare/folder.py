@@ -14,9 +14,9 @@ from dance.base.files import write_atomic, writing
 from dance.base.write_text import in_shell
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
+from dance.gan.config.settings import WHERE_AND_WHEN
 from dance.gan.output import checkpoint
 from dance.gan.output.report import read_metrics
-from dance.gan.settings import WHERE_AND_WHEN
 
 State = Literal["done", "diverged", "begun", "new", "changed"]
 DIVERGED_FILE = "diverged.json"

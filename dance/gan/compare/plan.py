@@ -11,8 +11,8 @@ from typing import Any
 from dance.base.read_text import read_json, read_toml
 from dance.base.write_text import digest, file_name
 from dance.gan.config import ALGORITHMS, RunConfig
-from dance.gan.named_settings import flat, kinds_by_name, unknown, value_of
-from dance.gan.validation import validate
+from dance.gan.config.named_settings import flat, kinds_by_name, unknown, value_of
+from dance.gan.config.validation import validate
 
 _MOST = 1000
 _LARGEST = 10**6  # bytes of a file of methods

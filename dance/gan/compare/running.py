@@ -67,7 +67,7 @@ def execute(
 
 def do(config: RunConfig) -> State:
     """Brings the run of `config` to its end, or to Ctrl-C; returns done, diverged, or begun after Ctrl-C."""
-    from dance.gan.engine import train
+    from dance.gan.runner.engine import train
 
     folder = config.folder
     try:

@@ -18,7 +18,7 @@ from torch import Tensor, nn
 from dance.data import ImageData
 from dance.errors import NonFiniteError
 from dance.gan.metrics.network import BATCH, cached_network, features_of, reproducible
-from dance.gan.torch_defaults import plain_torch
+from dance.gan.models.torch_defaults import plain_torch
 
 _DRAWN_SHARE = 0.02  # the least share of the images that a drawn class, or mode, has
 _NEAR = 4.0  # the largest distance of a point from its mode, in deviations

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from dance.base.files import write_atomic
 from dance.data import ImageData, cache_dir
 from dance.errors import DanceError
-from dance.gan.torch_defaults import plain_torch
+from dance.gan.models.torch_defaults import plain_torch
 
 # Part of the key: raise it whenever network or training change, and train those of the package again.
 _VERSION = 1

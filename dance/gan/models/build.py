@@ -9,10 +9,10 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.config import RunConfig
-from dance.gan.losses import loss_named
 from dance.gan.models import dcgan, growing, mlp, sngan
 from dance.gan.models.custom import factory_named
 from dance.gan.models.flat import FlatModule
+from dance.gan.models.losses import loss_named
 from dance.gan.models.shape import NetShape
 
 

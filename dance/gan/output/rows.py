@@ -13,7 +13,7 @@ from torch import Tensor
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.metrics import Evaluation
-from dance.gan.network import NONE
+from dance.gan.nodes.network import NONE
 
 # The JSON row that a node reports at an evaluation, one byte per element.
 _ROW_NUMEL = 4096

@@ -22,7 +22,7 @@ from dance.base.write_text import file_name
 from dance.errors import DanceError
 from dance.gan.output.pictures import are_points, grid_png, scatter_png
 from dance.gan.output.shown import column_names, columns_for
-from dance.gan.trained import TrainedGenerator, export
+from dance.gan.output.trained import TrainedGenerator, export
 
 _PROGRAM = ".pt2"
 _LARGEST = 65_535  # of 16 bits

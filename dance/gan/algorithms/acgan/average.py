@@ -23,8 +23,8 @@ from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Message
 from dance.gan.algorithms.acgan.gossip import HUB, MOMENT
 from dance.gan.algorithms.acgan.skew import SIZE, Sketcher, skew
-from dance.gan.network import NONE, Edge, Network, addressed, content
-from dance.gan.nodes import DNode, GNode
+from dance.gan.nodes.network import NONE, Edge, Network, addressed, content
+from dance.gan.nodes.node import DNode, GNode
 
 SKETCH = "sketch"
 

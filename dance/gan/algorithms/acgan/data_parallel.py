@@ -21,9 +21,9 @@ from dance.gan.algorithms.acgan.gossip import Gossip
 from dance.gan.algorithms.acgan.team import Team
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.nodes import build_generator, discriminator_net
-from dance.gan.parts import NodeData
-from dance.gan.simulation.computing import ABSORB, GENERATE
+from dance.gan.config.computing import ABSORB, GENERATE
+from dance.gan.nodes.node import build_generator, discriminator_net
+from dance.gan.nodes.parts import NodeData
 
 
 class DataParallel(Algorithm):

@@ -16,9 +16,9 @@ from dance import topology
 from dance.codecs import Codec
 from dance.distributed.exchange import Expected, Message
 from dance.gan.config import RunConfig
-from dance.gan.network import NONE, Edge, Network, addressed, content
-from dance.gan.nodes import prefixed, under
-from dance.gan.optimizers import BlockAdam
+from dance.gan.nodes.network import NONE, Edge, Network, addressed, content
+from dance.gan.nodes.node import prefixed, under
+from dance.gan.nodes.optimizers import BlockAdam
 from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay, default_step_size
 
 HUB = 0

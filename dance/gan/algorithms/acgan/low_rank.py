@@ -24,7 +24,7 @@ from dance.ddp.powersgd import PowerSGD, make_orthonormal
 from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.algorithms.acgan.gossip import HUB
 from dance.gan.models import FlatModule
-from dance.gan.network import Network, content
+from dance.gan.nodes.network import Network, content
 
 LEFT, RIGHT = "d-factor-p", "d-factor-q"
 

@@ -7,7 +7,7 @@ One round:
     3. D-Nodes aggregate (dance.gan.algorithms.acgan.team)
     4. every D-Node answers the G-Nodes it serves with the gradient of its loss at the images; all G-Nodes
        take one step. With feedback weights all D-Nodes judge one and the same batch, and answer with their
-       logits and the gradient of these (dance.gan.losses)
+       logits and the gradient of these (dance.gan.models.losses)
 Order "overlap" sends the gossip of 3 together with the answers of 4, which are then computed before
 discriminators move: a round waits for fewer messages in a row.
 """
@@ -25,14 +25,14 @@ from torch import Tensor
 from dance.distributed.exchange import Exchange, Expected, Message
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.algorithms.acgan.team import Team
+from dance.gan.algorithms.auto.controller import Controller, make_guide
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.auto.controller import Controller, make_guide
 from dance.gan.config import RunConfig
-from dance.gan.losses import Weighting, loss_named
-from dance.gan.network import NONE, Edge, addressed, content
-from dance.gan.nodes import build_generator, discriminator_net, discriminator_optimizer
-from dance.gan.parts import NodeData
-from dance.gan.simulation.computing import ABSORB, FEEDBACK, GENERATE
+from dance.gan.config.computing import ABSORB, FEEDBACK, GENERATE
+from dance.gan.models.losses import Weighting, loss_named
+from dance.gan.nodes.network import NONE, Edge, addressed, content
+from dance.gan.nodes.node import build_generator, discriminator_net, discriminator_optimizer
+from dance.gan.nodes.parts import NodeData
 
 # Stands for a D-Node's id, from which noise follows, where one batch goes to all D-Nodes.
 _ALL = -1

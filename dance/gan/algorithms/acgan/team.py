@@ -18,12 +18,12 @@ from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.algorithms.acgan.gossip import Gossip
 from dance.gan.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.config import RunConfig
+from dance.gan.config.computing import UPDATE
 from dance.gan.models import FlatModule
-from dance.gan.network import Network
-from dance.gan.nodes import DNode, prefixed, under
-from dance.gan.optimizers import BlockAdam
-from dance.gan.simulation.computing import UPDATE
-from dance.gan.simulation.stacked import DiscriminatorGroup
+from dance.gan.nodes.network import Network
+from dance.gan.nodes.node import DNode, prefixed, under
+from dance.gan.nodes.optimizers import BlockAdam
+from dance.gan.nodes.stacked import DiscriminatorGroup
 
 
 class Team(DiscriminatorGroup):

@@ -30,13 +30,13 @@ from dance.gan.algorithms.experts.summary import (
 )
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
-from dance.gan.from_noise import FromNoise
+from dance.gan.config.computing import WHOLE
 from dance.gan.models import FlatModule
 from dance.gan.models.build import seeded_generator
-from dance.gan.network import NONE, content
-from dance.gan.nodes import Batches, build_discriminator, build_generator
-from dance.gan.parts import NodeData
-from dance.gan.simulation.computing import WHOLE
+from dance.gan.models.from_noise import FromNoise
+from dance.gan.nodes.network import NONE, content
+from dance.gan.nodes.node import Batches, build_discriminator, build_generator
+from dance.gan.nodes.parts import NodeData
 
 HUB = 0
 KINDS = 32  # of a node, at most

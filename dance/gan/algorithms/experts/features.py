@@ -14,7 +14,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.gan.metrics.network import photograph_network
-from dance.gan.parts import NodeData
+from dance.gan.nodes.parts import NodeData
 
 SIZE, CLASS_SIZE = 256, 32  # numbers that are kept of an image, and of its class
 # Classes then differ by about a quarter as much as images do. Without them nodes mix look-alikes.

@@ -8,7 +8,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-from dance.gan.from_noise import Choice
+from dance.gan.models.from_noise import Choice
 
 _GOLDEN = (math.sqrt(5) - 1) / 2
 

@@ -14,11 +14,11 @@ import torch
 from dance.codecs.packet import derive_seed
 from dance.gan.algorithms.experts.mixture import Mixture
 from dance.gan.config import RunConfig
-from dance.gan.device import node_device
+from dance.gan.config.device import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import g_learning_rate, seeded_generator
 from dance.gan.models.written import written_generator
-from dance.gan.optimizers import Rates, decayed, make_optimizer
+from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
 
 BATCH = 128
 # Times the rate of a GAN, whose generator follows a discriminator that moves.

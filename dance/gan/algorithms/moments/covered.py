@@ -14,10 +14,10 @@ from dance.data.sources import names
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.terms import terms_of
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.parts import FOLDERS, RunData
-from dance.gan.private_data import is_one_node, is_private
-from dance.gan.processes.agreement import RUN
-from dance.gan.settings import refusal
+from dance.gan.config.settings import refusal
+from dance.gan.nodes.parts import FOLDERS, RunData
+from dance.gan.nodes.private_data import is_one_node, is_private
+from dance.gan.runner.agreement import RUN
 
 
 def own_name(config: RunConfig, data: ImageData) -> ImageData:

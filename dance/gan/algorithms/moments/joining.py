@@ -14,7 +14,7 @@ from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system
 from dance.gan.algorithms.moments.stages import Terms
 from dance.gan.algorithms.moments.waves import waves
-from dance.gan.parts import NodeData
+from dance.gan.nodes.parts import NodeData
 
 
 def alone(data: NodeData, terms: Terms, seed: int, draw: Draw = from_system) -> tuple[Fitted, Tensor]:

@@ -23,13 +23,13 @@ from dance.gan.algorithms.moments.noise import Draw, from_system
 from dance.gan.algorithms.moments.packing import pack, unpack
 from dance.gan.algorithms.moments.terms import promise, terms_of
 from dance.gan.config import RunConfig
-from dance.gan.from_noise import FromNoise
-from dance.gan.network import NONE
-from dance.gan.nodes import shown_labels
+from dance.gan.config.computing import WHOLE
+from dance.gan.models.from_noise import FromNoise
+from dance.gan.nodes.network import NONE
+from dance.gan.nodes.node import shown_labels
+from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.private_data import is_one_node, is_private
 from dance.gan.output.progress import say
-from dance.gan.parts import NodeData
-from dance.gan.private_data import is_one_node, is_private
-from dance.gan.simulation.computing import WHOLE
 
 HUB = 0
 KEY, SIZE, SUM, ANSWER = "key", "size", "sum", "answer"

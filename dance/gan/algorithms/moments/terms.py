@@ -12,8 +12,8 @@ from typing import Any
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
 from dance.gan.algorithms.moments.stages import Terms
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.private_data import is_one_node, is_private
-from dance.gan.settings import refusal
+from dance.gan.config.settings import refusal
+from dance.gan.nodes.private_data import is_one_node, is_private
 
 EPSILON = 1.0  # where none is given
 MOST_DELTA = 1e-3

@@ -18,12 +18,12 @@ from dance.data.sources import names
 from dance.distributed.same import Gather
 from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
-from dance.gan.named_settings import flat
+from dance.gan.config.named_settings import flat
+from dance.gan.config.settings import WHERE_AND_WHEN
+from dance.gan.nodes.private_data import is_one_node
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
-from dance.gan.private_data import is_one_node
-from dance.gan.processes.agreement import shared_settings
-from dance.gan.settings import WHERE_AND_WHEN
+from dance.gan.runner.agreement import shared_settings
 
 # Settings that may change: also hardware, simulation, and the remedy for a run that has diverged.
 _FREE = {*WHERE_AND_WHEN, "simulate", "links", "compute", "stragglers", "lose", "stack", "table", "threads"}

@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable
 
 from dance.gan.config import RunConfig
-from dance.gan.settings import refusal
+from dance.gan.config.settings import refusal
 
 _CLAUSE = re.compile(r"(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)@(\d+)(?:-(\d+))?")
 

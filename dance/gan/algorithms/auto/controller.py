@@ -1,6 +1,7 @@
 """The recipe that all nodes of an AC-GAN follow: the one that reaches the target first over their links.
 
-A forecast (dance.gan.auto.forecast) or a table (dance.gan.auto.recipes) says which one that is.
+A forecast (dance.gan.algorithms.auto.forecast) or a table (dance.gan.algorithms.auto.recipes) says which one
+that is.
 
 Every `DWELL` rounds each D-Node reports its link from the hub (96 bytes); the hub measures the way back
 itself, decides by the slowest links and answers with a recipe's number (72 bytes per node). Then all change
@@ -21,10 +22,10 @@ from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec
 from dance.distributed.exchange import Message
 from dance.errors import PeerError
-from dance.gan.auto.forecast import Forecast, RoundTraffic
-from dance.gan.auto.recipes import KINDS, ROUNDS, Recipe, RecipeTable, read_recipes
+from dance.gan.algorithms.auto.forecast import Forecast, RoundTraffic
+from dance.gan.algorithms.auto.recipes import KINDS, ROUNDS, Recipe, RecipeTable, read_recipes
 from dance.gan.config import POINT, RunConfig
-from dance.gan.network import NONE, Network, addressed, codec_named, content
+from dance.gan.nodes.network import NONE, Network, addressed, codec_named, content
 
 HUB = 0
 DWELL = 30  # a multiple of every period, so that each window has as many gossips per round

@@ -7,7 +7,6 @@ state of a peer, and drops what was only that peer's.
 
 from __future__ import annotations
 
-import logging
 from collections import deque
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
@@ -20,9 +19,9 @@ from dance.base.packing import pack, unpack
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
-from dance.gan.algorithms.base import Algorithm
-from dance.gan.network import NONE
-from dance.gan.parts import NodeData
+from dance.gan.algorithms.base import Algorithm, silenced
+from dance.gan.nodes.network import NONE
+from dance.gan.nodes.parts import NodeData
 
 State = tuple[dict[str, Tensor], dict[str, Any]]  # as `Algorithm.state` returns it
 
@@ -127,14 +126,3 @@ def _checked(donor: int) -> Iterator[None]:
         yield
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:
         raise PeerError(f"node {donor} sent no state of this run: {error}") from error
-
-
-@contextmanager
-def silenced() -> Iterator[None]:
-    """Drops warnings about settings within the block."""
-    log = logging.getLogger("dance.gan")
-    kept, log.disabled = log.disabled, True
-    try:
-        yield
-    finally:
-        log.disabled = kept

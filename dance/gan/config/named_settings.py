@@ -15,7 +15,7 @@ from typing import Any
 
 from dance.base.read_text import read_json, read_toml
 from dance.gan.config import RunConfig
-from dance.gan.specs import CODEC_KINDS
+from dance.gan.config.specs import CODEC_KINDS
 
 _KINDS = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
 _OWN_FILE = "config.json"  # that a run writes

@@ -23,16 +23,15 @@ from dance.base.files import write_atomic, writing
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.algorithms.base import build
+from dance.gan.algorithms.base import build, silenced
 from dance.gan.config import RunConfig
 from dance.gan.models import Models
 from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import registered
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.parts import NodeData, RunData, run_data
+from dance.gan.nodes.private_data import declared_range, is_private
 from dance.gan.output import checkpoint
-from dance.gan.parts import NodeData, RunData, run_data
-from dance.gan.private_data import declared_range, is_private
-from dance.gan.regrouping import silenced
-from dance.gan.torch_defaults import plain_torch
 
 PROGRAM = "generator.pt2"
 ABOUT = "about.json"  # the description's name within generator.pt2

@@ -32,24 +32,24 @@ from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms.base import build as build
 from dance.gan.algorithms.moments.covered import check_before_reading, check_limits, covered, own_name
 from dance.gan.config import RunConfig, under_torchrun
+from dance.gan.config.computing import parse_computing
+from dance.gan.config.validation import validate
 from dance.gan.models import Models
 from dance.gan.models.build import check_models
 from dance.gan.models.custom import is_here_only, registered
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
 from dance.gan.output import checkpoint
 from dance.gan.output.following import Follower, OnEvaluation, check_tensorboard
 from dance.gan.output.progress import say, silent
-from dance.gan.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
-from dance.gan.processes.agreement import RUN, agreed, check_data
-from dance.gan.processes.crew import Crew, MissedEndError, RestartError
-from dance.gan.processes.resuming import Start, last_common, sound
-from dance.gan.processes.sharing import shared
-from dance.gan.processes.stopping import Stop, stopping
-from dance.gan.resolving import Resolution, resolve
-from dance.gan.simulation.computing import parse_computing
-from dance.gan.torch_defaults import plain_torch
-from dance.gan.trained import PROGRAM, export, load_generator
-from dance.gan.training import Training, in_words, introduce
-from dance.gan.validation import validate
+from dance.gan.output.trained import PROGRAM, export, load_generator
+from dance.gan.runner.agreement import RUN, agreed, check_data
+from dance.gan.runner.crew import Crew, MissedEndError, RestartError
+from dance.gan.runner.resolving import Resolution, resolve
+from dance.gan.runner.resuming import Start, last_common, sound
+from dance.gan.runner.sharing import shared
+from dance.gan.runner.stopping import Stop, stopping
+from dance.gan.runner.training import Training, in_words, introduce
 
 _LOG = logging.getLogger("dance.gan")
 # How often a node is started again that the system has killed.

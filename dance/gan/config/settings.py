@@ -7,12 +7,12 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from dance.gan.specs import SPECS, Optimizer
+from dance.gan.config.specs import SPECS, Optimizer
 
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
 
-# Ways to weigh feedback (dance.gan.losses).
+# Ways to weigh feedback (dance.gan.models.losses).
 SCHEMES = get_args(Weights)
 NEED_ODDS = ("f2a", "ua")  # these read a logit as the log of the odds that an image is real
 # Fields of RunConfig that say where a run writes, and when it ends, evaluates and saves, not how it trains.

@@ -26,7 +26,7 @@ from dance.distributed.same import gather_over
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.output.progress import say
-from dance.gan.processes.agreement import shared_settings
+from dance.gan.runner.agreement import shared_settings
 
 HUB = 0
 _SILENT_S = 10.0  # after which a node says that it waits for the others

@@ -16,17 +16,17 @@ import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
-from dance.gan.augment import augmented, mirrored
 from dance.gan.config import RunConfig
-from dance.gan.device import node_device
-from dance.gan.from_noise import FromNoise
-from dance.gan.losses import Discriminate, gradient_penalty, loss_named, r1_penalty, told_apart
+from dance.gan.config.device import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import d_learning_rate, g_learning_rate, seeded_discriminator, seeded_generator
+from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.growing import grow
+from dance.gan.models.losses import Discriminate, gradient_penalty, loss_named, r1_penalty, told_apart
 from dance.gan.models.written import written_discriminator, written_generator
-from dance.gan.optimizers import Ema, Optimizer, Rates, decayed, make_optimizer
-from dance.gan.parts import NodeData
+from dance.gan.nodes.augment import augmented, mirrored
+from dance.gan.nodes.optimizers import Ema, Optimizer, Rates, decayed, make_optimizer
+from dance.gan.nodes.parts import NodeData
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -19,13 +19,15 @@ from dance.distributed.exchange import Exchange, SimulatedExchange
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.ending import Budget, check_finite, diverged
+from dance.gan.config.losing import parse_losses
 from dance.gan.metrics import NOT_MEASURED, Evaluation, Evaluator, usefulness
 from dance.gan.metrics.membership import membership
 from dance.gan.metrics.network import BATCH
 from dance.gan.metrics.usefulness import MOST_IMAGES
 from dance.gan.models.build import doubt
-from dance.gan.nodes import shown_labels
+from dance.gan.nodes.node import shown_labels
+from dance.gan.nodes.parts import FOLDERS, RunData
+from dance.gan.nodes.private_data import is_private
 from dance.gan.output import checkpoint
 from dance.gan.output.following import Board, OnEvaluation
 from dance.gan.output.gallery import Gallery
@@ -34,16 +36,14 @@ from dance.gan.output.report import RunWriter, read_metrics
 from dance.gan.output.rows import gathered, line, summary
 from dance.gan.output.sent import in_words as sent_in_words
 from dance.gan.output.sent import sent
-from dance.gan.parts import FOLDERS, RunData
-from dance.gan.private_data import is_private
-from dance.gan.processes.agreement import RUN
-from dance.gan.processes.crew import Crew
-from dance.gan.processes.resuming import Start, own_state
-from dance.gan.processes.stopping import Stop
-from dance.gan.processes.survival import Survival
-from dance.gan.regrouping import State, regrouped
-from dance.gan.simulation.losing import parse_losses
-from dance.gan.trained import about_images
+from dance.gan.output.trained import about_images
+from dance.gan.runner.agreement import RUN
+from dance.gan.runner.crew import Crew
+from dance.gan.runner.ending import Budget, check_finite, diverged
+from dance.gan.runner.regrouping import State, regrouped
+from dance.gan.runner.resuming import Start, own_state
+from dance.gan.runner.stopping import Stop
+from dance.gan.runner.survival import Survival
 
 # Rounds between two questions of all nodes whether the budget is spent, each a message per node.
 ASK_EVERY = 10

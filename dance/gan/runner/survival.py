@@ -13,11 +13,11 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import AbortError, Roster
 from dance.errors import NonFiniteError, PeerError
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.ending import check_finite
 from dance.gan.output.progress import say
-from dance.gan.processes.crew import HUB, Crew, MissedEndError, RestartError
-from dance.gan.processes.stopping import Stop
-from dance.gan.regrouping import State, Undo, own_copy
+from dance.gan.runner.crew import HUB, Crew, MissedEndError, RestartError
+from dance.gan.runner.ending import check_finite
+from dance.gan.runner.regrouping import State, Undo, own_copy
+from dance.gan.runner.stopping import Stop
 
 _REPLACEMENTS = 3  # of a node's diverged model
 _RETURN_S = 60.0  # after its loss, for which the end of a run waits for a node with a model of its own

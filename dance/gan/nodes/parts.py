@@ -23,7 +23,7 @@ from dance.data.partitions import partition
 from dance.data.value_range import UnclearRangeError
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.private_data import as_declared, is_one_node
+from dance.gan.nodes.private_data import as_declared, is_one_node
 
 FOLDERS = "folders"
 _UNREAD = -1  # in place of a number of images, where a node could not read them

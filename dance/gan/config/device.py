@@ -11,7 +11,7 @@ import re
 from typing import TYPE_CHECKING
 
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.settings import refusal
+from dance.gan.config.settings import refusal
 
 if TYPE_CHECKING:
     import torch

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, relu, softplus
 
-from dance.gan.settings import SCHEMES
+from dance.gan.config.settings import SCHEMES
 
 # A discriminator with its parameters: images (n, c, h, w) -> logits (n, 1), or a column for each of several.
 Discriminate = Callable[[Tensor], Tensor]

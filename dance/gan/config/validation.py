@@ -12,8 +12,10 @@ import dance
 from dance import topology
 from dance.bandwidth import parse_links
 from dance.gan.config import CONVOLUTIONAL, MODELS, RunConfig, codec_text, under_torchrun
-from dance.gan.device import check_device
-from dance.gan.settings import (
+from dance.gan.config.computing import parse_computing
+from dance.gan.config.device import check_device
+from dance.gan.config.losing import parse_losses
+from dance.gan.config.settings import (
     NEED_ODDS,
     AcganConfig,
     AlgorithmSettings,
@@ -21,9 +23,7 @@ from dance.gan.settings import (
     one_of,
     refusal,
 )
-from dance.gan.simulation.computing import parse_computing
-from dance.gan.simulation.losing import parse_losses
-from dance.gan.specs import SPECS
+from dance.gan.config.specs import SPECS
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
 _LEAST = {

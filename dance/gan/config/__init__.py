@@ -10,7 +10,7 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal, get_args
 
-from dance.gan.settings import (
+from dance.gan.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,
     AlgorithmSettings,
@@ -20,7 +20,7 @@ from dance.gan.settings import (
     MdganConfig,
     one_of,
 )
-from dance.gan.specs import SPECS, Algorithm, AlgorithmSpec, Optimizer
+from dance.gan.config.specs import SPECS, Algorithm, AlgorithmSpec, Optimizer
 
 Layout = Literal["model-parallel", "data-parallel", "adaptive"]
 Loss = Literal["non-saturating", "minimax", "lsgan", "hinge", "wgan-gp", "d2gan"]
@@ -324,7 +324,7 @@ class RunConfig:
 
     @property
     def follows_recipes(self) -> bool:
-        """True if the hub chooses codecs and gossip period together, for all nodes (dance.gan.auto)."""
+        """True if the hub chooses codecs and gossip period together, for all nodes (algorithms.auto)."""
         return (
             "table" in self.spec.settings
             and self.topology == "hub"

@@ -8,9 +8,9 @@ from typing import Any
 
 from dance.gan.algorithms.moments.terms import check_private, settled
 from dance.gan.config import AUTO, CONVOLUTIONAL, RunConfig
-from dance.gan.named_settings import flat
-from dance.gan.processes.resuming import begun, restarted, resumed
-from dance.gan.specs import SPECS, Algorithm, AlgorithmSpec
+from dance.gan.config.named_settings import flat
+from dance.gan.config.specs import SPECS, Algorithm, AlgorithmSpec
+from dance.gan.runner.resuming import begun, restarted, resumed
 
 DEFAULT = next(iter(SPECS))
 _SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}

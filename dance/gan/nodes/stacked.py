@@ -18,11 +18,11 @@ from torch.nn.functional import linear
 from torch.overrides import TorchFunctionMode
 
 from dance.gan.config import RunConfig
-from dance.gan.losses import gradient_penalty, r1_penalty
-from dance.gan.network import Network
-from dance.gan.nodes import DNode
-from dance.gan.optimizers import Adam, BlockAdam, Optimizer, Rates, Sgd, decayed, is_sudden
-from dance.gan.simulation.computing import FEEDBACK, UPDATE
+from dance.gan.config.computing import FEEDBACK, UPDATE
+from dance.gan.models.losses import gradient_penalty, r1_penalty
+from dance.gan.nodes.network import Network
+from dance.gan.nodes.node import DNode
+from dance.gan.nodes.optimizers import Adam, BlockAdam, Optimizer, Rates, Sgd, decayed, is_sudden
 
 # What `--stack auto` stacks; convolutions, with weights of each node's own, were not tried.
 _STACKED = ("mlp",)

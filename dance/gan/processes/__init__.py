@@ -1,1 +1,0 @@
-"""The processes of a run: they share data, agree on settings, stop together and resume."""

@@ -1,1 +1,0 @@
-"""Many nodes in one process: their clocks, and networks that are computed together."""
