@@ -202,7 +202,7 @@ def test_experts_survive_kills_in_the_plan_and_at_the_end(tmp_path: Path) -> Non
     _supervise(partial(_gan, "experts"), tmp_path, faults)
     summary = json.loads((tmp_path / "run-0" / "summary.json").read_text())
     assert (summary["rounds"], summary["lost_nodes"]) == (ROUNDS, [])
-    assert not {"missing_experts", "outdated_experts"} & summary.keys()
+    _assert_as_undisturbed(tmp_path)
 
 
 def _members(node: int) -> Members:

@@ -223,9 +223,10 @@ def _common(
         bound = {saved for node, saved in enumerate(newest) if node not in d_nodes or node not in free}
         limit = min(bound or {max(newest)})
         some = not d_nodes or any(newest[node] == limit for node in d_nodes)
-        if limit == 0 or (len(bound) < 2 and some):
+        agreed = max(newest) <= limit
+        if limit == 0 or (agreed and some):
             return int(limit), newest
-        limit -= len(bound) < 2
+        limit -= agreed
 
 
 def _newest(own: Sequence[Path], gather: Gather) -> list[int]:

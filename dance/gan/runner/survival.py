@@ -20,7 +20,9 @@ from dance.gan.runner.regrouping import State, Undo, own_copy
 from dance.gan.runner.stopping import Stop
 
 _REPLACEMENTS = 3  # of a node's diverged model
-_RETURN_S = 60.0  # after its loss, for which the end of a run waits for a node with a model of its own
+_RETURN_S = (
+    60.0  # after its loss, for which the plan and the end of a run wait for a node with a model of its own
+)
 _POLL_S = 0.1
 
 
@@ -89,6 +91,7 @@ class Survival:
         self._check_group()
         algorithm, done = self.loop.algorithm, self.loop.done
         if algorithm.talks(done):
+            self.wait_for_lost()
             keep = partial(self._undo.keep, algorithm, done)
             if algorithm.waits_first:
                 self._exchange.meanwhile = keep  # it costs no time then
@@ -102,13 +105,13 @@ class Survival:
         self._busy = False
 
     def wait_for_lost(self) -> None:
-        """Gives nodes whose models would be missing from the result the time to be started again."""
+        """Gives nodes with models of their own the time to return, before messages that come only once."""
         lost = sorted(self._exchange.lost)
         until_s = self._lost_s + min(_RETURN_S, self._config.timeout / 2.0)
         if not (lost and self._config.spec.own_models and self.crew.node == HUB):
             return
         if (left_s := until_s - time.monotonic()) > 1.0:
-            say(f"waiting up to {left_s:.0f} s for node {', '.join(map(str, lost))} before the run ends")
+            say(f"waiting up to {left_s:.0f} s for node {', '.join(map(str, lost))}")
         while time.monotonic() < until_s and not self.loop.stop.asked:
             self._check_group()
             time.sleep(_POLL_S)
@@ -128,6 +131,7 @@ class Survival:
         """Lets all nodes go on before the same messages; those that join get a model."""
         loop, own, exchange = self.loop, self.crew.node, self._exchange
         if (reason := self.crew.lacks(roster)) is not None:
+            self.crew.check_end()
             raise RestartError(reason)
         before = exchange.lost
         exchange.continue_in(roster.group.process_group, roster.nodes, self.crew.num_nodes)
