@@ -109,10 +109,10 @@ class Experts(Algorithm):
         self._waiting.clear()
 
     def _train_until(self, node: int, rounds: int) -> None:
-        with self.network.computing(node, share=WHOLE):
-            for round_index in range(self.trained[node], rounds):
+        for round_index in range(self.trained[node], rounds):
+            with self.network.computing(node, share=WHOLE):
                 local_round(self.generators[node], self.discriminators[node], round_index)
-                self.trained[node] = round_index + 1
+            self.trained[node] = round_index + 1
 
     def admit(self, nodes: Collection[int]) -> None:
         """Tells nodes that join their part of the plan; one that has learned by another plan begins anew."""
