@@ -85,7 +85,7 @@ format:  ## rewrite sources in the project's format
 # The packages of the extra `docs`, without building dance again.
 docs: .venv/installed  ## build the manual into build/docs; fails on warnings
 	$(PIP) $$(sed -n 's/^docs = \[\(.*\)\]/\1/p' pyproject.toml | tr -d '",')
-	$(BIN)/sphinx-build -q -E -W -c docs -d build/doctrees . build/docs
+	$(BIN)/python -m sphinx -q -E -W -c docs -d build/doctrees . build/docs
 
 bench: .venv/installed  ## measure the kernels on this machine
 	$(BIN)/dance bench
