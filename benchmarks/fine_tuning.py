@@ -1,6 +1,6 @@
 """What each way of communicating keeps of DDP's gain when a pretrained language model is fine-tuned.
 
-    python -m benchmarks.fine_tuning              about five minutes on two cores; downloads distilgpt2
+    python -m benchmarks.fine_tuning              about ten minutes on two cores; downloads distilgpt2
 
 Two gloo ranks fine-tune the last block of distilgpt2 (7.1 million parameters) on texts that come with Python:
 one on its sources, one on its English manual. All ways use AdamW with the same schedule and batches. The five
@@ -36,8 +36,8 @@ LOCAL: dict[str, dict[str, Any]] = {
     "dance, 65 MB": {"every": 5, "codec": "eden:bits=2"},
     "dance, 4 MB": {"every": 8, "codec": "eden:bits=2", "low_rank": 48, "sync_codec": "eden:bits=1"},
 }
-# For each way the best of 0.001, 0.002 and 0.003 on seed 0.
-RATES = {DDP: 2e-3, POWERSGD: 2e-3, ALONE: 1e-3, "dance, 65 MB": 2e-3, "dance, 4 MB": 2e-3}
+# Chosen on seed 0, which is not reported (`--rates`); dance takes the rate of DDP.
+RATES = {DDP: 2e-3, POWERSGD: 1e-3, ALONE: 1e-3, "dance, 65 MB": 2e-3, "dance, 4 MB": 2e-3}
 _ONCE_CODECS = ("none", "eden:bits=4")  # the most that one message can use of 65 MB, and of 4 MB
 _BATCH, _LENGTH, _HELD_OUT, _TOKENS, _WARM_UP = 2, 64, 48, 4096, 8
 
