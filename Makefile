@@ -7,6 +7,10 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c const
 # The CUDA half has to compile wherever there is an nvcc for it, also beside a torch without CUDA.
 CUDA = $(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[2-9]|[2-9][0-9])'),ON,OFF)
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
+define BUILD_TOOLS
+@test -x $(BIN)/python || $(PYTHON) -m venv .venv
+$(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-readme
+endef
 
 .DEFAULT_GOAL := help
 .PHONY: always help demo test test-fast test-ptx test-least test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
@@ -22,13 +26,19 @@ help:  ## list the commands
 # The package in .venv, rebuilt when a native source changed. Without build isolation, so that rebuilds are incremental and
 # clang-tidy finds pybind11's headers.
 .venv/installed: $(NATIVE) .venv/modules
-	@test -x $(BIN)/python || $(PYTHON) -m venv .venv
-	$(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-readme
-	@echo "building dance: a minute or two"
+	$(BUILD_TOOLS)
+	@echo "building dance: a few minutes"
 	$(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA)
 	@touch $@
 
-demo: .venv/installed  ## train generators at four nodes, which send each once; pictures in runs/demo/
+# What the demo needs, and no more: no CUDA kernels and no tools.
+.venv/installed-for-demo: $(NATIVE) .venv/modules
+	$(BUILD_TOOLS)
+	@echo "building dance: a minute or two"
+	$(PIP) --no-build-isolation -e '.[gan]' --config-settings cmake.define.DANCE_CUDA=OFF
+	@touch $@
+
+demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train generators at four nodes, which send each once; pictures in runs/demo/
 	$(BIN)/dance train --algorithm experts --rounds 4000 --d-nodes 4 --d-learning-rate 2e-3 --out runs/demo
 
 test: .venv/installed  ## run the tests: 15 to 20 minutes on two cores

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import DTYPES
+from dance.distributed.group import group_and_state
 from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
 from dance.distributed.pieces import Pieces
 from dance.distributed.same import GroupGather, by_value, everyones
@@ -21,7 +22,8 @@ from dance.local_sgd.model import Survey, Tensors, TrackedModel
 
 _REMEDIES = {
     "round": "resume all ranks from the same checkpoint",
-    "start": "resume all ranks from the same checkpoint",
+    "start": "resume all ranks from the same checkpoint; if it was saved after an interrupted message, load "
+    "only the model, before you make LocalSGD",
     "step at the resume": "resume all ranks from the same checkpoint",
     "steps into the round": "call what saves or evaluates at all ranks, after the same step",
 }
@@ -75,7 +77,7 @@ def realign(
         "buffers": [*survey.buffers],
         "loaded": {present[name]: digest(each) for name, each in model.loaded.items() if name in present},
     }
-    device = next(iter(survey.parameters.values())).device
+    device = group_and_state(group)[1].device  # the CPU, unless the group has no gloo
     gather = GroupGather(group, device)
     given = everyones(own, gather) or [own]
     for name in position:
@@ -89,7 +91,7 @@ def realign(
     fresh = {name: values_of(survey.parameters[name]) for name in union("fresh")}
     tensors = [*fresh.values(), *(statistics[name] for name in union("buffers"))]
     unequal = differing([each for each in tensors if each.is_floating_point()], gather)
-    sent = sum(_average(each, group) for each in unequal)
+    sent = sum(_average(each, group, device) for each in unequal)
     # A frozen parameter that ranks change differently, such as a moving average, is averaged from now on.
     moving = {id(each) for each in unequal if str(each.dtype).removeprefix("torch.") in DTYPES}
     trains = {*union("trained"), *(name for name, each in fresh.items() if id(each) in moving)}
@@ -128,11 +130,11 @@ def _loaded_alike(digests: list[dict[str, int]], round_index: int) -> list[str]:
     return alike
 
 
-def _average(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> int:
+def _average(tensor: torch.Tensor, group: dist.ProcessGroup | None, device: torch.device) -> int:
     """Replaces each element by its mean over the ranks where it is finite; returns the bytes sent."""
     pieces, world, sent = Pieces([tensor]), dist.get_world_size(group), 0
     for span in pieces.spans():
-        values = pieces.gather(span, torch.promote_types(tensor.dtype, torch.float32))
+        values = pieces.gather(span, torch.promote_types(tensor.dtype, torch.float32)).to(device)
         finite = values.isfinite()
         total = torch.where(finite, values, 0.0)
         lacking = (~finite).any().to(torch.int32).reshape(1)
@@ -141,6 +143,6 @@ def _average(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> int:
         ranks = finite.to(torch.int32) if lacking.item() else torch.full_like(lacking, world)
         if lacking.item():
             dist.all_reduce(ranks, group=group)
-        pieces.scatter(span, torch.where(ranks > 0, total / ranks, values))
+        pieces.scatter(span, torch.where(ranks > 0, total / ranks, values).to(tensor.device))
         sent += total.nbytes + ranks.nbytes
     return 2 * (world - 1) * sent // world

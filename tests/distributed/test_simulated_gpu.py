@@ -20,6 +20,7 @@ import simulated_gpu
 import torch
 import torch.distributed as dist
 from processes import run_ranks
+from torch.utils._pytree import tree_map_only
 
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 1)  # not the device that is current at first
 CODECS = ("none", "int8", "topk:ratio=0.1", "powersgd:rank=2", "int4:rounding=stochastic")
@@ -85,19 +86,25 @@ def verbs(rank: int, device: torch.device, group: Any, codec: str) -> Found:
     return [each.cpu() for each in (*found, gathered, share, traded, y)]
 
 
-def local_sgd(rank: int, device: torch.device, group: Any, codec: str) -> Found:
-    """Parameters after four steps with an average in every second."""
+def local_sgd(rank: int, device: torch.device, group: Any, **options: Any) -> Found:
+    """The model after a run in which a layer is unfrozen, and which resumes from a snapshot on the CPU."""
     from dance.local_sgd import LocalSGD
 
     torch.manual_seed(rank)
-    model = torch.nn.Linear(40, 60).to(device)
-    local = LocalSGD(model, every=2, codec=codec, group=group)
-    for _ in range(4):
-        with torch.no_grad():
-            for each in model.parameters():
-                each.add_(torch.randn(each.shape).to(device))
+    model = torch.nn.Sequential(torch.nn.Linear(40, 60), torch.nn.BatchNorm1d(60).requires_grad_(False))
+    model.to(device)
+    local = LocalSGD(model, every=2, group=group, **options)
+    for step in range(7):
+        if step == 1:
+            model.requires_grad_(True)
+        if step == 5:
+            state = tree_map_only(torch.Tensor, torch.Tensor.cpu, local.state_dict())
+            local.load_state_dict(state)
+        for each in (*model.parameters(), model[1].running_mean):
+            each.detach().add_(0.01 * torch.randn(each.shape).to(device))
         local.step()
-    return [each.detach().clone().cpu() for each in model.parameters()]
+    local.sync()
+    return [each.detach().clone().cpu() for each in model.state_dict().values()]
 
 
 def chosen(rank: int, device: torch.device, group: Any) -> Found:
@@ -162,9 +169,18 @@ JOBS: dict[str, Callable[[int, torch.device, Any], Found]] = {
     **{f"ddp {codec}": partial(ddp, codec=codec) for codec in CODECS},
     "ddp with a bad gradient": bad_gradient,
     **{f"collectives {codec}": partial(verbs, codec=codec) for codec in ("none", "int8", "topk:ratio=0.1")},
-    **{f"local SGD {codec}": partial(local_sgd, codec=codec) for codec in ("none", "int8")},
+    **{
+        f"local SGD {options}{where}": partial(local_sgd, **options)
+        for options in (
+            {"codec": "none"},
+            {},
+            {"delay": 1},
+            {"delay": 1, "low_memory": True},
+            {"low_rank": 2},
+        )
+        for where in ("", " over the host")
+    },
     "collectives int8 over the host": partial(verbs, codec="int8"),
-    "local SGD int8 over the host": partial(local_sgd, codec="int8"),
     "codecs that a policy chooses": chosen,
     "fsdp": fsdp,
     "packets on two streams": packets,
