@@ -32,11 +32,12 @@ if TYPE_CHECKING:
 MODULE = "benchmarks.fine_tuning"
 MODEL = "distilbert/distilgpt2"
 DDP, POWERSGD, ALONE, ONCE = "DDP", "torch's PowerSGD hook, rank 4", "each rank alone", "alone, averaged once"
+_SHARED = {"every": 5, "codec": "eden:bits=2", "low_memory": True}
 LOCAL: dict[str, dict[str, Any]] = {
-    "dance, 65 MB": {"every": 5, "codec": "eden:bits=2"},
-    "dance, 4 MB": {"every": 8, "codec": "eden:bits=2", "low_rank": 48, "sync_codec": "eden:bits=1"},
+    "dance, 65 MB": {**_SHARED, "sync_codec": "eden:bits=4"},
+    "dance, 4 MB": {**_SHARED, "low_rank": 29, "sync_codec": "eden:bits=1"},
 }
-# Chosen on seed 0, which is not reported (`--rates`); dance takes the rate of DDP.
+# Rates and the settings above were chosen on seed 0, which is not reported; dance takes the rate of DDP.
 RATES = {DDP: 2e-3, POWERSGD: 1e-3, ALONE: 1e-3, "dance, 65 MB": 2e-3, "dance, 4 MB": 2e-3}
 _ONCE_CODECS = ("none", "eden:bits=4")  # the most that one message can use of 65 MB, and of 4 MB
 _BATCH, _LENGTH, _HELD_OUT, _TOKENS, _WARM_UP = 2, 64, 48, 4096, 8
@@ -202,9 +203,7 @@ def train(task: Task, way: str, rate: float, seed: int, steps: int) -> torch.nn.
         if local is not None:
             local.step()
     if local is not None:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "local_sgd: after sync")
-            local.sync()
+        local.sync()
     return block
 
 
