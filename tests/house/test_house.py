@@ -163,7 +163,7 @@ def test_what_documents_name_is_there(path: Path) -> None:
 
 
 def test_the_table_of_rooms_names_all_of_the_package() -> None:
-    _, _, rest = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## The rooms\n")
+    _, _, rest = (ROOT / "ARCHITECTURE.md").read_text().partition("\n## Layout\n")
     named = set(re.findall(r"\w+", rest.partition("\n## ")[0]))
     there = {path.stem for path in (ROOT / "dance").glob("[a-z]*") if path.is_dir() or path.suffix == ".py"}
     assert there - named == set()
