@@ -79,9 +79,6 @@ class ErrorFeedback(HasRankState):
             raise ValueError(f"ErrorFeedback: momentum needs float32 residuals, got {residual_dtype}")
         self.momentum = float(momentum)
         self.masking = masking
-        self.pays_at_once = (
-            True  # what is sent uncompressed takes the residuals along; otherwise it drops them
-        )
         self.undo = undo
         self._warmup = _warmup_codecs(self.codec, warmup, warmup_steps)
         self._warmup_steps = warmup_steps
@@ -104,7 +101,7 @@ class ErrorFeedback(HasRankState):
         return {**vars(self), **copies}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_empty": set(), "pays_at_once": True, **state})  # earlier versions had neither
+        vars(self).update({"_empty": set(), **state})  # earlier versions lacked it
 
     def codec_of(self, key: str | None = None) -> Codec:
         """Returns the codec of the next encode of ``key``: `codec`, or one of the warm-up."""

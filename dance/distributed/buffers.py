@@ -316,8 +316,6 @@ def add_residuals(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, x: torch.
     A residual is unchanged where x is not finite, and keeps the rounding error of a 16-bit x.
     """
     residual = Residual(feedback, keys, shapes, x.device)
-    if not feedback.pays_at_once:
-        residual.values.zero_()
     residual.correct_momentum(x)
     residual.mask_momentum((0, x.numel()), None)
     add_keeping_rounding_error(x, residual.values)

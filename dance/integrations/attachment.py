@@ -46,6 +46,11 @@ class Attachment:
             if name in inspect.signature(other).parameters:
                 remedy = "it is for gradients, so leave every out" if self.is_local else "it needs every=..."
             raise ValueError(f"attach: unknown option {name!r}; {remedy}")
+        if "members" in options:
+            raise ValueError(
+                "attach: a trainer's process group cannot lose a rank, so it takes no members; restart with "
+                "torchrun --max-restarts and resume from the last checkpoint"
+            )
         self._options = {**options, **({} if codec is None else {"codec": codec})}
         # Mistakes show now, not after the data has been prepared.
         if self.is_local:

@@ -54,9 +54,7 @@ class Averager:
     _low_memory = _folds = _owns_feedback = _skipped = _warned = False
     _low_rank: int | None = None
     _landed = 0  # messages so far
-    _resumed: tuple[int, int] | None = (
-        None  # digest of a loaded start, and its step, until ranks compare them
-    )
+    _resumed: tuple[int, int] | None = None  # digest and step of a loaded start, until ranks compare them
     _room: torch.Tensor | None = None  # for weights that are on their way
 
     def _make_start(self, values: Mapping[str, torch.Tensor]) -> None:

@@ -1,4 +1,4 @@
-"""`LocalSGD`: when ranks send, and what they save.
+"""`LocalSGD`: when ranks send.
 
 After H inner steps each rank sends its pseudo-gradient theta_start - theta, compressed. The mean over all
 ranks is the gradient of an outer optimizer, whose step every rank takes from theta_start. That is one
@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Mapping
-from copy import deepcopy
 from datetime import datetime, timedelta
 from typing import Any, Literal
 
@@ -17,17 +16,16 @@ import torch
 import torch.distributed as dist
 
 import dance.distributed as dd
-from dance.base.snapshot import HasRankState, check_group, check_place, rank_and_world, restored, with_whole
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.members import Members
-from dance.distributed.model_tensors import ModelTensors, Parameters, digest
+from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.same import GroupGather, check_same, codec_in_words, gather_nbytes
 from dance.local_sgd import checks
-from dance.local_sgd.averager import SAMPLE_NUMEL, Averager, as_codec
+from dance.local_sgd.averager import as_codec
 from dance.local_sgd.choice import Choice, candidates
-from dance.local_sgd.learning import SKETCH_NUMEL, Learning, as_list, from_list
+from dance.local_sgd.learning import SKETCH_NUMEL, Learning
 from dance.local_sgd.limits import (
     Limits,
     check_arguments,
@@ -37,16 +35,14 @@ from dance.local_sgd.limits import (
 )
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import TrackedModel
-from dance.local_sgd.outer import averaging, is_elementwise, rebind
+from dance.local_sgd.outer import averaging, is_elementwise
 from dance.local_sgd.replica import LocalReplica
-from dance.local_sgd.snapshot import VERSION, for_model, upgraded_message
-from dance.local_sgd.vectors import Spans, copy, count, even_parts, pieces_of, sample, whole_parts
+from dance.local_sgd.resumable import Resumable
+from dance.local_sgd.vectors import Spans, count, even_parts, pieces_of, sample, whole_parts
 from dance.plan import CHUNK_NUMEL
 
-_REMADE = ("_start_vector", "_room", "_parts")  # attributes that a copy makes anew
 
-
-class LocalSGD(Averager, HasRankState):
+class LocalSGD(Resumable):
     """Averages a model over the ranks of ``group`` every ``every`` steps.
 
     Example:
@@ -105,14 +101,8 @@ class LocalSGD(Averager, HasRankState):
 
     # Defaults, also for pickles of earlier versions.
     sync_codec: Any = None
-    _whole_tensors = False  # whether parts hold whole tensors, as in a run that began with version 0.2
-    _checked = _told_unsent = (
-        False  # whether the checks of the first step are done; that of `sync` has warned
-    )
-    _replica: LocalReplica | None = None  # with members
+    _told_unsent = _has_ddp = False  # whether these warnings were given
     _least, _wait_s = 1, 600.0  # nodes below which the others wait for more, and for how long
-    _resuming: checks.Resumed | None = None
-    _copied_nbytes = 0  # of tensors that the constructor had to copy
     _parts: tuple[Any, list[Spans]] = (None, [])  # what they were made for, and the spans of each
 
     def __init__(
@@ -163,7 +153,7 @@ class LocalSGD(Averager, HasRankState):
         settings |= {"steps": steps, "deadline": str(deadline is not None), "budget": budget}
         codecs = candidates(codec) if every == "auto" else ()
         self.round = self.bytes_sent = self.raw_bytes = self._since = 0
-        self._message: Message | None = None  # that is still on its way
+        self._message = None
         self._trained, self._group = set(), group
         if members is not None:
             self._replica = LocalReplica(self, members, settings)
@@ -180,7 +170,7 @@ class LocalSGD(Averager, HasRankState):
         self.outer_optimizer = self._make_outer(list(self._start.values()))
         if isinstance(self.codec, Codec):
             self._check_momentum(self.codec)
-        self._learning: Learning | None = None
+        self._learning = None
         if every == "auto":
             sizes, world = [each.numel() for each in self._start.values()], dist.get_world_size(group)
             sent = (
@@ -284,7 +274,7 @@ class LocalSGD(Averager, HasRankState):
         if self._checked:
             return
         self._checked, resuming, self._resuming = True, self._resuming, None
-        if not getattr(self, "_has_ddp", False):
+        if not self._has_ddp:
             self._has_ddp = checks.check_ddp(
                 checks.all_ddp_modules(), self._model.trained.values(), self._group
             )
@@ -297,10 +287,6 @@ class LocalSGD(Averager, HasRankState):
         """Returns whether one round moves all ranks to their mean, within what int8 loses."""
         fine = isinstance(self.codec, Codec) and self.codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
         return fine and not self._low_rank and not self._has_momentum()
-
-    def _sample_weights(self) -> torch.Tensor:
-        weights = self._model.weights()
-        return sample(pieces_of(weights, {k: (0, v.numel()) for k, v in weights.items()}), SAMPLE_NUMEL)
 
     def sync(self) -> None:
         """Ends the round now and makes the model equal at all ranks; all ranks call it.
@@ -337,8 +323,6 @@ class LocalSGD(Averager, HasRankState):
     def in_sync(self) -> bool:
         """Whether all ranks hold the same model, as after `sync`; the same at all ranks."""
         return not self._since and self._message is None and not (self._folds and self._folded)
-
-    _folded = False  # whether weights hold encoding errors
 
     def _synchronize(self, codec: Codec | None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
@@ -472,129 +456,3 @@ class LocalSGD(Averager, HasRankState):
         landed = not self._since and self._message is None
         if self.feedback is not None and landed and (self._skipped or applied):
             self.feedback.forget_step(applied)
-
-    def state_dict(self) -> dict[str, Any]:
-        """Returns a snapshot of this rank: counters, start of the round, outer optimizer and residuals.
-
-        The module, the inner optimizer and a policy have their own. Residuals differ between ranks, so every
-        rank saves its own snapshot, or all call `full_state_dict`. Waits for the message on its way.
-        """
-        if self._resuming is None:
-            weights = {"digests": self._digests(), "sample": self._sample_weights()}
-        else:  # no step was taken since a snapshot was loaded
-            weights = {"digests": dict(self._resuming.saved), "sample": self._resuming.saved_sample.clone()}
-        if self._replica is not None:
-            self._replica.wait()
-        state = {
-            "version": VERSION,
-            "message": None if self._message is None else self._message.state_dict(),  # first: it waits
-            "round": self.round,
-            "since": self._since,
-            "landed": self._landed,
-            "trained": sorted(self._trained),
-            "frozen": [*self._model.frozen],
-            "bytes_sent": self.bytes_sent,
-            "raw_bytes": self.raw_bytes,
-            "start": {name: start.clone() for name, start in self._start.items()},
-            "origin": self._origin.clone(),
-            "weights": weights,
-            "whole_tensors": self._whole_tensors,
-            "folded": self._folded,
-            "outer_optimizer": deepcopy(self.outer_optimizer.state_dict()),
-            "rank": dist.get_rank(self._group),
-            "world": dist.get_world_size(self._group),
-            "feedback": None if self.feedback is None else restored(self.feedback.state_dict()),
-        }
-        if self._learning is not None:
-            used = Choice(codec=to_codec(self.codec), every=self.every, delay=self.delay)
-            state["learning"] = {**self._learning.state_dict(), "used": as_list(used)}
-        return with_whole(state)
-
-    def _digests(self) -> dict[str, int]:
-        return {name: digest(each) for name, each in self._model.weights().items()}
-
-    def _state_group(self) -> dist.ProcessGroup | None:
-        return self._group
-
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads a snapshot. With those of module and inner optimizer the run continues with equal bits.
-
-        Limits given to the constructor override those of the snapshot. The first step warns if the module
-        does not hold this rank's weights, and the first message raises ValueError if ranks have loaded
-        different rounds.
-
-        Raises:
-            ValueError: With nothing changed, for other parameters, for residuals of another rank or world
-                size (see `reshard`), and for residuals without feedback.
-        """
-        if self._replica is not None:
-            state = self._replica.placed(state)
-        model = self._model
-        model.survey(buffers=False)  # finds tensors that were loaded with assign=True
-        state, trained = for_model(state, model, rank_and_world(self._group))
-        if self.feedback is None and state["feedback"] is not None:
-            raise ValueError(
-                "local_sgd: the state holds residuals; pass feedback=True and low_memory=False, or drop "
-                "state['feedback']"
-            )
-        if self._message is not None:
-            self._message.wait()  # its residuals must not change any more
-        if self.feedback is not None and state["feedback"] is not None:
-            saved, here = (state["rank"], state["world"]), rank_and_world(self._group)
-            check_place(saved, here, "local_sgd", "dance.local_sgd.reshard")
-            self.feedback.load_state_dict(state["feedback"])
-        with self._inference_mode():
-            if trained.keys() != model.trained.keys():  # layers were unfrozen, before or after it was saved
-                model.retrack(trained)
-                self._make_start(state["start"])
-                rebind(self.outer_optimizer, {}, self._start)
-            copy(self._start, state["start"])
-            self.outer_optimizer.load_state_dict(state["outer_optimizer"])
-            self._load_message(state.get("message"))
-        self.round, self._since = int(state["round"]), int(state["since"])
-        self._landed = int(state.get("landed", self.round))
-        self._trained = set(state.get("trained", ()))
-        self.bytes_sent, self.raw_bytes = (
-            int(state["bytes_sent"]) + self._copied_nbytes,
-            int(state["raw_bytes"]),
-        )
-        self._origin = state["origin"].cpu() if "origin" in state else self._sample(self._start_vector)
-        self._whole_tensors, self._folded = state.get("whole_tensors", True), state.get("folded", False)
-        self._resumed = digest(self._start_vector.values), self._since
-        weights = state.get("weights") or {"digests": {}, "sample": self._origin}
-        self._resuming = checks.Resumed(
-            weights["digests"], weights["sample"].cpu(), self._digests(), self._sample_weights()
-        )
-        self._checked, model.loaded = False, {}
-        if self._learning is not None and "learning" in state:
-            self._learning.load_state_dict(state["learning"])
-            self._learning.sent += self._copied_nbytes
-            used = from_list(state["learning"]["used"])
-            self.codec, self.every, self.delay = used.codec, used.every, used.delay
-        self._copied_nbytes = 0
-
-    def _load_message(self, state: Mapping[str, Any] | None) -> None:
-        if state is not None and "spans" not in state["sent"]:
-            state = upgraded_message(state, self._rule, self.feedback)
-        self._message = None if state is None else Message.of(state, self._update())
-        if state is not None and self.feedback is not None:
-            self.feedback.begin_step()
-
-    def __getstate__(self) -> dict[str, Any]:
-        check_group(self._group, "local_sgd")
-        message = None if self._message is None else self._message.state_dict()
-        rest = {name: value for name, value in vars(self).items() if name not in _REMADE}
-        start = {name: each.clone() for name, each in self._start.items()}
-        outer = deepcopy(self.outer_optimizer.state_dict())
-        return {**rest, "_start": start, "outer_optimizer": outer, "_message": message}
-
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update({name: value for name, value in state.items() if name not in _REMADE})
-        if isinstance(state["_model"], ModelTensors):  # of version 0.2, which did not keep the module
-            self._model = TrackedModel((), state["_model"], vars(self).pop("_buffers"))
-            self._whole_tensors = self._checked = True
-        self._make_start(state["_start"])
-        self._origin = state.get("_origin", self._origin)
-        self.outer_optimizer = self._make_outer(list(self._start.values()))
-        self.outer_optimizer.load_state_dict(state["outer_optimizer"])
-        self._load_message(state["_message"])

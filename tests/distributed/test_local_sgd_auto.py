@@ -154,11 +154,33 @@ def change_in_the_air(rank: int) -> Any:
     return learned.numpy(), tensor.numpy(), local.feedback.residual("a").numpy()
 
 
+def other_limits(rank: int) -> Any:
+    """A run that has reached its limits is resumed with others: its further steps, bytes and codecs."""
+    first = Run(rank, codec="auto", deadline=100, budget="1 MB a minute").go(1000)
+    first.local.sync()
+    state, found = first.local.state_dict(), []
+    for options in (
+        {"deadline": 200},
+        {"steps": first.steps + 50},
+        {"budget": "20 kB a minute", "deadline": 300},
+    ):
+        run = Run(rank, codec="int8", **options)
+        for name, each in first.tensors.items():
+            run.tensors[name].copy_(each)
+        run.local.load_state_dict(state)
+        run.go(1000).local.sync()
+        found.append(
+            (run.steps, run.local.bytes_sent - first.local.bytes_sent, {each[0] for each in run.seen})
+        )
+    return found, first.local.state_dict()["learning"]["work_s"][1]
+
+
 JOBS: dict[str, Callable[[int], Any]] = {
     "alike": choose_alike,
     "bytes": within_bytes,
     "time": within_time,
     "resume": resume,
+    "limits": other_limits,
     "air": change_in_the_air,
 }
 
@@ -181,6 +203,22 @@ def test_a_run_ends_at_its_deadline() -> None:
     seconds, known = first
     assert 0.97 * 600 <= seconds <= 1.03 * 600
     assert known == 100
+
+
+def test_limits_given_now_override_those_of_a_snapshot() -> None:
+    for answers in ran(2):
+        (night, steps, budget), _ = answers["limits"]
+        assert 0.97 * 200 <= night[0] <= 200
+        assert steps[0] == 50
+        assert budget[1] <= 1.03 * 20_000 * 300 / 60
+        assert night[2] == steps[2] == budget[2] == {"int8:block=256"}
+
+
+def test_the_arithmetic_of_a_round_counts_as_its_cost() -> None:
+    assert all(answers["limits"][1] > 0.0 for answers in ran(2))
+    free, costly = (at(1e6, step_s=1.0, steps=100, work_s=work_s) for work_s in (0.0, 2e-7))  # 2 s a round
+    assert waiting(Choice(codec=CODECS[0], every=8, delay=2), costly) >= 2.0 / 8
+    assert choose(CODECS, free).every == 1 < choose(CODECS, costly).every
 
 
 def test_a_resumed_run_has_the_same_bits() -> None:

@@ -362,6 +362,7 @@ def test_the_muon_recipe_finds_the_inner_matrices() -> None:
         ({"delay": 5}, "'delay'; it needs every="),
         ({"every": 20, "rules": {}}, "leave every out"),
         ({"every": 20, "dely": 5}, "there are delay"),
+        ({"every": 20, "members": None}, "torchrun --max-restarts"),
         ({"every": 0}, "at least 1"),
         ({"every": 20, "codec": "int9"}, "int9"),
         ({"codec": "int9"}, "int9"),
