@@ -75,6 +75,7 @@ METHODS = {
     "ErrorFeedback": "encode, residual, velocity, begin_step, forget_step, state_dict, load_state_dict",
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, {STATE}",
+    "LocalSGD": f"step, sync, done, in_sync, members, nodes, close, rejoin, {STATE}",
     "Compression": f"detach, {STATE}",
 }
 
