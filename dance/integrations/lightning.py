@@ -57,12 +57,14 @@ class _Hooks:
         strategy._ddp_kwargs["init_sync"] = False
 
         @around(trainer, "save_checkpoint")
-        def save(former: Callable[..., Any], filepath: Any, weights_only: Any = None, **options: Any) -> None:
+        def save(
+            former: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **options: Any
+        ) -> None:
             attachment.sync()
             if attachment.states and not weights_only:
                 own = attachment._own_state(trainer.optimizers, _scaler(trainer))
                 strategy.checkpoint_io.save_checkpoint(own, _own_file(filepath, trainer))
-            former(filepath, weights_only, **options)
+            former(filepath, weights_only, *args, **options)
 
         @around(strategy, "remove_checkpoint")
         def remove(former: Callable[..., Any], filepath: Any) -> None:

@@ -27,7 +27,7 @@ def matrices(spans: Spans, tensors: Mapping[str, torch.Tensor], rank: int) -> It
     Yields each with the length of its rows, or with 0. A tensor of shape (n, ...) is a matrix of n rows.
     """
     for name, (start, stop) in spans.items():
-        columns = math.prod(tensors[name].shape[1:])
+        columns = max(1, math.prod(tensors[name].shape[1:]))
         first, last = -(-start // columns), stop // columns
         most = min(_MATRIX_NUMEL // columns, CHUNK_NUMEL // rank - columns)  # the factors are one packet
         count = -(-(last - first) // most) if most > 0 and last > first else 0

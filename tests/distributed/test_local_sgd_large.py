@@ -43,7 +43,7 @@ def weights() -> dict[str, torch.Tensor]:
     chance = torch.Generator().manual_seed(0)
     rand = partial(torch.rand, generator=chance)
     convolution = rand(64, 50, 3, 3).to(memory_format=torch.channels_last)
-    return {"a": rand(1100, 1000), "b": rand(7), "c": rand(601, 900).T, "d": convolution, "e": rand(0)}
+    return {"a": rand(1100, 1000), "b": rand(7), "c": rand(601, 900).T, "d": convolution, "e": rand(3, 0)}
 
 
 def change(rank: int, like: torch.Tensor) -> torch.Tensor:
