@@ -59,13 +59,14 @@ def sparse_rounds(rank: int) -> tuple[list[Any], int]:
     """Two rounds of local SGD without a decay: what they change, where ranks have moved by their rows."""
     weight = torch.zeros(NUMEL)
     local = LocalSGD({"w": weight}, every=1, codec=SPARSE, decay=1.0)
-    changed = []
+    changed, sent = [], dd.stats()["bytes_sent"]
     for step in range(2):
         before = weight.clone()
         weight -= row(rank, step)
         local.step()
         changed.append((before - weight).numpy())
-    return changed, local.bytes_sent
+    notes = 2 * 64 * (torch.distributed.get_world_size() - 1)  # the simulator counts only the packets
+    return changed, dd.stats()["bytes_sent"] - sent - notes
 
 
 ran = partial(run_once, work)
