@@ -1,6 +1,6 @@
 """Steps a second of examples/trainer_gpt2.py over a shaped link, against DDP and a single rank; needs root.
 
-    python -m benchmarks.trainer_link             about ten minutes on two cores; downloads distilgpt2
+    python -m benchmarks.trainer_link             about seven minutes on two cores; downloads distilgpt2
 
 The example runs as it is, with one thread at each rank. Its time is the trainer's own, from the first step to
 the last average; bytes are what the link's device has sent at rank 0, the start and TCP's headers included.
@@ -33,11 +33,11 @@ class Config:
 
     link: str = "100mbit"
     """Rate of each rank's link in both directions."""
-    steps: int = 100
+    steps: int = 60
     """Optimizer steps, each on 256 tokens a rank."""
     ddp_steps: int = 2
     """Those of DDP, which take half a minute each."""
-    turns: int = 2
+    turns: int = 1
     """How often one rank and local SGD take their turns."""
     out: Path = RESULTS / "trainer_link.json"
     """Where results go; the table is written beside it."""
