@@ -12,7 +12,10 @@ uv pip install --quiet --python "$folder/venv/bin/python" --only-binary :all: --
   --override "$folder/without" --extra gan --requirements pyproject.toml
 # Everything else, dance itself among it, comes from the environment that tests always run in.
 rest=$("$PYTHON" -c 'import sysconfig; print(sysconfig.get_path("purelib"))')
-echo "import site; site.addsitedir('$rest')" > "$(echo "$folder"/venv/lib/python*/site-packages)/rest.pth"
+# But not transformers: torchmetrics imports it where it is installed, and it needs newer versions than these.
+mkdir "$folder/rest"
+find "$rest" -mindepth 1 -maxdepth 1 ! -name 'transformers*' -exec ln -s -t "$folder/rest" {} +
+echo "import site; site.addsitedir('$folder/rest')" > "$(echo "$folder"/venv/lib/python*/site-packages)/rest.pth"
 
 least="$folder/venv/bin/python"
 uv pip list --quiet --python "$least" | grep -E '^(numpy|tyro|rich|shtab|torchmetrics|scikit-learn|safetensors|pillow|matplotlib|pooch|filelock) '
