@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, ClassVar, Literal
+from typing import Any, Literal
 
 from dance.base.launch import INTERRUPTED
 from dance.base.write_text import file_name, in_shell, visible
@@ -53,7 +53,7 @@ class PlanConfig:
     """The settings of the run."""
 
     # Help and completion leave out what a plan does not hold.
-    unused: ClassVar = tuple({field.name for field in fields(RunConfig)} - {*BY_HAND, "out"})
+    unused = tuple({field.name for field in fields(RunConfig)} - {*BY_HAND, "out"})
 
 
 def _plan(arguments: list[str]) -> int:

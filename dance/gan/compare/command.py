@@ -8,7 +8,6 @@ import uuid
 from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import ClassVar
 
 from dance.base.files import claimed
 from dance.base.write_text import in_terminal, print_whole, visible
@@ -71,7 +70,7 @@ class CompareConfig:
     run: RunConfig = field(default_factory=RunConfig)
     """The settings of every run."""
 
-    unused: ClassVar = ("algorithm", "seed", "resume")  # of the run, which help and completion leave out
+    unused = ("algorithm", "seed", "resume")  # of the run, which help and completion leave out
 
 
 def compare(config: CompareConfig, words: Sequence[str]) -> bool:
