@@ -41,7 +41,7 @@ help:  ## list the commands
 demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train generators at four nodes, which send each once; pictures in runs/demo/
 	$(BIN)/dance train --algorithm experts --rounds 4000 --d-nodes 4 --d-learning-rate 2e-3 --out runs/demo
 
-test: .venv/installed  ## run the tests: 15 to 20 minutes on two cores
+test: .venv/installed  ## run the tests: 20 to 25 minutes on two cores
 # What failed beside others runs once more alone: two cores full of processes exceed gloo's time to connect.
 	$(BIN)/python -m pytest -n auto --dist loadfile --no-loadscope-reorder -m "not shaped" || \
 	  $(BIN)/python -m pytest --last-failed --last-failed-no-failures none -m "not shaped"

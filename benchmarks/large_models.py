@@ -1,6 +1,6 @@
 """Memory and CPU time that the DDP hook and local SGD add to training a model of distilgpt2's shape.
 
-    python -m benchmarks.large_models                                   about four minutes
+    python -m benchmarks.large_models                                   about three minutes
     python -m benchmarks.large_models --scale 10 --dtype bfloat16 --no-trains --ways 'local SGD'     needs 18
     GB
 
