@@ -8,9 +8,10 @@ from the sum of the inputs, and another algorithm, codec, grouping or world size
 
 from __future__ import annotations
 
+import copy
 import math
 import time
-from collections.abc import Hashable, Sequence
+from collections.abc import Callable, Hashable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
 from weakref import WeakKeyDictionary
@@ -267,6 +268,14 @@ class Residual:
         if start is None and (feedback.drops or self._former):
             start = self.values
         self._sample = None if start is None else _sample(start).float().clone()
+
+    def part(self, take: Callable[[torch.Tensor], torch.Tensor]) -> Residual:
+        """Returns the residual of the elements that ``take`` picks from a vector; it drops no spikes."""
+        part = copy.copy(self)
+        part.values, part._sample = take(self.values), None
+        if self.momentum:
+            part.velocity = take(self.velocity)
+        return part
 
     def correct_momentum(self, x: torch.Tensor) -> None:
         """Corrects the momentum of ``x`` (Lin et al. 2018), before it is encoded."""

@@ -70,7 +70,8 @@ class WireCall:
 
     def __init__(self, wire: Wire, call: CallId, stats: CallStats, nonfinite: str) -> None:
         self._wire = wire
-        self._stats = stats
+        self._stats = self.stats = stats
+        self._call = call
         self._raises_nonfinite = nonfinite == "raise"
         self._name = call.collective
         self.mean = call.mean
@@ -104,6 +105,10 @@ class WireCall:
         self.decode_s: list[float] = []
         self._check_s: list[float] = []  # checks of received packets
         self._begin_window()
+
+    def over(self, wire: Wire) -> WireCall:
+        """Returns the same call over another wire, with the same statistics; it raises no NonFiniteError."""
+        return WireCall(wire, self._call, self.stats, "zero")
 
     def _begin_window(self) -> None:
         self._wire.receiving.reset()
