@@ -13,7 +13,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-rea
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-ptx test-least test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-all test-ptx test-least test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -41,14 +41,19 @@ help:  ## list the commands
 demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train generators at four nodes, which send each once; pictures in runs/demo/
 	$(BIN)/dance train --algorithm experts --rounds 4000 --d-nodes 4 --d-learning-rate 2e-3 --out runs/demo
 
-test: .venv/installed  ## run the tests: 20 to 25 minutes on two cores
-# What failed beside others runs once more alone: two cores full of processes exceed gloo's time to connect.
-	$(BIN)/python -m pytest -n auto --dist loadfile --no-loadscope-reorder -m "not shaped" || \
-	  $(BIN)/python -m pytest --last-failed --last-failed-no-failures none -m "not shaped"
-	$(BIN)/python -m pytest -m shaped
+# Each worker has a core, so more threads would only spin; and the many processes of tests share compiled modules.
+PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest
+PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 
-test-fast: .venv/installed  ## the tests that start no process, with a few cases of each: about a minute
-	$(BIN)/python -m pytest -n auto --fast
+test: .venv/installed  ## the tests but for the slow ones: 12 minutes on two cores
+	$(PYTEST) $(PARALLEL) -m "not slow and not shaped"
+
+test-fast: .venv/installed  ## the quick tests that start no process, with four cases of each: 90 seconds
+	$(PYTEST) $(PARALLEL) -m "not (processes or medium or slow or shaped)" --cases 4
+
+test-all: test  ## all tests: also the slow ones, and as root those that measure shaped links, alone
+	$(PYTEST) $(PARALLEL) -m "slow and not shaped"
+	$(PYTEST) -m shaped
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the

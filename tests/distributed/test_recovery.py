@@ -25,7 +25,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import HANGS_S, forkserver
+from processes import HANGS_S, dump_stacks, forkserver, prepare
 
 import dance
 from dance.distributed.members import Members
@@ -36,6 +36,8 @@ from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import resolve
 from dance.gan.runner.survival import Survival
 from dance.local_sgd import LocalSGD
+
+pytestmark = pytest.mark.processes
 
 NODES = 3
 STAGE = 20  # rounds with one fault, after which the others wait for a node that is still away
@@ -96,7 +98,7 @@ def _node(work: Callable[..., None], folder: Path, port: int, node: int, faults:
         os.dup2(log, stream.fileno())
     os.environ |= {"RANK": str(node), "WORLD_SIZE": str(NODES), "GLOO_SOCKET_IFNAME": "lo"}
     os.environ |= {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(port)}
-    torch.set_num_threads(1)
+    prepare()
     work(folder, node, partial(_before_round, folder, faults))
 
 
@@ -121,7 +123,9 @@ def _supervise(work: Callable[..., None], folder: Path, faults: Sequence[Fault])
         try:
             while (codes := [each.exitcode for each in processes]) != [0] * NODES:
                 assert {*codes} <= {None, 0, -signal.SIGKILL}, f"{faults}\n{printed()}"
-                assert time.monotonic() < deadline_s, f"{faults}\n{printed()}"
+                if time.monotonic() > deadline_s:
+                    dump_stacks(processes)
+                    raise AssertionError(f"no end after {faults}\n{printed()}")
                 for node, code in enumerate(codes):
                     if code == -signal.SIGKILL:
                         processes[node] = start(node)

@@ -23,6 +23,8 @@ from dance.gan.models import NetShape
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
 SMALL = (
     "--layout",
     "model-parallel",

@@ -12,6 +12,7 @@ from pathlib import Path
 import cases
 import pytest
 import reference
+import tiers
 
 from dance import codecs
 from dance.codecs import _native
@@ -175,6 +176,17 @@ def test_tests_that_documents_name_are_there(path: Path) -> None:
         assert (ROOT / file).exists(), f"{path.name}: {file} is not there"
         tests = re.findall(r"^def (test_\w+)", (ROOT / file).read_text(), re.MULTILINE)
         assert not word or any(word in test for test in tests), f"{path.name}: {file} has no test {word!r}"
+
+
+def test_the_table_of_tiers_names_tests_that_are_there() -> None:
+    ids = [
+        f"{path.parent.name}/{path.name}::{name}"
+        for path in ROOT.glob("tests/*/test_*.py")
+        for name in re.findall(r"^def (test_\w+)", path.read_text(), re.MULTILINE)
+    ]
+    assert tiers.TABLE.keys() == {"processes", "medium", "slow"}
+    for beginnings in tiers.TABLE.values():
+        assert [each for each in beginnings if not any(name.startswith(each) for name in ids)] == []
 
 
 # ---- importing

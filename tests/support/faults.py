@@ -10,7 +10,7 @@ from contextlib import contextmanager
 from multiprocessing.connection import Connection
 from typing import Any
 
-from processes import HANGS_S, forkserver
+from processes import HANGS_S, dump_stacks, forkserver, prepare
 
 
 class Nodes:
@@ -42,7 +42,9 @@ class Nodes:
         """The next answer of each node."""
         answers = []
         for node in nodes:
-            assert self._pipes[node].poll(HANGS_S), f"no answer from node {node}"
+            if not self._pipes[node].poll(HANGS_S):
+                dump_stacks([*self._processes.values()])
+                raise AssertionError(f"no answer from node {node}; the stacks of all nodes are in stderr")
             answer, error = self._pipes[node].recv()
             assert error is None, f"node {node}:\n{error}"
             answers.append(answer)
@@ -73,9 +75,7 @@ def nodes(function: Callable[..., Any], *first: int) -> Iterator[Nodes]:
 
 
 def _run(function: Callable[..., Any], port: int, node: int, pipe: Connection) -> None:
-    import torch
-
-    torch.set_num_threads(1)
+    prepare()
     try:
         function(port, node, lambda value: pipe.send((value, None)), pipe.recv)
     except BaseException:

@@ -2,21 +2,33 @@
 
 from __future__ import annotations
 
+import faulthandler
+import gc
 import multiprocessing
-import queue
+import os
+import pickle
+import signal
 import subprocess
 import tempfile
 import time
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
+from contextlib import suppress
 from datetime import timedelta
 from functools import cache
+from multiprocessing.connection import Connection, wait
 from multiprocessing.context import ForkServerContext
 from pathlib import Path
 from typing import Any
 
-# Only what hangs takes so long, on any machine.
-HANGS_S = 900.0
+# Only a test that hangs takes so long. Set the variable on an overloaded machine, or for a debugger.
+HANGS_S = float(os.environ.get("DANCE_HANGS_S", "180"))
+# Imported once for all ranks. DistributedDataParallel and optimizers import torch._dynamo: 2 s a process.
+_PRELOADED = ["pytest", "torch._dynamo", "dance.ddp", "dance.elastic", "dance.gossip", "dance.local_sgd"]
+multiprocessing.set_forkserver_preload(_PRELOADED)
+
+unmarked = ""
+"""The running test, if it lacks the marker `processes`; conftest.py sets it."""
 
 
 def wait_for(happened: Callable[[], bool], *processes: subprocess.Popen[Any]) -> None:
@@ -40,47 +52,86 @@ def impatient_group(seconds: float) -> Any:
 
 def forkserver() -> ForkServerContext:
     """The context of all processes of tests, which are forked from one that has imported torch."""
+    assert not unmarked, f"{unmarked} starts processes: give it @pytest.mark.processes"
     context = multiprocessing.get_context("forkserver")
     assert isinstance(context, ForkServerContext)
-    # DistributedDataParallel imports torch._dynamo when it is first made: 2 s a process.
-    context.set_forkserver_preload(["torch.distributed", "torch._dynamo", "dance.gossip", "dance.ddp"])
     return context
+
+
+def prepare(stacks: Path | None = None) -> None:
+    """Begins a forked process: one thread, and its stacks in a file, or stderr, at a crash and at SIGUSR1."""
+    import torch
+
+    gc.freeze()  # a collection would copy every page of the fork server
+    torch.set_num_threads(1)
+    file = 2 if stacks is None else os.open(stacks, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    faulthandler.enable(file)
+    faulthandler.register(signal.SIGUSR1, file)
+
+
+def dump_stacks(processes: Sequence[Any]) -> None:
+    """Makes the living ones of processes that have called `prepare` write their stacks."""
+    for process in processes:
+        if process.is_alive():
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.SIGUSR1)
+            time.sleep(0.5)
 
 
 def run_ranks(function: Callable[..., Any], world_size: int, *args: Any) -> list[Any]:
     """Returns what ``function(rank, *args)`` returns at each rank; it must be importable by name.
 
-    A failure at any rank fails the test with that rank's traceback.
+    An exception or a crash at any rank fails the test at once, with that rank's traceback. After HANGS_S it
+    fails with the stacks of all ranks.
     """
     context = forkserver()
-    results: Any = context.Queue()
-    with tempfile.TemporaryDirectory() as folder:
-        workers = [
-            context.Process(
-                target=_work, args=(function, rank, world_size, str(Path(folder) / "store"), results, args)
-            )
-            for rank in range(world_size)
-        ]
+    workers, pipes = [], []
+    with tempfile.TemporaryDirectory() as name:
+        folder = Path(name)
         try:
-            for worker in workers:
+            for rank in range(world_size):
+                here, there = context.Pipe(duplex=False)
+                worker = context.Process(target=_work, args=(function, rank, world_size, folder, there, args))
                 worker.start()
-            answers = {}
-            for _ in workers:
-                try:
-                    rank, result, error = results.get(timeout=HANGS_S)
-                except queue.Empty:
-                    codes = [worker.exitcode for worker in workers]
-                    raise AssertionError(f"no answer in {HANGS_S} s; exit codes {codes}") from None
-                assert error is None, f"rank {rank}:\n{error}"
-                answers[rank] = result
+                there.close()
+                workers.append(worker)
+                pipes.append(here)
+            answers = _answers(workers, pipes, folder)
             for worker in workers:
-                worker.join(timeout=HANGS_S)
+                worker.join(HANGS_S)
         finally:
-            for worker in workers:
-                if worker.is_alive():
-                    worker.kill()
-                    worker.join()
-    return [answers[rank] for rank in range(world_size)]
+            for worker, pipe in zip(workers, pipes, strict=True):
+                worker.kill()
+                worker.join()
+                pipe.close()
+    return answers
+
+
+def _answers(workers: Sequence[Any], pipes: Sequence[Connection], folder: Path) -> list[Any]:
+    def stacks(*ranks: int) -> str:
+        paths = {rank: folder / f"stacks-{rank}" for rank in ranks}
+        return "".join(f"\nrank {rank}:\n{path.read_text()}" for rank, path in paths.items() if path.exists())
+
+    answers: dict[int, Any] = {}
+    deadline_s = time.monotonic() + HANGS_S
+    while silent := [rank for rank in range(len(workers)) if rank not in answers]:
+        handles = [each for rank in silent for each in (pipes[rank], workers[rank].sentinel)]
+        if not (ready := wait(handles, deadline_s - time.monotonic())):
+            dump_stacks(workers)
+            raise AssertionError(f"no answer from ranks {silent} in {HANGS_S:g} s{stacks(*silent)}")
+        errors = []
+        for rank in (rank for rank in silent if {pipes[rank], workers[rank].sentinel} & {*ready}):
+            with suppress(EOFError, OSError):
+                if pipes[rank].poll():
+                    answers[rank], error = pickle.loads(pipes[rank].recv_bytes())
+                    errors += [f"rank {rank}:\n{error}"] if error else []
+            if rank not in answers:  # a crash is the cause of its peers' errors
+                workers[rank].join(HANGS_S)
+                raise AssertionError(
+                    f"rank {rank} ended with exit code {workers[rank].exitcode}{stacks(rank)}"
+                )
+        assert not errors, "\n".join(errors)
+    return [answers[rank] for rank in range(len(workers))]
 
 
 def run_once(function: Callable[[int, int], Any], world_size: int) -> list[Any]:
@@ -103,26 +154,26 @@ def _ran(function: Callable[[int, int], Any], world_size: int) -> list[Any] | As
 
 
 def _work(
-    function: Callable[..., Any], rank: int, world_size: int, store: str, results: Any, args: tuple[Any, ...]
+    function: Callable[..., Any], rank: int, world_size: int, folder: Path, pipe: Connection, args: Any
 ) -> None:
-    import torch
     import torch.distributed as dist
 
     import dance
 
     try:
-        torch.set_num_threads(1)
+        prepare(folder / f"stacks-{rank}")
         dance.set_num_threads(1)
         dist.init_process_group(
             "gloo",
-            init_method=f"file://{store}",
+            init_method=f"file://{folder}/store",
             rank=rank,
             world_size=world_size,
-            timeout=timedelta(seconds=HANGS_S),
+            timeout=timedelta(seconds=2 * HANGS_S),
         )
-        results.put((rank, function(rank, *args), None))
+        # By value: torch would share the memory of tensors, which ends with this process.
+        pipe.send_bytes(pickle.dumps((function(rank, *args), None)))
     except BaseException:
-        results.put((rank, None, traceback.format_exc()))
+        pipe.send_bytes(pickle.dumps((None, traceback.format_exc())))
     finally:
         if dist.is_initialized():
             dist.destroy_process_group()

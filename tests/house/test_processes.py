@@ -1,0 +1,49 @@
+"""`run_ranks` reports a rank that fails, crashes or hangs, and says where."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+
+import processes
+import pytest
+from processes import run_ranks
+
+pytestmark = pytest.mark.processes
+
+
+def _rank_1_ends(rank: int, how: str) -> object:
+    if rank == 0 or how == "hangs":
+        threading.Event().wait()
+    if how == "crashes":
+        os.kill(os.getpid(), signal.SIGSEGV)
+    if how == "exits":
+        os._exit(0)
+    return threading.Lock() if how == "returns a lock" else 1 / 0
+
+
+@pytest.mark.parametrize(
+    ("how", "message"),
+    [
+        ("raises", "rank 1:.*ZeroDivisionError"),
+        ("crashes", "rank 1 ended with exit code -11.*in _rank_1_ends"),
+        ("exits", "rank 1 ended with exit code 0"),
+        ("returns a lock", "rank 1:.*cannot pickle"),
+    ],
+)
+def test_a_failure_is_reported_while_another_rank_waits(how: str, message: str) -> None:
+    with pytest.raises(AssertionError, match=f"(?s){message}"):
+        run_ranks(_rank_1_ends, 2, how)
+
+
+def test_ranks_that_hang_show_their_stacks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processes, "HANGS_S", 3.0)
+    with pytest.raises(AssertionError, match=r"(?s)no answer from ranks \[0\] in 3 s.*in _work"):
+        run_ranks(_rank_1_ends, 1, "hangs")
+
+
+def test_a_test_without_the_marker_starts_no_rank(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(processes, "unmarked", "test_x")
+    with pytest.raises(AssertionError, match="test_x starts processes"):
+        run_ranks(_rank_1_ends, 1, "raises")
