@@ -20,8 +20,9 @@ from dance.ddp.parameters import ddp_in
 from dance.ddp.powersgd import Matrices, PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
 from dance.distributed.buffers import Residual, add_keeping_rounding_error
+from dance.distributed.group import group_and_state
 from dance.distributed.request import Bundle
-from dance.distributed.same import check_same
+from dance.distributed.same import check_same, common_seed
 from dance.distributed.verbs import all_reduce_bundles
 
 _UNCOMPRESSED = "with the left factors"
@@ -96,7 +97,9 @@ def attach(
             f"attach: this copy of a DDP module has residuals of another rank ({error}); wrap its .module "
             "in a new DistributedDataParallel to continue without them"
         ) from error
-    check_same("attach", state.settings(), ddp.process_group)
+    device = next(ddp.parameters()).device
+    check_same("attach", state.settings(), ddp.process_group, device)
+    state.seed = common_seed(state.seed, ddp.process_group, device)
     listed = list(ddp._comm_hooks)
     ddp._comm_hooks.clear()
     try:
@@ -119,10 +122,15 @@ def compress_hook(state: CompressionState, bucket: dist.GradBucket) -> Future[to
     everything that was encoded together with it, so that every rank's GradScaler skips the step. Residuals
     stay finite. Sparse, float64 and complex gradients are reduced uncompressed.
     """
-    buffer = bucket.buffer()
     parameters = bucket.parameters()
     known = _lookup(state, bucket, parameters)
-    state.begin(parameters[0])
+    with group_and_state(state.module.group)[1].beside(parameters[0].device):
+        state.begin(parameters[0])
+        return _reduce_bucket(state, bucket, known)
+
+
+def _reduce_bucket(state: CompressionState, bucket: Any, known: Bucket | None) -> Future[torch.Tensor]:
+    buffer = bucket.buffer()
     if known is None:
         future = _reduce_uncompressed(state.module.group, bucket)
     else:

@@ -35,6 +35,7 @@ from dance.codecs.base import parse
 from dance.codecs.packet import derive_seed
 from dance.ddp.parameters import GroupRef
 from dance.distributed.buffers import Spikes
+from dance.distributed.streams import Download
 from dance.plan import plan
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
@@ -209,7 +210,7 @@ class LowRank(Copyable):
     (`dance.distributed.buffers.Spikes`).
     """
 
-    _recreated: ClassVar = {"_lock": threading.Lock, "_group": GroupRef, "_underway": list}
+    _recreated: ClassVar = {"_lock": threading.Lock, "_group": GroupRef, "_underway": list, "_finite": list}
 
     def __init__(self, settings: PowerSGD, group: dist.ProcessGroup | None = None, *, seed: int = 0) -> None:
         self.settings = settings
@@ -223,6 +224,7 @@ class LowRank(Copyable):
         self._spikes = Spikes()
         self._noise = Stacks()
         self._underway: list[_Underway] = []
+        self._finite: list[Download] = []  # of each `start` on a GPU, until `stats` counts it
 
     @property
     def group(self) -> dist.ProcessGroup | None:
@@ -270,6 +272,7 @@ class LowRank(Copyable):
 
     def finish(self) -> None:
         """Waits for the left factors of the step, and sends all right factors in one message."""
+        self.stats()  # counts the step before
         underway, self._underway = self._underway, []
         for each in underway:
             each.work.wait()
@@ -319,7 +322,7 @@ class LowRank(Copyable):
         for each in underway:
             for tensor, part in each.dense:
                 tensor.copy_(part)
-            nonfinite = False
+            nonfinite, finites = False, []
             for low in each.factored:
                 names, share = low.matrices.names, _share_of(low.matrices.rows)
                 size = torch.linalg.vector_norm(low.right, ord=math.inf, dim=(1, 2))  # NaN if any is
@@ -330,7 +333,10 @@ class LowRank(Copyable):
                 kept = self._kept(names, low.right)
                 self._factors.put(names, torch.where(keeps[:, None, None], _unit(low.right), kept))
                 nonfinite |= not finite.is_cuda and not bool(finite.all())  # reading from a GPU would wait
+                finites += [finite] if finite.is_cuda else []
             self._count(nonfinite=int(nonfinite))
+            if finites:
+                self._finite.append(Download(torch.cat(finites)))
 
     def _all_reduce(self, message: torch.Tensor) -> Any:
         world = dist.get_world_size(self.group)
@@ -348,9 +354,11 @@ class LowRank(Copyable):
 
         Bytes are those of float32 rings. ``encode_s`` and ``decode_s`` are parts of ``seconds``, which do not
         count the time between `start` and `finish` without a running message. ``nonfinite`` counts the calls
-        of `start` with a matrix that was not finite at any rank (CPU tensors only).
+        of `start` with a matrix that was not finite at any rank; it waits for those on a GPU.
         """
         with self._lock:
+            while self._finite:
+                self._stats["nonfinite"] += not self._finite.pop().wait().all()
             return dict(self._stats)
 
     def _right(self, names: tuple[str, ...], value: torch.Tensor) -> torch.Tensor:

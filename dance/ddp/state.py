@@ -25,7 +25,7 @@ from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_p
 from dance.ddp.powersgd import LowRank, PowerSGD
 from dance.distributed import CallStats, Work
 from dance.distributed.same import codec_in_words
-from dance.distributed.work import Totals
+from dance.distributed.work import NonFiniteCalls, Totals
 from dance.plan import plan
 from dance.policy import Auto
 from dance.policy.per_layer import for_tensor
@@ -93,7 +93,7 @@ class CompressionState(HasRankState):
         self._accumulation = AccumulationDetector(self.module.count_missing_gradients)
         self._in_step = False  # between the first and the last bucket of a step
         self.calls: list[Future[Any]] = []  # of this step that change residuals
-        self._nonfinite = False  # whether a gradient of the last step was not finite
+        self._nonfinite = NonFiniteCalls()  # whether a gradient of the last step was not finite
         self._nonfinite_factors = 0.0  # count of `LowRank.stats` before the last step
 
     def settings(self) -> dict[str, str]:
@@ -252,7 +252,7 @@ class CompressionState(HasRankState):
         self.residuals.forget_step(applied)
         if applied == 0.0:
             self.factors.forget_step()
-        self._nonfinite = False
+        self._nonfinite.clear()
 
     def _forget_nonfinite_step(self) -> None:
         before, self._nonfinite_factors = self._nonfinite_factors, self.factors.stats()["nonfinite"]
@@ -269,7 +269,7 @@ class CompressionState(HasRankState):
 
     def count(self, work: Work) -> None:
         """Adds the statistics of a completed collective; may be called on any thread."""
-        self._nonfinite |= bool(work.stats().nonfinite)
+        self._nonfinite.add(work.stats())
         self._totals.add(work.stats(), failed=work.exception() is not None)
 
     def end_step(self) -> None:

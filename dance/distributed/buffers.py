@@ -328,7 +328,8 @@ def add_residuals(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, x: torch.
     residual.correct_momentum(x)
     residual.mask_momentum((0, x.numel()), None)
     add_keeping_rounding_error(x, residual.values)
-    if not residual.values.any():
+    # 16-bit sums seldom leave no error, and asking a GPU would wait in every call.
+    if (x.is_cpu or x.dtype == torch.float32) and not residual.values.any():
         for key in keys:
             feedback.mark_empty(key)
 
@@ -407,6 +408,8 @@ def _joined(
         for key, shape, array, part in zip(keys, shapes, found, torch.split(vector, sizes), strict=True):
             if array is not None:
                 part.copy_(array.reshape(-1))
+                if array.is_cuda:  # it is freed now, and may have been loaded in another stream
+                    array.record_stream(torch.cuda.current_stream(array.device))
             feedback.put(name, key, part.view(shape))
     known = _VECTORS.setdefault(feedback, {})
     for (other, some), (_, _, parts) in list(known.items()):

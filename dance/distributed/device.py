@@ -1,16 +1,15 @@
 """Collectives on the device: payloads that stay on the GPU, moved by torch's own collectives of raw bytes.
 
-For groups without gloo (NCCL). Everything runs on the caller's thread and stream without waiting, unless a
-policy needs the time of a call. There are no headers and no checksums: all ranks know the sizes beforehand,
-so codecs of varying size are refused, and the kernels check indices. Receivers derive a packet's seed from
-its sender. The same code runs over gloo on CPU tensors, by which it is tested without a GPU.
+Everything is enqueued in the current stream, on the caller's thread and without waiting. There are no headers
+and no checksums: all ranks know the sizes beforehand, and the kernels check indices. Receivers derive a
+packet's seed from its sender. The same code encodes CPU tensors, where the kernels are unusable.
 """
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any
 
 import torch
@@ -21,8 +20,9 @@ from dance.codecs.arrays import kind_of
 from dance.codecs.coding import decode, reduce
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.streams import Stopwatch, upload
 from dance.distributed.work import CallStats
-from dance.plan import Span, plan, shards
+from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
 
 # By the names that the installed version of torch prefers: it warns of the older ones.
 torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
@@ -36,13 +36,16 @@ _FINITE = 2**63 - 1  # the flag of a kernel that found only finite elements
 class DeviceCall:
     """One collective on the device, executed by one of its methods.
 
-    ``timed``: wait for this device before and after messages, because a policy needs their duration.
+    ``via`` is the device whose tensors the group moves. ``watch`` gets the stages: coding and messages in
+    turn. ``two_hops`` is that of `dance.distributed.all_reduce.AllReduce`.
     """
 
     group: dist.ProcessGroup
     stats: CallStats
+    via: torch.device
+    watch: Stopwatch
     mean: bool = False
-    timed: torch.device | None = None
+    two_hops: bool = False
     rank: int = field(init=False)
     world: int = field(init=False)
     _packets: list[Packet] = field(default_factory=list)  # encoded here, each with a non-finite flag
@@ -58,9 +61,11 @@ class DeviceCall:
         numel = buffer.values.numel()
         dtype = str(buffer.values.dtype).removeprefix("torch.")
         buffer.begin()
-        if plan("all_reduce", buffer.codec, numel, self.world, dtype=dtype).algorithm != "two-shot":
+        if not numel or not two_shot(buffer.codec, numel, self.world, dtype, two_hops=self.two_hops):
             reduce(self._gather(buffer, (0, numel)), mean=self.mean, out=buffer.values)
             return
+        if adds_again(buffer.codec, self.world):
+            buffer.codec = for_two_hops(buffer.codec, self.world)
         spans = shards(numel, self.world)
         start, stop = spans[self.rank]
         room = self._room(buffer, spans[0])
@@ -100,10 +105,10 @@ class DeviceCall:
         if self.rank == root:
             buffer.begin()
             self._encode(buffer, (0, numel), packet, "to all")
-        sent, received = (self.world - 1) * room.numel(), 0
-        if self.rank != root:
-            sent, received = 0, room.numel()
-        self._move(lambda: dist.broadcast(room, group=self.group, group_src=root), sent, received)
+            self._count((self.world - 1) * room.numel(), 0)
+        else:
+            self._count(0, room.numel())
+        self.move(partial(dist.broadcast, group=self.group, group_src=root), room)
         packet.seed = buffer.packet_seed("to all", 0, rank=root)
         decode(packet, out=buffer.values)
 
@@ -131,18 +136,26 @@ class DeviceCall:
             packet.seed = buffer.packet_seed("to all", 0, rank=rank)
             decode(packet, out=places[rank])
 
-    def nonfinite(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor:
-        """Returns a tensor on the device: 1 if the input of any rank was non-finite, else 0."""
-        device = buffers[0].values.device
+    def findings(self, buffers: Sequence[EncodeBuffer], call: int) -> torch.Tensor:
+        """Returns two flags: whether any rank's input was non-finite, and whether their ``call`` differs."""
         found = any(buffer.nonfinite_at >= 0 for buffer in buffers)  # known at once on the CPU
-        bad = torch.zeros(1, dtype=torch.int32, device=device)
-        if found:
-            bad.fill_(1)  # torch.tensor([1]) would copy from the host and wait
+        most = upload(
+            torch.tensor([found, call, -call], dtype=torch.int64, device="cpu"), buffers[0].values.device
+        )
         flags = [packet._flags[:1] for packet in self._packets if packet._flags is not None]
         if flags:
-            bad |= (torch.cat(flags) != _FINITE).any()
-        dist.all_reduce(bad, dist.ReduceOp.MAX, group=self.group)
-        return bad
+            most[:1] |= (torch.cat(flags) != _FINITE).any()
+        self.move(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), most)
+        return torch.stack([most[0], most[1] + most[2]]) != 0
+
+    def move(self, start: Callable[..., Any], out: torch.Tensor, *given: torch.Tensor) -> None:
+        """Calls ``start(out, *given)``, one of torch's collectives, with tensors on `via`."""
+        self.watch.lap()
+        there = [each.to(self.via) for each in (out, *given)]
+        start(*there, async_op=True).wait()  # with NCCL the stream waits, not the host
+        if there[0] is not out:
+            out.copy_(there[0])
+        self.watch.lap()
 
     # ------------------------------------------------------------------------------------------- messages
 
@@ -189,11 +202,9 @@ class DeviceCall:
         none = torch.empty(0, dtype=torch.uint8, device=buffer.values.device)
         sends = torch.cat([none, *(room for room in rooms if room is not None)])
         received = none.new_empty(sum(of))
-        self._move(
-            lambda: dist.all_to_all_single(received, sends, of, to, group=self.group),
-            sends.numel(),
-            received.numel(),
-        )
+        sizes: dict[str, Any] = {"output_split_sizes": of, "input_split_sizes": to}
+        self.move(partial(dist.all_to_all_single, **sizes, group=self.group), received, sends)
+        self._count(sends.numel(), received.numel())
         packets = {}
         for rank, payload in enumerate(torch.split(received, of)):
             if of[rank]:
@@ -207,17 +218,11 @@ class DeviceCall:
     def _all_gather(self, room: torch.Tensor) -> list[torch.Tensor]:
         gathered = room.new_empty(self.world * room.numel())
         sent = (self.world - 1) * room.numel()
-        self._move(lambda: torch_all_gather(gathered, room, group=self.group), sent, sent)
+        self.move(partial(torch_all_gather, group=self.group), gathered, room)
+        self._count(sent, sent)
         return list(torch.split(gathered, [room.numel()] * self.world))
 
-    def _move(self, start: Callable[[], Any], sent: int, received: int) -> None:
-        """Calls ``start``, one of torch's collectives, and counts the bytes ``sent`` and ``received``."""
-        _synchronize(self.timed)
-        start_s = time.monotonic()
-        start()
-        if self.timed is not None:
-            _synchronize(self.timed)
-            self.stats.wire_s = (self.stats.wire_s or 0.0) + time.monotonic() - start_s
+    def _count(self, sent: int, received: int) -> None:
         self.stats.bytes_sent += sent
         self.stats.bytes_received += received
 
@@ -243,8 +248,3 @@ class DeviceCall:
         packet = Packet(codec, (numel,), spec, kind_of(payload, "payload"), memory, numel)
         packet._dtype = buffer.dtype
         return packet
-
-
-def _synchronize(device: torch.device | None) -> None:
-    if device is not None and device.type == "cuda":
-        torch.cuda.synchronize(device)

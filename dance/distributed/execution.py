@@ -1,20 +1,26 @@
 """Execution of a collective, the only path from the public functions to the wire: `run`.
 
 A call runs in one of three ways: by torch's own collective if nothing is compressed, over the host in packets
-(gloo), or on the device (NCCL).
+(gloo), or on the device (NCCL); `GroupState.route` chooses between the last two. All that a GPU does for it
+is enqueued in the group's stream.
 """
 
 from __future__ import annotations
 
 import time
+import zlib
 from collections.abc import Callable, Sequence
+from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES
+from dance.codecs import DTYPES, Codec
+from dance.codecs.dense import Eden
+from dance.codecs.sparse import RandK, Sparse
 from dance.distributed.buffers import (
     EncodeBuffer,
     FlatBuffer,
@@ -30,32 +36,33 @@ from dance.distributed.exchange.waiting import why_lost
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.pieces import Pieces
 from dance.distributed.request import NONE, Bundle, Request, choose_codecs, dtype_text, join
+from dance.distributed.streams import Download, Enqueued, Stopwatch
 from dance.distributed.wire import CallId
 from dance.distributed.wire_call import WireCall
 from dance.distributed.work import CallStats, Work, capture_exception
+from dance.errors import NonFiniteError
 from dance.plan import plan
-
-_CPU = torch.device("cpu")
 
 
 def run(request: Request) -> Work | None:
     """Executes a collective; returns its `Work` if it is asynchronous."""
     group, state = group_and_state(request.group)
+    state = request.between or state
     request.check()
-    state.check_unread()
-    if not state.over_host:
-        state.device = request.first.device  # NCCL links one of each rank
-    bundles, reason = choose_codecs(request, state)
-    direct = request.direct is not None and (reason or all(bundle.uncompressed for bundle in bundles))
-    if direct and _run_plain(request, group, state, bundles, reason):
-        return None
-    running = Running(request, state, bundles, reason)
-    (_run_direct if direct else _run_compressed)(request, group, running, bundles)
+    running = None
     try:
-        running.share_figures(group)  # also after an error, which other ranks may not have
+        with state.beside(request.first.device):
+            bundles, reason = choose_codecs(request, state)
+            direct = request.direct is not None and (reason or all(bundle.uncompressed for bundle in bundles))
+            if direct and _run_plain(request, group, state, bundles, reason):
+                return None
+            started = Running(request, state, bundles, reason)
+            (_run_direct if direct else _run_compressed)(request, group, started, bundles)
+            running = started
+            running.share_figures(group)  # also after an error, which other ranks may not have
     finally:
-        if not request.async_op:
-            running.work.wait()  # raises the call's own error first
+        if running is not None and not request.async_op:
+            running.work.wait()  # in the caller's stream; raises the call's own error first
     return running.work if request.async_op else None
 
 
@@ -69,7 +76,6 @@ def sum_at_once(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
     if tensor.layout is not torch.strided or not tensor.is_contiguous():
         return False
     group, state = group_and_state(group)
-    state.check_unread()
     _finish_plain(
         state,
         lambda: dist.all_reduce(tensor, group=group, async_op=True),
@@ -95,36 +101,91 @@ class Running:
         self.is_typical = True  # whether its cost tells the policies anything
         self._shared = False
 
-    def execute(self, body: Callable[[], torch.cuda.Event | None]) -> None:
+    def execute(self, body: Callable[[], torch.cuda.Event | None], inputs: Sequence[FlatBuffer] = ()) -> None:
         """Calls ``body``, which returns an event if the results are ready later, and ends the call."""
-        event, error = None, None
-        start_s = time.monotonic()
+        event, error, start_s = None, None, time.monotonic()
         try:
+            for each in inputs:
+                each.wait_for_copy()  # and for all that a GPU had to do before, which is no cost of this call
+            start_s = time.monotonic()
             event = body()
         except BaseException as raised:
             error = raised
         self.stats.seconds = time.monotonic() - start_s
         self.end(error, event)
 
-    def end(self, error: BaseException | None, event: torch.cuda.Event | None = None) -> None:
+    def enqueue(
+        self, device: torch.device, body: Callable[[Stopwatch], torch.Tensor | None], held: object
+    ) -> None:
+        """Calls ``body``, which computes on ``device`` and may return `DeviceCall.findings`; ends the call.
+
+        Nothing waits for a GPU: the statistics are completed when it is done. ``held`` is what it uses.
+        """
+        stats, watch = self.stats, Stopwatch(device)
+        try:
+            findings = body(watch)
+        except BaseException as error:
+            _add_reason(error)
+            self.is_typical = False
+            self.end(error, self.state.side.enqueued(device, held) if device.type == "cuda" else None)
+            return
+        watch.lap()
+        complete = partial(_complete, stats, watch, None if findings is None else Download(findings))
+        if device.type == "cuda":
+            stats.nonfinite_flag = None if findings is None else findings.any().reshape(1)
+            stats.enqueued = self.state.side.enqueued(device, held)
+        stats.then(complete)
+        self.end(None, stats.enqueued)
+
+    def end(self, error: BaseException | None, event: torch.cuda.Event | Enqueued | None = None) -> None:
         """Adds the call to the totals, reports its cost to the policies and completes its `Work`."""
         self.state.encoding.pop(self, None)
-        self.state.totals.add(self.stats, failed=error is not None)
+        stats = self.stats
+        self.state.totals.add(stats, failed=error is not None)
         for bundle in self.chosen if self.is_typical else ():
-            error = error or capture_exception(partial(bundle.report, self.stats))
+            report = partial(replace(bundle, tensors=()).report, stats)  # a GPU may take long
+            error = error or capture_exception(partial(stats.then, report))
         self.work.finish(error, event)
 
     def share_figures(self, group: dist.ProcessGroup) -> None:
         """Starts the all-reduce of the policies' measurements, if it is due; only once per call."""
         chosen, self._shared = () if self._shared else self.chosen, True
         for bundle in chosen:
-            if self.state.agreement(bundle.policy).share(group):
+            if self.state.agreement(bundle.policy).share(group, self.state.device):
                 self.state.totals.count_agreement()
+
+
+def _complete(stats: CallStats, watch: Stopwatch, findings: Download | None) -> None:
+    """Fills in what a call on the device has measured and found.
+
+    Messages have no time of their own: a rank cannot tell it from waiting for others that began later.
+    """
+    stages = watch.seconds()
+    stats.seconds, stats.enqueued = sum(stages), None
+    if len(stages) > 1:
+        stats.encode_s, stats.decode_s = stages[0], sum(stages[2::2])
+    if findings is not None:
+        stats.nonfinite, differ = findings.wait().tolist()
+        if differ:
+            stats.mismatch = (
+                f"{stats.collective}: the ranks differ in collective, operation, source, key, codec or seed; "
+                "over NCCL pass the same at all ranks, which still draw different noise from one seed"
+            )
+
+
+def _check_findings(stats: CallStats) -> None:
+    if stats.found_nonfinite():
+        raise NonFiniteError(
+            f"{stats.collective}: the input of some rank was NaN or infinite; its blocks counted as zero; "
+            "mend the input or pass nonfinite='zero'"
+        )
 
 
 def _new_stats(request: Request, state: GroupState, bundles: Sequence[Bundle], reason: str) -> CallStats:
     numel = sum(bundle.numel for bundle in bundles)
-    return _stats_of(request.collective, request.first, numel, state, reason)
+    stats = _stats_of(request.collective, request.first, numel, state, reason)
+    stats.raw_bytes = stats.raw_bytes * request.shares[0] // request.shares[1]
+    return stats
 
 
 def _stats_of(name: str, first: torch.Tensor, numel: int, state: GroupState, reason: str) -> CallStats:
@@ -193,7 +254,9 @@ def _run_direct(
     _count_as_direct(stats)
     whole = join(bundles, NONE)
     tensors, device = whole.tensors, request.first.device
-    add = feedback is not None and request.num_targets != 0 and state.has_residual(feedback, whole.keys)
+    if feedback is not None:
+        state.wait_for_residuals(feedback, whole.keys)
+    add = feedback is not None and request.num_targets != 0 and feedback.has_any_residual(whole.keys)
     if add and request.outputs is not None:  # the caller's input must not change
         tensors = [tensor.detach().clone(memory_format=torch.contiguous_format) for tensor in tensors]
     given = FlatBuffer(tensors, device)
@@ -220,35 +283,26 @@ def _run_direct(
         stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
         running.end(error)
 
-    on_gpu = device.type == "cuda"
-    timed = on_gpu and bool(running.chosen)
-    if timed:
-        torch.cuda.synchronize(device)  # so that the policy gets the time of this call alone
-    start_s = time.monotonic()
-    if request.async_op and not on_gpu:
-        pending = start(group, given.values, result.values, True)
-        try:
-            future = pending.get_future()
-        except RuntimeError:  # gloo's reduce_scatter has none
-            done(pending)
-        else:
-            future.add_done_callback(done)
+    def on_gpu(_: Stopwatch) -> None:
+        start(group, given.values, result.values, True).wait()  # with NCCL the stream waits, not the host
+        complete()
+
+    if device.type == "cuda":
+        running.enqueue(device, on_gpu, (whole.tensors, request.outputs))
         return
+    start_s = time.monotonic()
     try:
-        pending = start(group, given.values, result.values, request.async_op)
-        if pending is not None:
-            pending.wait()  # with NCCL the stream waits, not the host
+        pending = start(group, given.values, result.values, True)
+        if not request.async_op:
+            pending.wait()
     except BaseException as error:
         _add_reason(error)
         raise
-    complete()
-    if timed:
-        torch.cuda.synchronize(device)
-    end_s = time.monotonic()
-    stats.seconds = end_s - start_s
-    if not on_gpu:
-        stats.seconds = state.direct_timer.duration_s(start_s, end_s, stats.raw_bytes)
-    running.end(None, _record_event(device) if on_gpu else None)
+    if request.async_op:
+        with suppress(RuntimeError):  # gloo's reduce_scatter has no future
+            pending.get_future().add_done_callback(done)
+            return
+    done(pending)
 
 
 def _add_reason(error: BaseException) -> None:
@@ -258,10 +312,8 @@ def _add_reason(error: BaseException) -> None:
         error.add_note(f"dance.distributed: {why}")
 
 
-def _record_event(device: torch.device) -> torch.cuda.Event:
-    event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-    event.record(torch.cuda.current_stream(device))
-    return event
+def _decodes_by_seed(codec: Codec) -> bool:
+    return isinstance(codec, RandK) or isinstance(codec.dense if isinstance(codec, Sparse) else codec, Eden)
 
 
 def _run_compressed(
@@ -269,33 +321,28 @@ def _run_compressed(
 ) -> None:
     """Encodes the inputs and executes the collective in packets, over the host or on the device."""
     state, stats, feedback = running.state, running.stats, request.feedback
-    for bundle in bundles:
-        if not state.over_host and not bundle.codec.fixed_size:
-            raise ValueError(
-                f"{bundle.codec}: its size varies, and a group without gloo moves bytes of known size only; "
-                "take topk, or a group with both: init_process_group('cpu:gloo,cuda:nccl') and CPU tensors"
-            )
+    device, over_wire = state.route(request.first.device, [bundle.codec for bundle in bundles])
     state.calls += 1
     number = state.calls
     keys = join(bundles, NONE).keys
     stats.codec = " + ".join(dict.fromkeys(str(bundle.codec) for bundle in bundles))
     stats.algorithm = "one-shot"
     if request.collective == "all_reduce":
-        two_hops = request.two_hops and state.over_host
         algorithms = {
-            plan("all_reduce", bundle.codec, bundle.numel, state.world, two_hops=two_hops).algorithm
+            plan("all_reduce", bundle.codec, bundle.numel, state.world, two_hops=request.two_hops).algorithm
             for bundle in bundles
         }
         stats.algorithm = algorithms.pop() if len(algorithms) == 1 else "mixed"
     if request.num_targets is not None:
         stats.raw_bytes = request.num_targets * stats.numel * request.first.element_size()
-    device = _CPU if state.over_host else request.first.device
+    if feedback is not None and not over_wire:
+        state.wait_for_residuals(feedback, keys)
     steps = [number if feedback is None else feedback.step(bundle.keys[0]) for bundle in bundles]
     if feedback is not None:
         for bundle in bundles:
             check_shapes(feedback, bundle.keys, bundle.shapes, device)  # before anything is sent
             feedback.count_all(bundle.keys)
-    scattered = request.scattered and state.over_host and request.first.is_cpu
+    scattered = request.scattered and over_wire and request.first.is_cpu
     inputs = [] if scattered else [FlatBuffer(bundle.tensors, device) for bundle in bundles]
     results = inputs if request.outputs is None else [FlatBuffer(request.outputs, device, read=False)]
 
@@ -311,14 +358,14 @@ def _run_compressed(
                 values = placeholder(pieces.numel, request.first.dtype, device)
                 buffers.append(ScatteredBuffer(bundle.codec, values, *rest, pieces=pieces))
             else:
-                inputs[k].wait_for_copy()
                 buffers.append(EncodeBuffer(bundle.codec, inputs[k].values, *rest))
         return buffers
 
+    named = () if request.collective == "neighbor_exchange" else keys  # neighbours may use others
+    call = CallId(number, request.collective, request.mean, request.source, named)
+
     def on_host() -> torch.cuda.Event | None:
         buffers = encode_buffers()
-        named = () if request.collective == "neighbor_exchange" else keys  # neighbours may use others
-        call = CallId(number, request.collective, request.mean, request.source, named)
         try:
             wire_call = WireCall(state.wire, call, stats, request.nonfinite)
             request.on_host(wire_call, buffers, (results or buffers)[0].values)
@@ -326,33 +373,29 @@ def _run_compressed(
             events = [result.copy_back() for result in results]
         return events[-1] if events else None
 
-    def on_device() -> torch.cuda.Event | None:
-        call = DeviceCall(group, stats, mean=request.mean, timed=device if running.chosen else None)
+    def on_device(watch: Stopwatch) -> torch.Tensor:
+        device_call = DeviceCall(group, stats, request.first.device, watch, request.mean, request.two_hops)
         buffers = encode_buffers()
-        request.on_device(call, buffers, results[0].values)
+        request.on_device(device_call, buffers, results[0].values)
         for result in results:
             result.copy_back()
         for buffer in buffers:
             if buffer.residual is not None:
                 buffer.residual.drop_spike(buffer.codec)
-        flag = call.nonfinite(buffers)
-        if flag.is_cuda:
-            stats.nonfinite_flag = flag
-        else:
-            stats.nonfinite = bool(flag.item())
-        event = _record_event(flag.device) if flag.is_cuda else None
-        if request.nonfinite == "raise":
-            state.unread, state.unread_event = (stats.collective, flag), event
-            if not flag.is_cuda:  # on a GPU the next call raises: reading the flag now would wait
-                state.check_unread()
-        return event
+        seeded = any(_decodes_by_seed(bundle.codec) for bundle in bundles)
+        said = call.bits(), stats.codec, seeded and (int(request.seed or 0), steps)
+        return device_call.findings(buffers, zlib.crc32(repr(said).encode()))
 
-    if not state.over_host:
-        running.execute(on_device)
+    if not over_wire:
+        if request.nonfinite == "raise":
+            running.work.check = partial(_check_findings, stats)
+        for each in inputs:
+            each.wait_for_copy()
+        running.enqueue(device, on_device, (inputs, results))
         return
     if feedback is not None:
         state.encoding[running] = feedback, keys
-    task = partial(running.execute, on_host)
+    task = partial(running.execute, on_host, inputs)
     if request.async_op:
         running.share_figures(group)  # ahead of the payloads, which take longer
         state.worker.submit(task)

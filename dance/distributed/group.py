@@ -2,43 +2,54 @@
 
 from __future__ import annotations
 
+import copy
+import logging
 import threading
 import weakref
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
 import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.codecs import Codec
+from dance.codecs import Codec, _native
+from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.exchange.waiting import lost
+from dance.distributed.same import everyones, gather_over, has_gloo, has_nccl
+from dance.distributed.streams import Download, SideStream, upload
 from dance.distributed.waiters import Worker
 from dance.distributed.wire import Wire
 from dance.distributed.work import Totals
-from dance.errors import NonFiniteError, PeerError
+from dance.errors import PeerError, UnavailableError
 
+_LOG = logging.getLogger("dance.distributed")
+_CPU = torch.device("cpu")
 _EARLY_CALLS = 3
+_GPU_CALLS = 8  # by which the host may be ahead of a GPU without waiting for figures
 
 
 class GroupState:
-    """Wire, worker thread, statistics and policies of a group; holds no reference to the group itself."""
+    """Wire, worker thread, side stream, statistics and policies of a group, which it does not keep alive."""
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self.rank = group.rank()
         self.world = group.size()
-        backends = dist.get_backend_config(group)
-        self.over_host = "cpu:gloo" in backends  # else payloads stay on the device
-        self.device = torch.device("cpu")  # for small tensors that torch's own collectives reduce
+        self._group = weakref.ref(group)
+        self.over_host, self._has_nccl = has_gloo(group), has_nccl(group)
+        self.device = _CPU  # for small tensors that torch's own collectives reduce
         if not self.over_host:
             if not torch.cuda.is_available():
                 raise ValueError(
-                    f"dance.distributed: the group's backends are {backends!r}, none of them gloo, and torch "
-                    "finds no GPU for another; call init_process_group('gloo')"
+                    f"dance.distributed: the group's backends are {dist.get_backend_config(group)!r}, none "
+                    "of them gloo, and torch finds no GPU for another; call init_process_group('gloo')"
                 )
             self.device = torch.device("cuda", torch.cuda.current_device())
+        self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
+        self.side = SideStream()
         self._wire = Wire(group) if self.over_host else None
         self.worker = Worker("dance-collectives")
         self.totals = Totals()
@@ -47,10 +58,6 @@ class GroupState:
         # Feedback and keys whose residuals a call still changes, by call, until it ends.
         self.encoding: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
-        self.unread: tuple[str, torch.Tensor] | None = None  # the last call on a GPU: its non-finite flag
-        self.unread_event: torch.cuda.Event | None = (
-            None  # when that is there: the next call may be on another stream
-        )
         self._agreements: weakref.WeakKeyDictionary[Any, Agreement] = weakref.WeakKeyDictionary()
 
     @property
@@ -62,40 +69,75 @@ class GroupState:
             )
         return self._wire
 
+    def for_sites(self, rank: int, world: int) -> GroupState:
+        """Returns the state of calls between ``world`` sites; it shares all but the numbers of its calls."""
+        state = copy.copy(self)
+        state.rank, state.world, state.calls = rank, world, 0
+        return state
+
+    def beside(self, device: torch.device) -> AbstractContextManager[None]:
+        """Returns a context that enqueues its block in the group's stream if ``device`` is a GPU."""
+        if device.type != "cuda":
+            return nullcontext()
+        if not self.over_host:
+            self.device = device  # NCCL links one of each rank
+        return self.side.entered(device)
+
+    def route(self, device: torch.device, codecs: Iterable[Codec] = ()) -> tuple[torch.device, bool]:
+        """Returns where tensors of ``device`` are encoded, and whether their packets take the `wire`.
+
+        All ranks call it alike. Raises ValueError for ``codecs`` that the group cannot move.
+        """
+        on_gpu = device.type == "cuda" and self._has_nccl and self._kernels_work(device)
+        varying = next((each for each in codecs if not each.fixed_size), None)
+        if self.over_host and (varying or not on_gpu):
+            return _CPU, True
+        if varying:
+            raise ValueError(
+                f"{varying}: its size varies, and a group without gloo moves bytes of known size only; take "
+                "topk, or call init_process_group('cpu:gloo,cuda:nccl')"
+            )
+        return device if on_gpu else _CPU, False
+
+    def _kernels_work(self, device: torch.device) -> bool:
+        """Returns whether all ranks can encode on their GPUs; the first call asks them."""
+        if self._has_kernels is None:
+            group, own = self._group(), {"problem": _kernel_problem(device)}
+            given = everyones(own, gather_over(group, device)) or [own]
+            problems = [f"rank {k}: {each['problem']}" for k, each in enumerate(given) if each["problem"]]
+            self._has_kernels = not problems
+            if problems and dist.get_rank(group) == 0:
+                _LOG.warning(
+                    "dance: the CPU encodes, because the CUDA kernels are unusable at %s", problems[0]
+                )
+        return self._has_kernels
+
     def agreement(self, policy: Any) -> Agreement:
         found = self._agreements.get(policy)
         if found is None:
-            found = self._agreements[policy] = Agreement(policy, self.device)
+            found = self._agreements[policy] = Agreement(policy)
         return found
 
-    def check_unread(self) -> None:
-        """Raises NonFiniteError, at all ranks, if any input of the last call on a GPU was non-finite.
-
-        It waits until that call is done, because all ranks have to raise in the same call.
-        """
-        if self.unread is not None:
-            (name, flag), self.unread = self.unread, None
-            if self.unread_event is not None:
-                self.unread_event.synchronize()
-            if flag.item():
-                raise NonFiniteError(
-                    f"{name}: the input of some rank was NaN or infinite; its blocks counted as zero in that "
-                    "call; mend the input or pass nonfinite='zero'"
-                )
-
-    def has_residual(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> bool:
-        """Returns whether any residual of ``keys`` is not zero; waits for calls that still encode these keys,
-        and for no others.
-        """
+    def wait_for_residuals(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> None:
+        """Waits for the calls in the group's thread if any of them still encodes one of ``keys``."""
         pending = [each for of, each in list(self.encoding.values()) if of is feedback]
         if pending and not set(keys).isdisjoint(key for each in pending for key in each):
             self.worker.drain()
-        return feedback.has_any_residual(keys)
 
     def close(self) -> None:
         self.worker.close()
         if self._wire is not None:
             self._wire.close()
+
+
+def _kernel_problem(device: torch.device) -> str:
+    """Returns why no kernel runs on ``device``, or "". Only a launch tells if a build lacks its code."""
+    try:
+        if not (problem := _native.cuda_problem()):
+            encode(torch.zeros(1, dtype=torch.float32, device=device), "int8", nonfinite="zero")
+    except UnavailableError as error:
+        return str(error)
+    return problem
 
 
 _STATES: weakref.WeakKeyDictionary[dist.ProcessGroup, GroupState] = weakref.WeakKeyDictionary()
@@ -156,14 +198,14 @@ class Agreement:
     """Shares the figures of a policy between ranks (all-reduce MAX), so that it decides the same at each.
 
     Called on the caller's thread, in the same order at all ranks. The figures of the first calls are handed
-    to the policy at the start of the next call, later ones a call after that, which hides their exchange. A
-    lost peer shows here first: `begin` and `share` raise PeerError.
+    to the policy at the start of the next call, later ones a call after that, which hides their exchange;
+    over NCCL 9 to 16 calls later, all at once. A lost peer shows here first: `begin` and `share` raise
+    PeerError.
     """
 
-    def __init__(self, policy: Any, device: torch.device) -> None:
+    def __init__(self, policy: Any) -> None:
         self._policy = policy
-        self._device = device
-        self._pending: deque[tuple[int, Any, torch.Tensor]] = deque()
+        self._pending: deque[tuple[int, Any, Download]] = deque()  # when they are due, gloo's work, figures
         self._calls = 0
         self._round = 0
 
@@ -172,21 +214,29 @@ class Agreement:
         does, so that a resumed run goes on counting.
         """
         self._calls += 1
+        due = []
         while self._pending and self._pending[0][0] <= self._calls:
-            _, work, figures = self._pending.popleft()
-            _or_peer_error(work.wait)
-            self._policy.agree(figures.cpu().numpy())
+            due.append(self._pending.popleft())
+        for _, work, figures in reversed(due):  # the others have arrived before the last
+            _or_peer_error(figures.wait if work is None else work.wait)
+        for _, _, figures in due:
+            self._policy.agree(figures.wait().numpy())
         self._round = getattr(self._policy, "round", self._round) + 1
         return self._round
 
-    def share(self, group: dist.ProcessGroup) -> bool:
+    def share(self, group: dist.ProcessGroup, device: torch.device) -> bool:
         """Starts to share this rank's figures if the policy wants that now; returns whether it does."""
         if not self._policy.shares(self._round):
             return False
-        figures = torch.from_numpy(np.array(self._policy.figures(), dtype=np.float64)).to(self._device)
+        figures = upload(torch.from_numpy(np.array(self._policy.figures(), dtype=np.float64)), device)
         work = _or_peer_error(lambda: dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True))
-        due = self._calls + (1 if self._calls <= _EARLY_CALLS else 2)
-        self._pending.append((due, work, figures))
+        due = self._calls + 2
+        if figures.is_cuda:
+            work.wait()  # the stream waits, not the host
+            work, due = None, (self._calls // _GPU_CALLS + 2) * _GPU_CALLS
+        self._pending.append(
+            (self._calls + 1 if self._calls <= _EARLY_CALLS else due, work, Download(figures))
+        )
         return True
 
 

@@ -95,7 +95,8 @@ class Request:
     ``outputs`` None: the result replaces the inputs. ``op`` None: nothing is reduced. ``source``: the root of
     a broadcast. ``num_targets``: number of ranks that receive this rank's input, if the collective does not
     determine it. ``two_hops``: that of `AllReduce`. ``scattered``: an all-reduce of CPU tensors reads and
-    writes them where they lie, instead of a concatenated copy.
+    writes them where they lie, instead of a concatenated copy. In a call with two levels ``between`` takes
+    the place of the group's state, and this rank sends ``shares[0]`` of ``shares[1]`` parts of the input.
     """
 
     group: dist.ProcessGroup | None
@@ -116,6 +117,8 @@ class Request:
     num_targets: int | None = None
     two_hops: bool = False
     scattered: bool = False
+    between: GroupState | None = None
+    shares: tuple[int, int] = (1, 1)
 
     def __post_init__(self) -> None:
         self.first = self.inputs[0].tensors[0]  # all tensors have its dtype and device
@@ -205,7 +208,7 @@ def choose_codecs(request: Request, state: GroupState) -> tuple[list[Bundle], st
             named.setdefault(NONE, []).extend(bundles)
         asked = {}
     chosen = [join(bundles, codec) for codec, bundles in named.items()]
-    dtype, two_hops = dtype_text(request.first), request.two_hops and state.over_host
+    dtype, two_hops = dtype_text(request.first), request.two_hops
     for policy, bundles in asked.values():
         bundle = join(bundles, None)
         bundle.policy = policy
@@ -213,11 +216,11 @@ def choose_codecs(request: Request, state: GroupState) -> tuple[list[Bundle], st
             kind=name,
             target=bundle.keys[0] or "",
             round=state.agreement(policy).begin(),
-            numel=bundle.numel,
+            numel=-(-bundle.numel // request.shares[1]),
             world=state.world,
             dtype=dtype,
             feedback=feedback is not None,
-            device=request.first.device.type,
+            device=state.route(request.first.device)[0].type,
             two_hops=two_hops,
         )
         bundle.codec = policy.choose(bundle.send)

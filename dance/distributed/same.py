@@ -17,6 +17,7 @@ from dance.codecs import Codec
 from dance.distributed.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
+_CPU = torch.device("cpu")
 
 
 def everyones(own: Mapping[str, Any], gather: Gather) -> list[dict[str, Any]] | None:
@@ -30,7 +31,7 @@ def everyones(own: Mapping[str, Any], gather: Gather) -> list[dict[str, Any]] | 
     if all(head[0] == digest for head in heads):
         return None
     words = -(-max(head[1] for head in heads) // 8)
-    rows = gather(torch.frombuffer(bytearray(text.ljust(8 * words)), dtype=torch.int64)).cpu()
+    rows = gather(torch.frombuffer(bytearray(text.ljust(8 * words)), dtype=torch.int64))
     return [json.loads(row.numpy().tobytes()) for row in rows]
 
 
@@ -52,11 +53,26 @@ def by_value(given: Sequence[Mapping[str, Any]], name: str, what: str) -> str | 
     )
 
 
+def has_gloo(group: dist.ProcessGroup | None) -> bool:
+    """Returns whether ``group`` moves CPU tensors."""
+    return "cpu:gloo" in dist.get_backend_config(group)
+
+
+def has_nccl(group: dist.ProcessGroup | None) -> bool:
+    """Returns whether ``group`` moves CUDA tensors where they lie: by NCCL, or any backend but gloo."""
+    backends = dist.get_backend_config(group)
+    return "cuda:" in backends and "cuda:gloo" not in backends
+
+
 class GroupGather:
-    """The gather function of `everyones` for ``group``, by way of ``device``; counts what it sends."""
+    """The gather function of `everyones` for ``group``; counts what it sends.
+
+    Without gloo it goes by way of ``device``, or of the current GPU if that is the CPU.
+    """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
-        self._group, self._device = group, device
+        self._group = group
+        self._device = "cpu" if has_gloo(group) else "cuda" if device.type == "cpu" else device
         self.bytes_sent = 0
 
     def __call__(self, values: torch.Tensor) -> torch.Tensor:
@@ -64,7 +80,7 @@ class GroupGather:
         rows = [torch.empty_like(values, device=self._device) for _ in range(world)]
         dist.all_gather(rows, values.to(self._device), group=self._group)
         self.bytes_sent += gather_nbytes(values.nbytes, world)
-        return torch.stack(rows)
+        return torch.stack(rows).to(values.device)
 
 
 gather_over = GroupGather
@@ -75,19 +91,32 @@ def gather_nbytes(num_bytes: int, world: int) -> int:
     return (world - 1) * (num_bytes + 2 * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES))
 
 
-def check_same(caller: str, own: Mapping[str, Any], group: dist.ProcessGroup | None) -> int:
+def check_same(
+    caller: str, own: Mapping[str, Any], group: dist.ProcessGroup | None, device: torch.device = _CPU
+) -> int:
     """Raises ValueError, at all ranks of ``group``, if a setting differs; returns the bytes sent.
 
-    Groups without gloo are not checked, because that needs a GPU, which may not be chosen yet.
+    ``device`` is that of the model: a group without gloo needs this rank's GPU.
     """
-    if dist.get_world_size(group) == 1 or "cpu:gloo" not in dist.get_backend_config(group):
+    if dist.get_world_size(group) == 1:
         return 0
-    gather = gather_over(group, torch.device("cpu"))
+    gather = gather_over(group, device)
     given = everyones(own, gather) or []
     for name in own:
         if values := by_value(given, name, "rank"):
             raise ValueError(f"{caller}: ranks differ in {name}: {values}; pass the same at all ranks")
     return gather.bytes_sent
+
+
+def common_seed(seed: int, group: dist.ProcessGroup | None, device: torch.device) -> int:
+    """Returns the seed to use for tensors of ``device``: over NCCL that of the group's rank 0.
+
+    Payloads have no header there, so receivers derive the seed of a packet from their own and its sender.
+    """
+    if device.type != "cuda" or not has_nccl(group):
+        return seed
+    given = everyones({"seed": int(seed)}, gather_over(group, device))
+    return seed if given is None else int(given[0]["seed"])
 
 
 def codec_in_words(codec: Any) -> str:

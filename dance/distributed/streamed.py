@@ -22,6 +22,7 @@ from dance.distributed.execution import Running
 from dance.distributed.group import group_and_state
 from dance.distributed.request import Bundle, CodecLike, Request, choose_codecs
 from dance.distributed.same import gather_over
+from dance.distributed.streams import Stopwatch
 from dance.distributed.wire import CallId
 from dance.distributed.wire_call import WireCall
 from dance.distributed.work import Work
@@ -70,14 +71,7 @@ class StreamedMean:
         self._caller = caller
         self._group, state = group_and_state(group)
         self._state = state
-        state.check_unread()
-        if not state.over_host:
-            state.device = device
-        self.two_hops = two_hops and state.over_host
-        self.device = torch.device("cpu") if state.over_host else device
-        """Where buffers are encoded and residuals lie."""
-        self.buffer_numel = CHUNK_NUMEL * max(2, state.world) if state.over_host else _DEVICE_NUMEL
-        """The most elements that one buffer should have."""
+        self._via, self.two_hops = device, two_hops
         plain = isinstance(codec, Codec) or not sizes
         keyed = [(tuple(sizes), sum(sizes.values()))] if plain else [((k,), n) for k, n in sizes.items()]
         codec = codec if sizes and state.world > 1 else "none"
@@ -92,20 +86,19 @@ class StreamedMean:
             on_device=lambda call, buffers, _: None,
             two_hops=two_hops,
         )
-        self._bundles, _ = choose_codecs(self._request, state)
+        with state.beside(device):
+            self._bundles, _ = choose_codecs(self._request, state)
         self.codecs = [([key for key in each.keys if key is not None], each.codec) for each in self._bundles]
         """The keys that each codec is for."""
-        for _, each in self.codecs:
-            if not state.over_host and not each.fixed_size:
-                raise ValueError(
-                    f"{caller}: the size of {each} varies, and a group without gloo moves bytes of known "
-                    "size only; take topk, or call init_process_group('cpu:gloo,cuda:nccl')"
-                )
+        self.device, self._over_wire = state.route(device, [each for _, each in self.codecs])
+        """Where buffers are encoded and residuals lie."""
+        self.buffer_numel = CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL
+        """The most elements that one buffer should have."""
 
     def start(
         self, buffers: Sequence[EncodeBuffer], note: Callable[[], int], *, numel: int, wait: bool
     ) -> Work:
-        """Replaces ``buffers`` by their means, in the group's thread unless ``wait``.
+        """Replaces ``buffers`` by their means, in the group's stream, or its thread unless ``wait``.
 
         They stand for ``numel`` elements. ``note`` is called there first. The `Work` raises NonFiniteError if
         it returns `NOT_FINITE` at any rank, and `NotesDifferError` for `NOT_READY` or unequal notes.
@@ -118,12 +111,14 @@ class StreamedMean:
         stats.codec = " + ".join(dict.fromkeys(str(each) for _, each in self.codecs))
         stats.algorithm = "direct" if all(each.uncompressed for each in self._bundles) else "streamed"
         state.calls += 1
-        if state.over_host:
-            body = partial(self._on_host, running, CallId(state.calls, "all_reduce", True), buffers, note)
-        else:
-            body = partial(self._on_device, running, buffers, note)
-        task = partial(running.execute, body)
-        if wait or not state.over_host:
+        call = CallId(state.calls, "all_reduce", True)
+        task = partial(running.execute, partial(self._on_host, running, call, buffers, note))
+        if not self._over_wire:
+            running.work.check = stats.found_nonfinite  # completes the statistics
+            with state.beside(self.device):
+                running.enqueue(self.device, partial(self._on_device, running, buffers, note), buffers)
+                running.share_figures(self._group)
+        elif wait:
             state.worker.run(task)
             running.share_figures(self._group)
         else:
@@ -151,16 +146,17 @@ class StreamedMean:
             means = WireCall(state.wire, call, running.stats, "zero")
             AllReduce(means, buffers, two_hops=self.two_hops, window_nbytes=_WINDOW_NBYTES).run()
 
-    def _on_device(self, running: Running, buffers: Sequence[EncodeBuffer], note: Callable[[], int]) -> None:
-        gather = gather_over(self._group, self.device)
+    def _on_device(
+        self, running: Running, buffers: Sequence[EncodeBuffer], note: Callable[[], int], watch: Stopwatch
+    ) -> None:
+        gather = gather_over(self._group, self._via)
         notes = gather(torch.tensor([note()], dtype=torch.int64, device="cpu"))
         running.stats.bytes_sent += 8 * (self._state.world - 1)
         self._check(running, dict(enumerate(notes.flatten().tolist())))
-        timed = self.device if running.chosen else None
         for buffer in buffers:
             span = 0, buffer.values.numel()
             values = buffer.read(span)
-            call = DeviceCall(self._group, running.stats, mean=True, timed=timed)
+            call = DeviceCall(self._group, running.stats, self._via, watch, True, self.two_hops)
             if buffer.gathers:
                 vectors = values.new_empty(self._state.world, len(values))
                 call.all_gather(_Read(buffer, values), vectors)

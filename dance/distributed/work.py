@@ -7,11 +7,13 @@ import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
+from functools import partial
 from typing import Any
 
 import torch
 
-from dance.errors import PeerError
+from dance.distributed.streams import Enqueued
+from dance.errors import DanceError, PeerError
 
 
 @dataclass(kw_only=True)
@@ -27,9 +29,11 @@ class CallStats:
 
     ``seconds`` is the duration without time in a queue; ``encode_s`` and ``decode_s`` are parts of it, and
     ``check_s`` the part of those that went into headers, checksums and checks. ``wire_s`` is how long
-    payloads were on their way to this rank (None for a direct call). ``nonfinite``: whether any rank's input
-    held NaN or infinity (None for a direct call, which is not checked). On a GPU without gloo it is None, and
-    ``nonfinite_flag`` is a tensor of one element there, which is not 0 if so.
+    payloads were on their way to this rank (None for a direct call, and over NCCL). ``nonfinite``: whether
+    any rank's input held NaN or infinity (None for a direct call, which is not checked).
+
+    Over NCCL the times and ``nonfinite`` are filled in after the GPU has done the call: see
+    `found_nonfinite`. ``nonfinite_flag`` is a tensor of one element on the GPU, which is not 0 if so.
     """
 
     collective: str
@@ -49,6 +53,23 @@ class CallStats:
     wire_s: float | None = None
     nonfinite: bool | None = None
     nonfinite_flag: torch.Tensor | None = field(default=None, repr=False, compare=False)
+    enqueued: Enqueued | None = field(default=None, repr=False, compare=False)  # until the GPU is done
+    mismatch: str = field(default="", repr=False)  # how the ranks' calls differed, as the GPU has told
+
+    def found_nonfinite(self) -> bool:
+        """Returns `nonfinite`; waits until a GPU is done with the call. PeerError if the calls differed."""
+        if self.enqueued is not None:
+            self.enqueued.synchronize()
+        if self.mismatch:
+            raise PeerError(self.mismatch)
+        return bool(self.nonfinite)
+
+    def then(self, callback: Callable[[], None]) -> None:
+        """Calls ``callback`` when the statistics of a call that has ended are complete."""
+        if self.enqueued is None:
+            callback()
+        else:
+            self.enqueued.callbacks.append(callback)
 
     def fill_nan_if_nonfinite(self, tensor: torch.Tensor) -> None:
         """Fills ``tensor`` with NaN if any rank's input was non-finite. Does not synchronise."""
@@ -62,7 +83,8 @@ class CallStats:
     spoil = fill_nan_if_nonfinite
 
 
-_SUMS = ("bytes_sent", "bytes_received", "raw_bytes", "seconds", "encode_s", "decode_s", "check_s")
+_BYTES = ("bytes_sent", "bytes_received", "raw_bytes")
+_MEASURED = ("nonfinite", "seconds", "encode_s", "decode_s", "check_s", "wire_s")
 
 
 class Totals:
@@ -70,8 +92,8 @@ class Totals:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        counts = ("calls", "compressed", "direct", "failed", "nonfinite")
-        self._totals: dict[str, Any] = dict.fromkeys((*counts, *_SUMS), 0) | {"wire_s": 0.0, "agreements": 0}
+        names = "calls", "compressed", "direct", "failed", *_BYTES, *_MEASURED, "agreements"
+        self._totals: dict[str, Any] = dict.fromkeys(names, 0) | {"wire_s": 0.0}
         self._by: dict[str, dict[str, int]] = {"reason": {}, "codec": {}, "collective": {}}
 
     def add(self, call: CallStats, *, failed: bool) -> None:
@@ -80,13 +102,17 @@ class Totals:
             totals["calls"] += 1
             totals["direct" if call.algorithm == "direct" else "compressed"] += 1
             totals["failed"] += failed
-            totals["nonfinite"] += bool(call.nonfinite)
-            totals["wire_s"] += call.wire_s or 0.0
-            for name in _SUMS:
+            for name in _BYTES:
                 totals[name] += getattr(call, name)
             for name, calls in self._by.items():
                 if text := getattr(call, name):
                     calls[text] = calls.get(text, 0) + 1
+        call.then(partial(self._add_measured, call))
+
+    def _add_measured(self, call: CallStats) -> None:
+        with self._lock:
+            for name in _MEASURED:
+                self._totals[name] += getattr(call, name) or 0
 
     def count_agreement(self) -> None:
         """Counts one all-reduce of the figures that policies decide from."""
@@ -100,6 +126,25 @@ class Totals:
             return {**self._totals, "under_min_bytes": by["by_reason"].get("under min_bytes", 0), **by}
 
 
+class NonFiniteCalls:
+    """Whether any of the calls that were added found NaN or infinity; asking waits for those on a GPU."""
+
+    def __init__(self) -> None:
+        self._calls: list[CallStats] = []
+
+    def add(self, call: CallStats) -> None:
+        if call.nonfinite or call.mismatch or call.enqueued is not None:
+            self._calls.append(call)
+
+    def __bool__(self) -> bool:
+        while self._calls and not self._calls[-1].found_nonfinite():  # the others are done before the last
+            self._calls.pop()
+        return bool(self._calls)
+
+    def clear(self) -> None:
+        self._calls.clear()
+
+
 class Work:
     """Handle of a collective, like torch's: call `wait` before using its tensors."""
 
@@ -110,21 +155,33 @@ class Work:
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
-        self._event: torch.cuda.Event | None = None  # when results are on the GPU
+        self._event: torch.cuda.Event | Enqueued | None = None  # when results are on the GPU
+        self.check: Callable[[], object] | None = None  # waits for the GPU, and raises what that has found
         self.codecs: Sequence[tuple[Sequence[Any], Any]] = ()  # of a compressed call, with the keys sent so
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Waits until the collective is done and returns True; raises its error if it failed.
 
         After ``timeout`` it raises TimeoutError, and the collective goes on. Without one the group's timeout
-        ends the wait. For CUDA tensors the current stream waits.
+        ends the wait. For CUDA tensors the current stream waits; the host only for ``nonfinite="raise"``.
         """
         if not self._done.wait(None if timeout is None else timeout.total_seconds()):
             raise TimeoutError(f"{self._stats.collective}: not done within {timeout}; wait again, or longer")
-        if self._error is not None:
-            raise copy_of(self._error)
         self._order_stream()
+        if (error := self._outcome()) is not None:
+            raise copy_of(error)
         return True
+
+    def _outcome(self) -> BaseException | None:
+        """Returns the error of a collective that is done or enqueued, if it has one."""
+        if self.check is not None:
+            try:
+                self.check()
+            except DanceError as error:
+                _forget_frames(error)
+                self._error = self._error or error
+            self.check = None
+        return self._error
 
     def _order_stream(self) -> None:
         """Makes the current stream of the tensors' GPU wait for the results."""
@@ -133,11 +190,11 @@ class Work:
 
     def is_completed(self) -> bool:
         """Returns whether the collective is done or has failed."""
-        return self._done.is_set()
+        return self._done.is_set() and (self._event is None or self._event.query())
 
     def exception(self) -> BaseException | None:
         """Returns the error of the collective, or None."""
-        return self._error
+        return self._outcome() if self.is_completed() else self._error
 
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
         """Returns a future of the list of result tensors; always the same one."""
@@ -155,7 +212,7 @@ class Work:
         """Returns the statistics of the call, complete when it is done."""
         return self._stats
 
-    def finish(self, error: BaseException | None, event: torch.cuda.Event | None = None) -> None:
+    def finish(self, error: BaseException | None, event: torch.cuda.Event | Enqueued | None = None) -> None:
         """Marks the collective as done, or failed with ``error``; called by the code that executes it."""
         if isinstance(error, PeerError):  # others may be faults of the code, whose place must be known
             _forget_frames(error)
@@ -167,7 +224,7 @@ class Work:
             self._complete(future)
 
     def _complete(self, future: torch.futures.Future[list[torch.Tensor]]) -> None:
-        if self._error is not None:
+        if self._outcome() is not None:
             # In C++, where no garbage collection finds a circle.
             torch._C.Future._set_unwrap_func(future, _raise_copy)
             future.set_result(self._error)  # type: ignore[arg-type]

@@ -17,8 +17,9 @@ from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import check_residuals
 from dance.distributed.device import torch_all_gather, torch_reduce_scatter
-from dance.distributed.same import check_same, codec_in_words
+from dance.distributed.same import check_same, codec_in_words, common_seed
 from dance.distributed.verbs import MIN_BYTES
+from dance.distributed.work import NonFiniteCalls
 from dance.errors import UnavailableError
 from dance.fsdp.message import GradientMessage, messages_of
 
@@ -81,13 +82,21 @@ def attach(
         "gather_codec": None if gather_codec is None else codec_in_words(gather_codec),
         "min_bytes": min_bytes,
     }
-    check_same("fsdp", settings, compression.messages[0].group)
+    group, device = compression.messages[0].group, _device_of(module)
+    check_same("fsdp", settings, group, device)
+    compression.seed = common_seed(seed, group, device)
     for message in compression.messages:
         for each in message.modules:
             each.set_custom_reduce_scatter(_ReduceScatter(compression, message))
             if gather_codec is not None:
                 each.set_custom_all_gather(_AllGather(compression, gather_codec))
     return compression
+
+
+def _device_of(module: torch.nn.Module) -> torch.device:
+    """Returns the device that FSDP communicates on; parameters may be offloaded, or not made yet."""
+    meshes = [each.device_mesh for each in module.parameters() if hasattr(each, "device_mesh")]
+    return torch.device(meshes[0].device_type)
 
 
 class Compression(HasRankState):
@@ -122,7 +131,7 @@ class Compression(HasRankState):
         self.min_bytes = min_bytes
         self.seed = seed
         self._called: set[str] = set()  # keys of the messages of this backward pass, or the last
-        self._nonfinite = False  # in one of them, at any rank
+        self._nonfinite = NonFiniteCalls()  # in one of them, at any rank
         self.bytes_sent = {"gradients": 0, "parameters": 0}
         self.raw_bytes = {"gradients": 0, "parameters": 0}
         _ATTACHED.update(dict.fromkeys(modules, self))
@@ -146,13 +155,14 @@ class Compression(HasRankState):
         stats = work.stats()
         self.bytes_sent[kind] += stats.bytes_sent
         self.raw_bytes[kind] += stats.raw_bytes
-        self._nonfinite |= kind == "gradients" and bool(stats.nonfinite)
+        if kind == "gradients" and self.feedback is not None:
+            self._nonfinite.add(stats)
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Takes back what the last step added to the residuals (`dance.ddp.CompressionState.forget_step`)."""
         if self.feedback is not None and self._called:
             self.feedback.forget_step(applied)
-        self._nonfinite = False
+        self._nonfinite.clear()
 
     def check(self, message: GradientMessage, numel: int) -> None:
         """Prepares the residuals of ``message`` for ``numel`` elements; ValueError if the size is another."""
@@ -243,11 +253,9 @@ class _Collective:
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
-    def _started(
-        self, work: dd.Work | None, async_op: bool, gradients: torch.Tensor | None = None
-    ) -> dist.Work | None:
+    def _started(self, work: dd.Work | None, async_op: bool, output: torch.Tensor) -> dist.Work | None:
         assert work is not None
-        pending = _Pending(self._compression, self.kind, work, gradients)
+        pending = _Pending(self._compression, self.kind, work, output)
         if not async_op:
             pending.wait()
         return pending if async_op else None
@@ -293,7 +301,7 @@ class _ReduceScatter(_Collective):
             seed=compression.seed,
             nonfinite="zero",
         )
-        return self._started(work, async_op, gradients=output_tensor)
+        return self._started(work, async_op, output_tensor)
 
 
 class _AllGather(_Collective):
@@ -319,22 +327,21 @@ class _AllGather(_Collective):
             async_op=True,
             min_bytes=self._compression.min_bytes,
             seed=self._compression.seed,
+            nonfinite="zero" if input_tensor.is_cuda else "raise",  # to raise, the host would wait
         )
-        return self._started(work, async_op)
+        return self._started(work, async_op, output_tensor)
 
 
 class _Pending(dist.Work):
     """A running collective, in torch's class, because FSDP waits for no other.
 
-    ``gradients`` are filled with NaN if any input was not finite.
+    ``output`` is filled with NaN if any input was not finite.
     """
 
-    def __init__(
-        self, compression: Compression, kind: str, work: dd.Work, gradients: torch.Tensor | None
-    ) -> None:
+    def __init__(self, compression: Compression, kind: str, work: dd.Work, output: torch.Tensor) -> None:
         super().__init__()
         self._compression, self._kind, self._work = compression, kind, work
-        self._gradients = gradients
+        self._output = output
         self._counted = False
 
     def wait(self, timeout: Any = None) -> bool:
@@ -342,6 +349,5 @@ class _Pending(dist.Work):
         if not self._counted:
             self._counted = True
             self._compression.count(self._kind, self._work)
-            if self._gradients is not None:
-                self._work.stats().spoil(self._gradients)
+            self._work.stats().fill_nan_if_nonfinite(self._output)
         return True

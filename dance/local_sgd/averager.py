@@ -203,7 +203,7 @@ class Averager:
         if not self._is_ruled() or self._folds:
             return 1.0, 1.0 if self.decay is None else self.decay
         decay, world = decay_of(codec) if self.decay is None else self.decay, dist.get_world_size(self._group)
-        if adds_again(codec, world) and "cpu:gloo" in dist.get_backend_config(self._group):
+        if adds_again(codec, world):
             return rate_of(for_two_hops(codec, world), decay, hops=2), decay
         return rate_of(codec, decay, hops=1), decay
 

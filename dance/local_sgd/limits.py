@@ -172,15 +172,10 @@ def check_low_rank(rank: Any, every: Any, codec: Any) -> None:
         )
 
 
-def check_group_is_ready(group: dist.ProcessGroup | None, *, automatic: bool) -> None:
-    """Raises ValueError if ``group`` cannot be used, or not for automatic choices."""
+def check_initialised() -> None:
+    """Raises ValueError if there is no process group."""
     if not dist.is_initialized():
         raise ValueError(
             "local_sgd: torch.distributed is not initialised; run under torchrun and call "
             "torch.distributed.init_process_group('gloo')"
-        )
-    if automatic and "cpu:gloo" not in dist.get_backend_config(group):
-        raise ValueError(
-            "local_sgd: every='auto' needs a group with gloo, also for parameters on a GPU; call "
-            "torch.distributed.init_process_group('cpu:gloo,cuda:nccl')"
         )

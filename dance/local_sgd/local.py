@@ -10,6 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
+from functools import partial
 from typing import Any, Literal
 
 import torch
@@ -19,9 +20,12 @@ import dance.distributed as dd
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
+from dance.codecs.speed import CodecSpeeds
+from dance.distributed.group import group_and_state
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.same import GroupGather, check_same, codec_in_words, gather_nbytes
+from dance.distributed.streams import keep_pace
 from dance.local_sgd import checks
 from dance.local_sgd.averager import as_codec
 from dance.local_sgd.choice import Choice, candidates
@@ -29,7 +33,7 @@ from dance.local_sgd.learning import SKETCH_NUMEL, Learning
 from dance.local_sgd.limits import (
     Limits,
     check_arguments,
-    check_group_is_ready,
+    check_initialised,
     check_low_memory,
     check_low_rank,
 )
@@ -62,7 +66,7 @@ class LocalSGD(Resumable):
         parameters: A module, ``module.named_parameters()`` or a mapping of names to tensors, with equal names
             and shapes at all ranks. Trained ones are float32, float16 or bfloat16, on one device.
         every: Inner steps between two messages. With "auto" the ranks choose the interval, and the delay
-            unless you give one, from the measured link, step time and divergence; the group needs gloo.
+            unless you give one, from the measured link, step time and divergence.
         delay: Inner steps between sending and the outer step, so that no rank waits for the network. The
             model is sent in ``every // delay`` equal parts, one after another. Ranks then differ until
             `sync`.
@@ -135,7 +139,7 @@ class LocalSGD(Resumable):
         if low_rank is not None:
             check_low_rank(low_rank, every, as_codec(codec))
         if members is None:
-            check_group_is_ready(group, automatic=every == "auto")
+            check_initialised()
         self._model = model = TrackedModel(parameters, ModelTensors.of("local_sgd", parameters))
         self.every, self.delay = 1 if every == "auto" else every, delay or 0
         self.codec, self.decay, self._low_rank = as_codec(codec), decay, low_rank
@@ -178,14 +182,16 @@ class LocalSGD(Resumable):
                 if budget is not None and members is None
                 else self.bytes_sent
             )
-            self._learning = Learning(sizes, world, codecs, delay, limits, clock, None, sent=sent)
+            encodes = group_and_state(group)[1].route(model.device)[0]
+            speed_of = partial(CodecSpeeds().of, feedback=True, device=str(encodes))
+            self._learning = Learning(sizes, world, codecs, delay, limits, clock, None, speed_of, sent)
             self._follow(self._learning.choice)
         if self._replica is not None:
             self._replica.recovery.attach(self._replica)
 
     def _begin(self, settings: Mapping[str, Any]) -> None:
         """Compares the settings of all ranks, and copies what differs from the model of the first one."""
-        self.bytes_sent += check_same("local_sgd", settings, self._group)
+        self.bytes_sent += check_same("local_sgd", settings, self._group, self._model.device)
         model = self._model.tensors()
         compared, self._copied_nbytes = model.synchronize(
             model.trained, model.frozen, model.buffers, group=self._group
@@ -194,7 +200,7 @@ class LocalSGD(Resumable):
 
     def _most(self, value: float) -> float:
         """Returns the largest ``value`` of all ranks."""
-        gather = GroupGather(self._group, torch.device("cpu"))
+        gather = GroupGather(self._group, self._model.device)
         most = float(gather(torch.tensor([value], dtype=torch.float64, device="cpu")).max())
         self.bytes_sent += gather.bytes_sent
         return most
@@ -214,6 +220,7 @@ class LocalSGD(Resumable):
     def _timed_step(self) -> bool:
         if self._learning is None:
             return self._step()
+        keep_pace(self._model.device)  # or the clock would time how steps are enqueued
         self._learning.entered()
         if self._learning.limits_are_new:
             self._receive()
@@ -408,8 +415,9 @@ class LocalSGD(Resumable):
             sample(each, SKETCH_NUMEL)
             for each in (self._start_vector.pieces(known), pieces_of(weights, known))
         )
-        row = learning.row([torch.sub(*samples).nan_to_num_(0.0, 0.0, 0.0)])
-        rows = torch.empty(world, len(row), dtype=torch.float32, device="cpu")
+        device = group_and_state(self._group)[1].device
+        row = learning.row([torch.sub(*samples).nan_to_num_(0.0, 0.0, 0.0)]).to(device)
+        rows = row.new_empty(world, len(row))
         gathering = dd.all_gather_into_tensor(rows, row, self._group, async_op=True)
         assert gathering is not None
         message = self._send(part, **options)

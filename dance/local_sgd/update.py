@@ -6,6 +6,7 @@ vector of the model's size exists beside the start and the residuals.
 
 from __future__ import annotations
 
+import threading
 import time
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
@@ -59,20 +60,25 @@ class Update:
         values = self.start.values
         self._inference = values.is_inference()
         self._stream = torch.cuda.current_stream(values.device) if values.is_cuda else None
+        self._thread = threading.get_ident()
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Gives any thread the stream and the inference mode of the one that trains, and times it."""
+        """Gives other threads the stream and the inference mode of the one that trains, and times it."""
         start_s = time.perf_counter()
-        if self._stream is None and self._inference == torch.is_inference_mode_enabled():
+        stream = None if threading.get_ident() == self._thread else self._stream
+        if stream is None and self._inference == torch.is_inference_mode_enabled():
             yield
-        elif self._stream is None:
+        elif stream is None:
             with torch.inference_mode(self._inference):
                 yield
         else:
-            with torch.inference_mode(self._inference), torch.cuda.device(self._stream.device):  # noqa: SIM117
-                with torch.cuda.stream(self._stream):
-                    yield
+            with (
+                torch.inference_mode(self._inference),
+                torch.cuda.device(stream.device),
+                torch.cuda.stream(stream),
+            ):
+                yield
         self.seconds.append(time.perf_counter() - start_s)
 
     def sent(self, spans: Spans) -> Pieces:

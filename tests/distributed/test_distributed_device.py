@@ -79,10 +79,6 @@ def _both_ways(rank: int, world: int) -> None:
     for call in (dd.all_reduce, partial(dd.broadcast, src=0)):
         with pytest.raises(ValueError, match="its size varies"):
             call(torch.ones(NUMEL), min_bytes=0, **options)
-        for codec in ("none", "int8"):  # the flag of a call on a GPU, which nobody has read yet
-            member.unread = ("all_reduce", torch.ones(1))
-            with pytest.raises(NonFiniteError, match="some rank"):
-                call(torch.ones(NUMEL), codec=codec, **options)
     assert feedback.step("w") == 0
     if not torch.cuda.is_available():
         import_module("torch.testing._internal.distributed.fake_pg")  # a backend that is not gloo
@@ -169,13 +165,13 @@ def _looks(rank: int, world: int) -> None:
     _small_rules()
     group_and_state(None)[1].over_host = False
     looked_at = []
-    nonfinite = DeviceCall.nonfinite
+    findings = DeviceCall.findings
 
-    def spy(call: DeviceCall, buffers: Any) -> torch.Tensor:
+    def spy(call: DeviceCall, *given: Any) -> torch.Tensor:
         looked_at.append(len(call._packets))
-        return nonfinite(call, buffers)
+        return findings(call, *given)
 
-    DeviceCall.nonfinite = spy  # type: ignore[method-assign]
+    DeviceCall.findings = spy  # type: ignore[method-assign]
     numel = 30000
     for at in (None, 0, numel // 2, numel - 1):  # the shards of all ranks, so of the own one
         x, wide, share = torch.ones(numel), torch.ones(world * numel), torch.empty(numel)
@@ -221,17 +217,19 @@ def test_one_gpu_over_nccl_and_staged_over_gloo() -> None:
             expected = dance.decode(dance.encode(x, "int8"))
             out = torch.empty_like(x)
             member = group_and_state(None)[1]
-            member.over_host, member.world = False, 2  # past the short cut of a single rank
+            member.world = 2  # past the short cut of a single rank
             dd.broadcast(out.copy_(x), group_src=0, codec="int8")
             assert torch.equal(out, expected)
-            member.over_host = True
+            member._has_kernels = False
             dd.broadcast(out.copy_(x), group_src=0, codec="int8")
             assert torch.equal(out, expected)
             policy = Timed("none")
             dd.broadcast(out, group_src=0, codec=policy)
+            torch.cuda.synchronize()
             torch.cuda._sleep(1 << 28)  # over 0.1 s of work that the call is not to be charged with
             works = [dd.broadcast(out, group_src=0, codec=policy, async_op=True) for _ in range(2)]
             assert all(work.wait() for work in works)
+            assert not any(work.stats().found_nonfinite() for work in works)
             assert len(policy.seconds) == 3
             assert all(0.0 < seconds < 0.1 for seconds in policy.seconds[1:])
         finally:

@@ -211,9 +211,7 @@ def work(rank: int, library: str) -> dict[str, Any]:
 
 @cache
 def ran() -> list[dict[str, Any]]:
-    if reason := simulated_gpu.missing():
-        pytest.skip(reason)
-    return run_ranks(work, 2, str(simulated_gpu.build()))
+    return run_ranks(work, 2, str(simulated_gpu.require()))
 
 
 TESTS = """
@@ -229,8 +227,7 @@ sys.exit(failed)
 
 def test_the_tests_of_cuda_arrays_pass() -> None:
     """All but the kernels, whose place the CPU's take: memory, reports, sizes that only a GPU knows."""
-    if reason := simulated_gpu.missing():
-        pytest.skip(reason)
+    simulated_gpu.require()
     chosen = "small and (dgc or threshold or int8) or sums and dgc or slices or travel or non_finite or mix"
     files = ["tests/codecs/test_cuda.py", "tests/cli/test_bench.py::test_cuda"]
     command = [sys.executable, "-c", TESTS, *files, "-k", f"{chosen} or test_bench"]

@@ -96,7 +96,15 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     const std::lock_guard<std::recursive_mutex> guard(lock);
     if (event != nullptr) order.wait(key(stream), *static_cast<Clock*>(event));
   }
-  bool queryEvent(void*) const override { return true; }
+  // The device is as slow as can be: it has done only what the host has waited for.
+  bool queryEvent(void* event) const override {
+    const std::lock_guard<std::recursive_mutex> guard(lock);
+    if (event == nullptr) return true;
+    for (const auto& [stream, count] : *static_cast<Clock*>(event)) {
+      if (!order.finished(stream, count)) return false;
+    }
+    return true;
+  }
   void destroyEvent(void* event, const DeviceIndex) const noexcept override { delete static_cast<Clock*>(event); }
   void synchronizeEvent(void* event) const override {
     if (event != nullptr) wait_on_host(*static_cast<Clock*>(event));

@@ -24,6 +24,8 @@ ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "tests" / "simulated_cuda"
 _SIZES = (4, 2, 2)  # bytes of an element, by number of dtype
 _SCRATCH = 64
+_POLLS = 64
+_CLOCK = SimpleNamespace(spent_s=0.0, is_read=False)
 
 
 def missing() -> str:
@@ -52,6 +54,15 @@ def build() -> Path:
     return made
 
 
+def require() -> Path:
+    """Does `build`, or skips the test that calls it."""
+    import pytest
+
+    if reason := missing():
+        pytest.skip(reason)
+    return build()
+
+
 def start(library: Path) -> None:
     """Gives this process the simulated devices, with `torch.cuda` and the kernels of dance."""
     torch.ops.load_library(library)
@@ -62,6 +73,11 @@ def start(library: Path) -> None:
 def faults() -> list[str]:
     """Accesses to device memory since the last call that no event orders, each as a sentence."""
     return list(torch.ops.simulated.take_faults())
+
+
+def spend(seconds: float) -> None:
+    """Lets what was enqueued last take ``seconds`` more on the clock of events."""
+    _CLOCK.spent_s += seconds
 
 
 def host_waits() -> int:
@@ -86,13 +102,29 @@ class Stream(torch.Stream):
 
 
 class Event(torch.Event):
-    """As `torch.cuda.Event`; its time is that of the host."""
+    """As `torch.cuda.Event`. It is reached only when the host waits for it, or has asked `_POLLS` times.
+
+    Its time is that of the host after all that is enqueued, plus what the devices were told to `spend`.
+    """
+
+    polls = 0
 
     def record(self, stream: Any = None) -> None:
-        self.at_s = time.perf_counter()
+        _CLOCK.is_read = True
+        torch.cuda.synchronize()  # takes the time that a wrapper of it models, but is no wait
+        _CLOCK.is_read = False
+        self.at_s = time.perf_counter() + _CLOCK.spent_s
         super().record(stream)
 
+    def query(self) -> bool:
+        self.polls += 1
+        if self.polls > _POLLS and not super().query():
+            self.synchronize()
+        return super().query()
+
     def elapsed_time(self, end: Any) -> float:
+        if not (torch.Event.query(self) and torch.Event.query(end)):
+            raise RuntimeError("CUDA error: device not ready")
         return 1e3 * float(end.at_s - self.at_s)
 
     def __new__(
@@ -166,7 +198,8 @@ def _capture(graph: _Graph, pool: Any = None, stream: Any = None) -> Iterator[No
 
 
 def _synchronize(device: Any = None) -> None:
-    torch.accelerator.synchronize(_device(device))
+    if not _CLOCK.is_read:
+        torch.accelerator.synchronize(_device(device))
 
 
 def _resize_storage(storage: torch.UntypedStorage, num_bytes: int) -> torch.UntypedStorage:

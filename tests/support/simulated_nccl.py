@@ -54,8 +54,12 @@ class EnqueuingGroup(dist.ProcessGroup):
         reads: Sequence[torch.Tensor],
         writes: Sequence[torch.Tensor],
         start: Callable[[Callable[[Any], Any]], Any],
-    ) -> EnqueuedWork:
+    ) -> Any:
         device = writes[0].device
+        if device.type == "cpu":
+            if "cpu:" not in dist.get_backend_config(self):
+                raise RuntimeError("No backend type associated with device type cpu")
+            return start(lambda tensor: tensor)
         stream = self._streams.setdefault(device, None) or torch.cuda.Stream(device)
         self._streams[device] = stream
         stream.wait_stream(torch.cuda.current_stream(device))
@@ -133,10 +137,18 @@ class EnqueuingGroup(dist.ProcessGroup):
         return self._host.barrier()
 
 
-def new_group() -> dist.ProcessGroup:
-    """A group of all ranks; the default group must exist."""
+def register() -> None:
+    """Makes `NAME` a backend for CUDA tensors."""
     if not hasattr(dist.Backend, NAME.upper()):
         dist.Backend.register_backend(NAME, EnqueuingGroup, devices=["cuda"])
-    group = dist.new_group(backend=NAME)
+
+
+def new_group(*, with_gloo: bool = False, timeout_s: float = 900.0) -> dist.ProcessGroup:
+    """A group of all ranks, ``with_gloo`` as by "cpu:gloo,cuda:nccl"; the default group must exist."""
+    register()
+    group: Any = dist.new_group(backend=NAME, timeout=timedelta(seconds=timeout_s))
+    if with_gloo:  # torch combines no backends that are written in Python
+        group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, group._host)
+        dist.distributed_c10d._world.pg_backend_config[group] = f"cpu:gloo,cuda:{NAME}"
     assert isinstance(group, dist.ProcessGroup)
     return group

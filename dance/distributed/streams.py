@@ -1,0 +1,137 @@
+"""Work on a GPU beside the computing: a group's stream, and what the host learns from it without waiting."""
+
+from __future__ import annotations
+
+import time
+from collections import deque
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from itertools import pairwise
+from typing import Any
+
+import torch
+
+_PACE: dict[torch.device, torch.cuda.Event] = {}
+
+
+def record_event(device: torch.device, *, timed: bool = False) -> torch.cuda.Event:
+    """Returns an event behind all that the current stream of ``device`` has enqueued."""
+    event = torch.cuda.Event(enable_timing=timed)  # type: ignore[no-untyped-call]
+    event.record(torch.cuda.current_stream(device))
+    return event
+
+
+def reach(event: torch.cuda.Event | None) -> None:
+    """Returns when the GPU has passed ``event``."""
+    if event is not None and not event.query():  # type: ignore[no-untyped-call]
+        event.synchronize()
+
+
+def keep_pace(device: torch.device) -> None:
+    """Waits until ``device``, if it is a GPU, is done with what was enqueued before the previous call."""
+    if device.type == "cuda":
+        reach(_PACE.get(device))
+        _PACE[device] = record_event(device)
+
+
+def upload(values: torch.Tensor, device: torch.device) -> torch.Tensor:
+    """Returns a CPU tensor on ``device``; unlike `torch.Tensor.to` it does not wait for the stream."""
+    if device.type != "cuda":
+        return values
+    pinned = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+    return pinned.copy_(values).to(device, non_blocking=True)
+
+
+class Download:
+    """A small tensor on its way to the host, in the current stream."""
+
+    def __init__(self, values: torch.Tensor) -> None:
+        self._values, self._event = values, None
+        if values.is_cuda:
+            self._values = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+            self._values.copy_(values, non_blocking=True)
+            self._event = record_event(values.device)
+
+    def wait(self) -> torch.Tensor:
+        """Returns the tensor on the CPU; waits only if it has not arrived yet."""
+        reach(self._event)
+        return self._values
+
+
+class Stopwatch:
+    """Times the stages of a call from now on: on a GPU by events, which leave out what was queued before."""
+
+    def __init__(self, device: torch.device) -> None:
+        self._device = device
+        self._marks: list[Any] = []
+        self.lap()
+
+    def lap(self) -> None:
+        """Ends a stage."""
+        on_gpu = self._device.type == "cuda"
+        self._marks.append(record_event(self._device, timed=True) if on_gpu else time.monotonic())
+
+    def seconds(self) -> list[float]:
+        """Returns the durations of the stages; a GPU must have passed the last one."""
+        if self._device.type == "cuda":
+            return [start.elapsed_time(end) / 1e3 for start, end in pairwise(self._marks)]
+        return [end - start for start, end in pairwise(self._marks)]
+
+
+class Enqueued:
+    """All that the current stream of ``device`` has enqueued so far.
+
+    ``held`` is kept alive until that is done or another stream waits for it. Otherwise torch could give its
+    memory out again too early; `torch.Tensor.record_stream` would keep it for as long as the host is ahead.
+    """
+
+    def __init__(self, device: torch.device, held: object) -> None:
+        self._stream, self._event, self._held = torch.cuda.current_stream(device), record_event(device), held
+        self.callbacks: deque[Callable[[], None]] = deque()
+        """Called in order by `synchronize`."""
+
+    def wait(self, stream: torch.cuda.Stream) -> None:
+        """Makes ``stream`` wait, as an event does."""
+        if stream != self._stream:
+            self._event.wait(stream)
+            self._held = None
+
+    def query(self) -> bool:
+        """Returns whether the GPU is done with it."""
+        return bool(self._event.query())  # type: ignore[no-untyped-call]
+
+    def synchronize(self) -> None:
+        """Waits until the GPU is done with it, and calls the callbacks."""
+        reach(self._event)
+        self._held = None
+        while self.callbacks:
+            self.callbacks.popleft()()
+
+
+class SideStream:
+    """The stream in which a group's calls run, one for each GPU, and the calls that are under way there."""
+
+    def __init__(self) -> None:
+        self._streams: dict[torch.device, torch.cuda.Stream] = {}
+        self._underway: deque[Enqueued] = deque()
+
+    @contextmanager
+    def entered(self, device: torch.device) -> Iterator[None]:
+        """Enqueues its block in the stream of ``device``, behind all that the current one has enqueued."""
+        self.collect()
+        stream = self._streams.get(device)
+        if stream is None:  # with a high priority, because the network waits for its short kernels
+            stream = self._streams[device] = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+        stream.wait_stream(torch.cuda.current_stream(device))
+        with torch.cuda.device(device), torch.cuda.stream(stream):
+            yield
+
+    def enqueued(self, device: torch.device, held: object) -> Enqueued:
+        """Returns the end of a call, which `collect` completes unless someone waits for it before."""
+        self._underway.append(enqueued := Enqueued(device, held))
+        return enqueued
+
+    def collect(self) -> None:
+        """Completes the calls that the GPU is done with; does not wait."""
+        while self._underway and self._underway[0].query():
+            self._underway.popleft().synchronize()
