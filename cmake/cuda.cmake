@@ -92,6 +92,9 @@ else()
 endif()
 
 function(dance_add_cuda module)
+  # For `dance info`, which tells the driver that this runtime needs.
+  set_source_files_properties(${PROJECT_SOURCE_DIR}/csrc/bindings/bind_info.cpp
+                              PROPERTIES COMPILE_DEFINITIONS DANCE_CUDA_VERSION="${CMAKE_CUDA_COMPILER_VERSION}")
   if(NOT dance_has_cuda)
     target_sources(${module} PRIVATE ${PROJECT_SOURCE_DIR}/cuda/stub.cpp)
     return()
@@ -113,7 +116,7 @@ function(dance_add_cuda module)
   # No contraction into fused multiply-add, for equal bits everywhere.
   target_compile_options(${module} PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:--fmad=false -Xcompiler=-Wall,-Wextra>)
   if(CMAKE_CUDA_COMPILER_VERSION VERSION_GREATER_EQUAL 13.0)
-    # Known to nvcc 13 (older ones were not tried); makes the fat binary of many architectures several times smaller.
+    # Makes the fat binary of many architectures several times smaller. nvcc 12.8 knows it too, but it needs driver 550.
     target_compile_options(${module} PRIVATE $<$<COMPILE_LANGUAGE:CUDA>:--compress-mode=size>)
   endif()
 endfunction()

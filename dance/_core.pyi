@@ -81,6 +81,7 @@ class HeaderFields(TypedDict):
     payload_crc: int
 
 version: str
+cuda_version: str
 
 def codecs() -> list[CodecEntry]: ...
 def address(array: Readable, /) -> int: ...

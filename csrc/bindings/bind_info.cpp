@@ -22,6 +22,7 @@ void bind_info(py::module_& module) {
   module.def("cuda_built", cuda::built);
   module.def("cuda_problem", cuda::problem);
   module.def("cuda_architectures", cuda::architectures);
+  module.attr("cuda_version") = DANCE_CUDA_VERSION;  // of nvcc; empty without one
 }
 
 }  // namespace dance

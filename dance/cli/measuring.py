@@ -34,7 +34,8 @@ def info(arguments: list[str]) -> int:
         "CPU targets built": ", ".join(values["cpu_targets"]),
         "CPU target in use": f"{values['cpu_target']} (DANCE_CPU forces one)",
         "threads": values["threads"],
-        "CUDA built": "yes" if values["cuda_built"] else "no",
+        "CUDA built": f"yes, with {values['cuda_version']}" if values["cuda_built"] else "no",
+        "CUDA driver needed": f"{least} or newer" if (least := values["cuda_least_driver"]) else "-",
         "CUDA available": "yes" if values["cuda_available"] else f"no: {values['cuda_problem']}",
         "CUDA architectures": ", ".join(str(a) for a in values["cuda_architectures"]) or "none",
     }

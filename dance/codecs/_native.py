@@ -159,10 +159,11 @@ def info() -> dict[str, Any]:
     """Returns the features of this build and this machine.
 
     Keys: version, cpu_targets (built in), cpu_target (active; ``DANCE_CPU`` forces one), threads, cuda_built,
-    cuda_available, cuda_problem (why not, and what helps), cuda_architectures.
+    cuda_available, cuda_problem (why not, and what helps), cuda_architectures, cuda_version (of the build),
+    cuda_least_driver (the oldest NVIDIA driver that runs it; None if that is unknown).
     """
     sync_threads_with_torch()
-    problem = _core.cuda_problem()
+    problem, cuda_version = _core.cuda_problem(), getattr(_core, "cuda_version", "")
     return {
         "version": _core.version,
         "cpu_targets": list(_core.cpu_targets()),
@@ -172,4 +173,6 @@ def info() -> dict[str, Any]:
         "cuda_available": not problem,
         "cuda_problem": problem,
         "cuda_architectures": list(_core.cuda_architectures()),
+        "cuda_version": cuda_version,
+        "cuda_least_driver": {"12": 525, "13": 580}.get(cuda_version.partition(".")[0]),
     }

@@ -61,6 +61,7 @@ def main(cuda: str, architectures: str = "") -> None:
     """Fails where the wheel does not do what it should."""
     info = dance.info()
     assert info["cuda_built"] == (cuda == "ON"), info
+    assert info["cuda_least_driver"] == (525 if cuda == "ON" else None), info
     if cuda == "ON" and architectures == "all":
         assert info["cuda_architectures"] == [75, 80, 90, 100, 120], info
     count = try_packets()
