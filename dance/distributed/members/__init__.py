@@ -7,7 +7,7 @@ watch        idle connections that show at once when a process ends
 generation   who takes part, decided by one compare_set in the store
 groups       process groups that are made and ended while a run goes on
 connection   connections of their own to the store
-interface    the network interface on which groups listen
+interface    the network interface on which groups listen, and keepalive
 quiet        no C++ stacks for calls of a store that is gone
 """
 

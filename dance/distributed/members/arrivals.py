@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import socket
 import struct
 import time
@@ -10,6 +9,8 @@ from contextlib import suppress
 from dataclasses import dataclass
 
 from torch._C._distributed_c10d import Store, TCPStore
+
+from dance.distributed.members.interface import address_towards, tcp_sockets
 
 # Fields of Linux's struct tcp_info: ms since data and since an acknowledgement came; bytes that the other
 # side has taken; packets that have come, and those of them with data.
@@ -54,20 +55,12 @@ class Arrivals:
 
     def _look(self) -> None:
         now_s, found = time.monotonic(), dict[tuple[str, int, int], _Heard]()
-        for name in os.listdir("/proc/self/fd"):
+        for connection in tcp_sockets():
             with suppress(OSError, struct.error):  # closed meanwhile, or no connection
-                if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                (own, own_port, *_), (other, port, *_) = connection.getsockname(), connection.getpeername()
+                if own == other:
                     continue
-                with socket.socket(fileno=os.dup(int(name))) as connection:
-                    if connection.family not in (socket.AF_INET, socket.AF_INET6):
-                        continue
-                    (own, own_port, *_), (other, port, *_) = (
-                        connection.getsockname(),
-                        connection.getpeername(),
-                    )
-                    if own == other:
-                        continue
-                    info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
+                info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
                 key = other.removeprefix("::ffff:"), own_port, port
                 found[key] = _heard(info, self._heard.get(key), now_s)
         self._heard = found
@@ -92,11 +85,3 @@ def _heard(info: bytes, before: _Heard | None, now_s: float) -> _Heard:
 def own_address(store: Store) -> str:
     """Returns the address by which this machine reaches ``store``, and others can reach it; "" for none."""
     return address_towards(store.host, store.port) if isinstance(store, TCPStore) else ""
-
-
-def address_towards(host: str, port: int) -> str:
-    """Returns the address of this machine from which it reaches ``host``."""
-    family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
-    with socket.socket(family, kind) as probe:
-        probe.connect(place)  # sends nothing: the system only chooses a route
-        return str(probe.getsockname()[0]).removeprefix("::ffff:")

@@ -11,6 +11,7 @@ from typing import TypeVar
 
 from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
 
+from dance.distributed.members.interface import keep_alive
 from dance.distributed.members.quiet import quiet
 
 _TOKEN = "dance/members"
@@ -44,6 +45,7 @@ class Meeting:
         """
         with quiet():
             store = PrefixStore(self._prefix, self._client(again))
+            keep_alive()
             if again and not store.check([_OPEN]):
                 self.is_gone = True
                 raise RuntimeError("it was started again")

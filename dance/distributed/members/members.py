@@ -21,7 +21,7 @@ from dance.distributed.members import generation, groups
 from dance.distributed.members.beats import Beats, Process, read_ready, write_ready
 from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.interface import choose_interface
+from dance.distributed.members.interface import choose_interface, keep_alive
 from dance.distributed.members.quiet import quiet
 from dance.distributed.members.watch import Watch
 from dance.errors import DanceError, PeerError
@@ -438,7 +438,7 @@ class Members:
         for number in now.starts.values():
             if (process := beats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the connection that is made now tells whether it lives
-        choose_interface(each.address for each in beats.processes.values())
+        choose_interface(each.address for each in beats.processes.values() if each.node in now.starts)
         try:
             watch = Watch(
                 PrefixStore(f"watch/{now.number}", store),
@@ -467,6 +467,7 @@ class Members:
             if watch is not None:
                 watch.close()
             return None
+        keep_alive()
         former, self._watch = self._watch, watch
         if former is not None:
             former.close()

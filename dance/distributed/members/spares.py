@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import socket
 from collections.abc import Collection
 from datetime import timedelta
 
@@ -20,11 +21,14 @@ class Spares:
     def __init__(self, store: Store, node: int, nodes: Collection[int], host: int) -> None:
         self.host = host
         """The node whose process runs the present store."""
-        self._own = TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
         root = store
         while isinstance(root, PrefixStore):
             root = root.underlying_store
-        store.set(f"spare/{node}", f"{own_address(root)} {self._own.port}")
+        own = own_address(root) or "127.0.0.1"
+        server = socket.create_server((own, 0), family=socket.AF_INET6 if ":" in own else socket.AF_INET)
+        port = server.getsockname()[1]
+        self._own = TCPStore(own, port, None, True, wait_for_workers=False, master_listen_fd=server.detach())
+        store.set(f"spare/{node}", f"{own} {port}")
         places = {each: store.get(f"spare/{each}").decode().split() for each in sorted(nodes) if each != host}
         self._places = {each: (address, int(port)) for each, (address, port) in places.items()}
 
