@@ -1,0 +1,46 @@
+"""What a process that was started with an invitation knows of the sites of its run (`dance.sites`)."""
+
+from __future__ import annotations
+
+import json
+import os
+import re
+from contextlib import suppress
+from pathlib import Path
+from typing import Any
+
+FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
+INVITATION = "DANCE_INVITATION"  # environment variable: the file of this site
+PLAN = "plan.json"
+_NODES = re.compile(r"\b(?:[Nn]odes \[?\d+(?:, \d+)*\]?|[Nn]ode \d+\b)|(?<![/\w])node-\d+\b(?!/)")
+
+
+def is_invited() -> bool:
+    """Returns whether traffic between sites passes through a hub, which has rank 0."""
+    return FOLDER in os.environ
+
+
+def named(text: str) -> str:
+    """Returns ``text`` with the site after each node, as in "node 2 (clinic-b)"; unchanged without sites."""
+
+    def with_names(match: re.Match[str]) -> str:
+        nodes = [int(number) for number in re.findall(r"\d+", match[0])]
+        if max(nodes) >= len(ranks):
+            return match[0]
+        names = ", ".join(dict.fromkeys(ranks[node] for node in nodes))
+        return names if "-" in match[0] else f"{match[0]} ({names})"
+
+    ranks = _plan().get("ranks")
+    return _NODES.sub(with_names, text) if ranks else text
+
+
+def withdrawn() -> frozenset[int]:
+    """Returns the ranks whose invitations were withdrawn; nobody waits for them."""
+    plan = _plan()
+    return frozenset(rank for rank, name in enumerate(plan.get("ranks", ())) if name in plan["withdrawn"])
+
+
+def _plan() -> Any:
+    with suppress(KeyError, OSError):
+        return json.loads(Path(os.environ[FOLDER], PLAN).read_bytes())
+    return {}
