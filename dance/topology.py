@@ -7,13 +7,14 @@ undirected graph. One-peer exponential graphs are those of Ying et al. 2021.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from math import isqrt
 
 import numpy as np
 import numpy.typing as npt
 
 Matrix = npt.NDArray[np.float64]
+Adjacency = npt.NDArray[np.bool_]
 
 _SUM_TOLERANCE = 1e-9
 _DRAWS = 1000  # tries to draw a connected random graph before giving up
@@ -33,19 +34,12 @@ class Topology:
 
     name: str
     matrices: tuple[Matrix, ...]
-    _sources: tuple[tuple[tuple[int, ...], ...], ...] = field(init=False, repr=False)  # [step][position]
-    _targets: tuple[tuple[tuple[int, ...], ...], ...] = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
         if not self.matrices:
             raise ValueError(f"{self.name}: expected at least one matrix, got none")
-        num_nodes = self.matrices[0].shape[0]
-        checked = tuple(_checked(self.name, matrix, num_nodes) for matrix in self.matrices)
+        checked = tuple(_checked(self.name, matrix, self.num_nodes) for matrix in self.matrices)
         object.__setattr__(self, "matrices", checked)
-        sources = tuple(tuple(_positive(matrix[i], i) for i in range(num_nodes)) for matrix in checked)
-        targets = tuple(tuple(_positive(matrix[:, i], i) for i in range(num_nodes)) for matrix in checked)
-        object.__setattr__(self, "_sources", sources)
-        object.__setattr__(self, "_targets", targets)
 
     @property
     def num_nodes(self) -> int:
@@ -65,15 +59,15 @@ class Topology:
         return self.matrices[step % self.period]
 
     def neighbors(self, rank: int, step: int = 0) -> tuple[int, ...]:
-        """Returns the positions that ``rank`` takes something from at ``step``, in order, without itself."""
-        return self._sources[step % self.period][self._position(rank)]
+        """Returns the positions that ``rank`` receives from at ``step``, in order."""
+        return self._peers(self.weights(step), rank)
 
     def targets(self, rank: int, step: int = 0) -> tuple[int, ...]:
-        """Returns the positions that take something from ``rank``: `neighbors`, unless directed."""
-        return self._targets[step % self.period][self._position(rank)]
+        """Returns the positions that ``rank`` sends to; equal to `neighbors` unless the graph is directed."""
+        return self._peers(self.weights(step).T, rank)
 
     def distinct_neighbors(self, rank: int) -> tuple[int, ...]:
-        """Returns the positions that ``rank`` takes something from at any step of a period."""
+        """Returns the positions that ``rank`` receives from at any step of a period."""
         return tuple(sorted({j for step in range(self.period) for j in self.neighbors(rank, step)}))
 
     def spectral_gap(self) -> float:
@@ -88,10 +82,29 @@ class Topology:
         gap = 1.0 - float(np.abs(np.linalg.eigvals(product - 1.0 / self.num_nodes)).max())
         return 0.0 if gap < 1e-12 else min(1.0, gap)
 
-    def _position(self, rank: int) -> int:
+    def restricted(self, nodes: Sequence[int]) -> Topology:
+        """Returns the connected graph over ``nodes``: this one without lost nodes, and with added ones.
+
+        Where it falls apart, an edge joins two components at their nodes of the lowest degree; in a sequence
+        that edge gets a step of its own.
+        """
+        if tuple(nodes) == tuple(range(self.num_nodes)):
+            return self
+        known = np.minimum(nodes, self.num_nodes)  # added nodes get the empty row of the padding
+        others = ~np.eye(len(nodes), dtype=bool)
+        steps = [np.pad(matrix > 0.0, (0, 1))[np.ix_(known, known)] & others for matrix in self.matrices]
+        while not (first := _component(union := np.logical_or.reduce(steps), 0)).all():
+            parts = first, _component(union, int(first.argmin()))
+            i, j = (int(np.where(part, union.sum(axis=1), np.inf).argmin()) for part in parts)
+            if self.period > 1:
+                steps.append(np.zeros_like(union))
+            steps[-1][i, j] = steps[-1][j, i] = True
+        return _weighted(self.name, *steps)
+
+    def _peers(self, matrix: Matrix, rank: int) -> tuple[int, ...]:
         if not 0 <= rank < self.num_nodes:
             raise ValueError(f"{self.name}: expected a position in [0, {self.num_nodes}), got {rank}")
-        return rank
+        return tuple(j for j in matrix[rank].nonzero()[0].tolist() if j != rank)
 
     def __str__(self) -> str:
         return f"{self.name} of {self.num_nodes}"
@@ -99,8 +112,7 @@ class Topology:
 
 def ring(num_nodes: int) -> Topology:
     """Returns the ring: each node has two neighbours."""
-    _check_nodes("ring", num_nodes)
-    return _undirected("ring", num_nodes, ((i, (i + 1) % num_nodes) for i in range(num_nodes)))
+    return _weighted("ring", _adjacency(num_nodes, ((i, i + 1) for i in _nodes("ring", num_nodes))))
 
 
 def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
@@ -113,37 +125,31 @@ def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
     Raises:
         ValueError: ``num_rows`` does not divide ``num_nodes``.
     """
-    _check_nodes("torus", num_nodes)
+    nodes = _nodes("torus", num_nodes)
     if num_rows is None:
         num_rows = next(rows for rows in range(isqrt(num_nodes), 0, -1) if num_nodes % rows == 0)
     if num_rows < 1 or num_nodes % num_rows:
         raise ValueError(f"torus: expected num_rows to divide {num_nodes} nodes, got {num_rows}")
-    num_columns = num_nodes // num_rows
-    edges = []
-    for i in range(num_nodes):
-        row, column = divmod(i, num_columns)
-        edges.append((i, row * num_columns + (column + 1) % num_columns))
-        edges.append((i, (row + 1) % num_rows * num_columns + column))
-    return _undirected("torus", num_nodes, edges)
+    width = num_nodes // num_rows
+    edges = ((i, j) for i in nodes for j in (i - i % width + (i + 1) % width, i + width))
+    return _weighted("torus", _adjacency(num_nodes, edges))
 
 
 def complete(num_nodes: int) -> Topology:
     """Returns the complete graph: every weight is 1/n, one uncompressed step averages exactly."""
-    _check_nodes("complete", num_nodes)
+    _nodes("complete", num_nodes)
     return Topology(name="complete", matrices=(np.full((num_nodes, num_nodes), 1.0 / num_nodes),))
 
 
 def star(num_nodes: int) -> Topology:
     """Returns the star with position 0 in its middle."""
-    _check_nodes("star", num_nodes)
-    return _undirected("star", num_nodes, ((0, i) for i in range(1, num_nodes)))
+    return _weighted("star", _adjacency(num_nodes, ((0, i) for i in _nodes("star", num_nodes))))
 
 
 def exponential(num_nodes: int) -> Topology:
     """Returns the static exponential graph, undirected: i is joined to i + 1, i + 2, i + 4, ... modulo n."""
-    _check_nodes("exponential", num_nodes)
-    edges = ((i, (i + hop) % num_nodes) for i in range(num_nodes) for hop in _hops(num_nodes))
-    return _undirected("exponential", num_nodes, edges)
+    edges = ((i, i + hop) for i in _nodes("exponential", num_nodes) for hop in _hops(num_nodes))
+    return _weighted("exponential", _adjacency(num_nodes, edges))
 
 
 def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
@@ -160,8 +166,7 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
         ValueError: The graph is undirected and ``num_nodes`` is not a power of two.
     """
     name = "one_peer_exponential"
-    _check_nodes(name, num_nodes)
-    hops = _hops(num_nodes) or (0,)
+    nodes, hops = _nodes(name, num_nodes), _hops(num_nodes) or (0,)
     if directed:
         shifts = [np.roll(np.eye(num_nodes), hop, axis=0) for hop in hops]
         return Topology(name=name, matrices=tuple(0.5 * np.eye(num_nodes) + 0.5 * shift for shift in shifts))
@@ -170,8 +175,7 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
             f"{name}: matching needs a power of two, got {num_nodes} nodes; "
             "use directed=True, random_matching or exponential"
         )
-    pairs = [[(i, i ^ hop) for i in range(num_nodes) if i < i ^ hop] for hop in hops]
-    return Topology(name=name, matrices=tuple(_matching(num_nodes, matching) for matching in pairs))
+    return _weighted(name, *(_adjacency(num_nodes, ((i, i ^ hop) for i in nodes)) for hop in hops))
 
 
 def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0) -> Topology:
@@ -186,7 +190,7 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
         ValueError: ``period`` is too short to connect the nodes.
     """
     name = "random_matching"
-    _check_nodes(name, num_nodes)
+    _nodes(name, num_nodes)
     if period is None:
         period = max(1, 2 * (num_nodes - 1).bit_length())
     if period < 1:
@@ -194,9 +198,9 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
     random = np.random.default_rng(seed)
     for _ in range(_DRAWS):
         orders = [random.permutation(num_nodes) for _ in range(period)]
-        pairs = [[(int(order[k]), int(order[k + 1])) for k in range(0, num_nodes - 1, 2)] for order in orders]
-        if _connected(num_nodes, [pair for matching in pairs for pair in matching]):
-            return Topology(name=name, matrices=tuple(_matching(num_nodes, matching) for matching in pairs))
+        steps = [_adjacency(num_nodes, zip(order[::2], order[1::2], strict=False)) for order in orders]
+        if _component(np.logical_or.reduce(steps), 0).all():
+            return _weighted(name, *steps)
     raise ValueError(f"{name}: {period} pairings do not join {num_nodes} nodes; use a longer period")
 
 
@@ -212,16 +216,15 @@ def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topolog
         ValueError: ``probability`` is outside [0, 1], or too low to draw a connected graph.
     """
     name = "erdos_renyi"
-    _check_nodes(name, num_nodes)
+    _nodes(name, num_nodes)
     if not 0.0 <= probability <= 1.0:
         raise ValueError(f"{name}: expected a probability in [0, 1], got {probability}")
     random = np.random.default_rng(seed)
-    pairs = [(i, j) for i in range(num_nodes) for j in range(i + 1, num_nodes)]
+    pairs = np.transpose(np.triu_indices(num_nodes, k=1))
     for _ in range(_DRAWS):
-        draws = random.random(len(pairs))
-        edges = [pair for pair, draw in zip(pairs, draws, strict=True) if draw < probability]
-        if _connected(num_nodes, edges):
-            return _undirected(name, num_nodes, edges)
+        graph = _adjacency(num_nodes, pairs[random.random(len(pairs)) < probability].tolist())
+        if _component(graph, 0).all():
+            return _weighted(name, graph)
     raise ValueError(
         f"{name}: no connected graph of {num_nodes} nodes in {_DRAWS} draws; raise probability={probability}"
     )
@@ -249,12 +252,7 @@ def from_matrix(matrices: npt.ArrayLike | Sequence[npt.ArrayLike], *, name: str 
 
 
 _BY_NAME: dict[str, Callable[[int], Topology]] = {
-    "ring": ring,
-    "torus": torus,
-    "complete": complete,
-    "star": star,
-    "exponential": exponential,
-    "one_peer_exponential": one_peer_exponential,
+    each.__name__: each for each in (ring, torus, complete, star, exponential, one_peer_exponential)
 }
 
 
@@ -282,48 +280,46 @@ def named(name: str, num_nodes: int, *, seed: int = 0) -> Topology:
             raise ValueError(f"topology {name!r}: expected erdos_renyi:PROBABILITY, got {option!r}") from None
         return erdos_renyi(num_nodes, probability, seed=seed)
     known = ", ".join((*_BY_NAME, "random_matching", "erdos_renyi:PROBABILITY"))
-    raise ValueError(f"unknown topology {name!r}; there is {known}")
+    raise ValueError(f"unknown topology {name!r}; choose from {known}")
 
 
 def _hops(num_nodes: int) -> tuple[int, ...]:
     return tuple(1 << k for k in range((num_nodes - 1).bit_length()))
 
 
-def _undirected(name: str, num_nodes: int, edges: Iterable[tuple[int, int]]) -> Topology:
-    joined = np.zeros((num_nodes, num_nodes), dtype=bool)
+def _nodes(name: str, num_nodes: int) -> range:
+    if num_nodes < 1:
+        raise ValueError(f"{name}: expected at least 1 node, got {num_nodes}")
+    return range(num_nodes)
+
+
+def _adjacency(num_nodes: int, edges: Iterable[tuple[int, int]]) -> Adjacency:
+    """Returns the undirected graph without loops; the second end of an edge counts modulo ``num_nodes``."""
+    graph = np.zeros((num_nodes, num_nodes), dtype=bool)
     for i, j in edges:
-        if i != j:
-            joined[i, j] = joined[j, i] = True
-    degree = joined.sum(axis=1)
-    weights = np.where(joined, 1.0 / (1.0 + np.maximum(degree[:, None], degree[None, :])), 0.0)
-    # The diagonal is the rest, so that rows sum to one as exactly as float64 allows.
-    np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))
-    return Topology(name=name, matrices=(weights,))
+        graph[i, j % num_nodes] = graph[j % num_nodes, i] = i != j % num_nodes
+    return graph
 
 
-def _matching(num_nodes: int, pairs: Iterable[tuple[int, int]]) -> Matrix:
-    matrix = np.eye(num_nodes)
-    for i, j in pairs:
-        matrix[i, i] = matrix[j, j] = matrix[i, j] = matrix[j, i] = 0.5
-    return matrix
+def _weighted(name: str, *graphs: Adjacency) -> Topology:
+    matrices = []
+    for graph in graphs:
+        degree = graph.sum(axis=1)
+        weights = np.where(graph, 1.0 / (1.0 + np.maximum.outer(degree, degree)), 0.0)
+        # The diagonal is the rest, so that rows sum to one as exactly as float64 allows.
+        np.fill_diagonal(weights, 1.0 - weights.sum(axis=1))
+        matrices.append(weights)
+    return Topology(name=name, matrices=tuple(matrices))
 
 
-def _connected(num_nodes: int, edges: Iterable[tuple[int, int]]) -> bool:
-    root = list(range(num_nodes))
-
-    def find(i: int) -> int:
-        while root[i] != i:
-            root[i] = root[root[i]]
-            i = root[i]
-        return i
-
-    for i, j in edges:
-        root[find(i)] = find(j)
-    return len({find(i) for i in range(num_nodes)}) == 1
-
-
-def _positive(row: Matrix, own: int) -> tuple[int, ...]:
-    return tuple(int(j) for j in np.flatnonzero(row) if j != own)
+def _component(graph: Adjacency, start: int) -> Adjacency:
+    """Returns a mask of the positions that ``start`` reaches."""
+    reached: Adjacency = np.arange(len(graph)) == start
+    border = reached
+    while border.any():
+        border = graph[border].any(axis=0) & ~reached
+        reached = reached | border
+    return reached
 
 
 def _checked(name: str, matrix: Matrix, num_nodes: int) -> Matrix:
@@ -342,8 +338,3 @@ def _checked(name: str, matrix: Matrix, num_nodes: int) -> Matrix:
     matrix = matrix.copy()
     matrix.setflags(write=False)
     return matrix
-
-
-def _check_nodes(name: str, num_nodes: int) -> None:
-    if num_nodes < 1:
-        raise ValueError(f"{name}: expected at least 1 node, got {num_nodes}")

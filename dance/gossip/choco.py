@@ -25,29 +25,33 @@ from dance.topology import Topology
 
 
 class ChocoGossip(HasRankState):
-    """Averages ``parameters`` with the neighbours in ``topology``: one compressed packet to each per `step`.
+    """Averages parameters with the neighbours in a graph, in one compressed packet to each per `step`.
 
-        gossip = dance.ChocoGossip(model, dance.topology.ring(8), "sign")
-        for batch in data:
-            ...; optimizer.step()
-            gossip.step()
+    The constructor copies a module's frozen parameters and buffers from rank 0; they are not averaged later.
+    Parameters on a GPU are staged through the host, where the gossip state lives and packets are encoded.
+    To copy or pickle this object, do so together with the module.
 
-    ``parameters``: a module, ``module.named_parameters()``, or a mapping of names to float32 CPU tensors.
-    Names and shapes must be equal at all ranks. They are changed in place. The rank in ``group`` is the
-    position in ``topology``, which must not be directed. ``step_size`` "auto" is a value that is known to
-    work for codec and graph. `codec` may be set before any step.
+    Without ``members``, three or more processes that met at a TCP address survive the loss of a minority,
+    but none can return. Under torchrun a lost rank ends the run.
 
-    Frozen parameters and buffers of a module are not gossiped: the constructor copies them from the group's
-    rank 0 to all ranks. Later buffers (the statistics of batch norm) are each rank's own. A parameter that is
-    frozen later is still gossiped, one that is unfrozen later raises ValueError.
+    Args:
+        parameters: A module, ``module.named_parameters()``, or a mapping of names to float32 tensors, with
+            equal names and shapes at all ranks. They are changed in place.
+        topology: An undirected graph; a rank's position in it is its rank in ``group``.
+        codec: The codec of the packets; `codec` may be set before any step.
+        step_size: The gossip step size; "auto" is known to work for the codec and the graph.
+        group: The process group; None is the default one. A group without gloo gets a gloo twin.
+        options: Further options.
+        members: In place of ``group``: lost nodes are dropped, restarted ones copy a neighbour's model, and a
+            node with NaN or infinity in its weights returns to those of its last round (docs/faults.md).
+        elastic: False makes a lost rank an error also outside of torchrun.
 
-    To copy or pickle it, do so together with the module, whose parameters it changes.
+    Raises:
+        ValueError: The ranks differ in settings or model, or a parameter is not float32.
 
-    Ranks that are lost: with ``members`` the others go on without them, with weights for the graph that is
-    left, and a rank that is started again takes its model from a neighbour and joins (docs/faults.md). Ranks
-    are then the members' nodes, and ``group`` must be None. Without ``members`` three or more processes that
-    torch.distributed has joined at a TCP address go on, too, as long as more than half are left, but none
-    can return; ``elastic=False`` and torchrun, which ends all processes with one, leave the loss an error.
+    Example:
+        >>> gossip = dance.ChocoGossip(model, dance.topology.ring(8), "sign")
+        >>> gossip.step()  # after each optimizer.step()
     """
 
     def __init__(
@@ -65,9 +69,9 @@ class ChocoGossip(HasRankState):
         self._model = ModelTensors.of("gossip", parameters)
         self._parameters = self._model.trained
         for name, parameter in self._parameters.items():
-            if parameter.dtype != torch.float32 or parameter.device.type != "cpu":
+            if parameter.dtype != torch.float32 or parameter.is_meta:
                 place = f"{parameter.dtype} on {parameter.device}"
-                raise ValueError(f"gossip: expected float32 on the CPU, got {place} for {name!r}; cast first")
+                raise ValueError(f"gossip: expected float32 values, got {place} for {name!r}; cast first")
         options = replace(options or GossipOptions(), codec=codec, step_size=step_size)
         # Unequal step sizes would move the mean, and "auto" takes them from codec and graph.
         settings = {
@@ -82,11 +86,12 @@ class ChocoGossip(HasRankState):
             self._crew = Crew(members, topology, self._model, settings)
         elif elastic and (found := found_members(topology, group)) is not None:
             self._crew = Crew(found[0], topology, self._model, settings, found[1])
-            finalize(self, self._crew.close).atexit = False  # members leave by themselves
+            finalize(self, lambda crew: crew.members.close(), self._crew).atexit = False  # they leave anyway
         with self._model.inference_mode():
             numel = sum(parameter.numel() for parameter in self._parameters.values())
             theta = torch.empty(numel, dtype=torch.float32, device="cpu")
             self._views = self._split(theta)
+            self._gather(options, first=True)
             if (crew := self._crew) is None:
                 self._group, self.exchange = group, ProcessGroupExchange(group)
                 self._node = self._first_node(theta, topology, options, settings)
@@ -99,7 +104,6 @@ class ChocoGossip(HasRankState):
                 except RuntimeError:  # a node was lost meanwhile
                     crew.enter_again()
             else:
-                self._gather()
                 crew.join(theta, options)
             self._follow(crew)
 
@@ -111,12 +115,12 @@ class ChocoGossip(HasRankState):
             raise ValueError(
                 f"gossip: {topology} needs as many ranks, the group has {self.exchange.num_nodes}"
             )
-        check_same("gossip", settings, self._group)
-        self._model.synchronize(self._model.frozen, self._model.buffers, group=self._group)
-        self._gather()
+        group, on_host = self.exchange.group, replace(self._model, trained=self._views)
+        check_same("gossip", settings, group)
+        on_host.synchronize(on_host.frozen, on_host.buffers, group=group)
         # Nodes that start equal, as usual, start from that value, others from zero.
         digest = {"theta": blake2b(theta.numpy().data, digest_size=16).hexdigest()}
-        equal = everyones(digest, gather_over(self._group, theta.device)) is None
+        equal = everyones(digest, gather_over(group, theta.device)) is None
         reference = theta if equal else torch.zeros_like(theta)
         return GossipNode(theta, topology, self.exchange.nodes[0], options, reference=reference)
 
@@ -155,15 +159,19 @@ class ChocoGossip(HasRankState):
     def step(self) -> None:
         """Exchanges packets with the neighbours and moves the parameters, in place. All ranks call it.
 
-        With ``members``, many calls do nothing where the link of one has become far slower, so end a loop by
-        `round`.
+        With ``members``, calls are skipped while a link is very slow, so end the training loop by `round`.
+
+        Raises:
+            NonFiniteError: A parameter is not finite; nothing was sent. With ``members`` only in the third
+                consecutive step, and the other nodes continue.
+            ValueError: A parameter was unfrozen after the constructor.
         """
         self._model.check_frozen()
         crew = self._crew
         if crew is not None and crew.rests():
             return
         with self._model.inference_mode():
-            self._gather()
+            self._gather(self._node.options)
             if crew is None:
                 received = self.exchange.deliver(self._node.messages(), self._node.expected())
                 self._node.receive({message.source: message.packet for message in received})
@@ -179,15 +187,15 @@ class ChocoGossip(HasRankState):
         self._scatter()
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
-        """With ``members``: goes on from this node's snapshot, whose parameters are loaded already.
+        """With ``members``: resumes from this node's `state_dict`, after its parameters were loaded.
 
-        Where the other nodes have come further, it takes a neighbour's model instead. They need not call it.
+        If the other nodes are ahead, it copies a neighbour's model instead. They need not call it.
         """
         if self._crew is None:
             raise ValueError("gossip: rejoin needs members; call load_state_dict at all ranks instead")
         with self._model.inference_mode():
-            self._gather()
-            self._crew.rejoin(int(restored(state)["round"]))
+            is_usable = self._gather(self._node.options)
+            self._crew.rejoin(int(restored(state)["round"]) if is_usable else 0)
             self._follow(self._crew)
 
     def state_dict(self) -> dict[str, Any]:
@@ -242,12 +250,17 @@ class ChocoGossip(HasRankState):
             start += parameter.numel()
         return views
 
+    @torch.no_grad()
     def _scatter(self) -> None:
-        with torch.no_grad():
-            for name, parameter in self._parameters.items():
-                parameter.copy_(self._views[name])
+        for name, parameter in self._parameters.items():
+            parameter.copy_(self._views[name])
 
-    def _gather(self) -> None:
-        with torch.no_grad():
-            for name, parameter in self._parameters.items():
-                self._views[name].copy_(parameter)
+    @torch.no_grad()
+    def _gather(self, options: GossipOptions, *, first: bool = False) -> bool:
+        """Copies the parameters into theta; returns False if they were dropped as not finite."""
+        crew = self._crew if options.nonfinite == "raise" else None
+        if crew is not None and not crew.admits(self._parameters.values(), first=first):
+            return False
+        for name, parameter in self._parameters.items():
+            self._views[name].copy_(parameter)
+        return True

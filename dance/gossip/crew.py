@@ -1,4 +1,8 @@
-"""Gossip that goes on when nodes are lost, return or join."""
+"""Gossip that continues when nodes are lost, return or join.
+
+Both ends of an edge count its packets. What one has sent and the other has not decoded is sent again if it is
+one of the last two packets, else the public copy itself is. So an interrupted round loses nothing.
+"""
 
 from __future__ import annotations
 
@@ -6,8 +10,9 @@ import json
 import logging
 import math
 import time
-from collections.abc import Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from functools import partial
 from hashlib import blake2b
 from typing import Any
 from weakref import WeakKeyDictionary
@@ -18,15 +23,14 @@ import torch.distributed.distributed_c10d as c10d
 from torch._C._distributed_c10d import PrefixStore, TCPStore
 
 from dance.codecs import Uncompressed
+from dance.codecs.coding import decode, encode, mix
 from dance.codecs.packet import Packet
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.members import Members, OutlierError, outliers, size_of
 from dance.distributed.members.spares import Spares
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.recovery import Recovery, Roster, take_finite, transfer
-from dance.errors import PeerError
-from dance.gossip.edges import RECENT, Facts, Sending, around, own_copy, resumed, sendings, whole
-from dance.gossip.live import among
+from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import AGREE_EVERY, GossipOptions
 from dance.gossip.vectors import Sums
@@ -35,15 +39,16 @@ from dance.topology import Topology
 _LOG = logging.getLogger("dance.gossip")
 _SLOW_S = 1.0  # for a payload, if that is also ten times what the fastest one took
 _REST, _MOST_REST_S = 4.0, 30.0  # times as long as a slow payload took, nodes train alone
+_RESETS = 3  # consecutive steps with non-finite weights after which a node leaves
 _LEAST = 3  # ranks of which more than half are left without one
 _FOUND: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()  # calls of `found_members`
+_RECENT = 2  # a node is ahead of its neighbours by one round at most, and has sent the next packet
 
 
 class Crew:
-    """The nodes that gossip at present, their graph, and the counts of packets on this node's edges.
+    """The replica of `Recovery` for gossip: the present nodes, their graph, and this node's packet counts.
 
-    It is the replica of `Recovery`. ``topology`` is that of all nodes, and ``settings`` must be equal at all
-    of them. ``node`` is this one's state, once it has begun.
+    ``topology`` is that of all nodes, and ``settings`` must be equal at all of them.
     """
 
     def __init__(
@@ -72,6 +77,7 @@ class Crew:
         self._before_s = 0.0  # that those of the last one took
         self._ended_s = 0.0  # the last round
         self._retried = False
+        self._resets = 0
         self.exchange = self._entered()
 
     @property
@@ -84,7 +90,7 @@ class Crew:
 
     @property
     def begins(self) -> bool:
-        """Returns whether all nodes begin together, and none has a model that others must take over."""
+        """Whether all nodes start together, so that none has to copy a model."""
         roster = self.recovery.roster
         first = not (self._retried or roster.group.left_out or roster.group.joined)
         whole = len(roster.nodes) == self._topology.num_nodes or first
@@ -97,27 +103,45 @@ class Crew:
     def _entered(self) -> ProcessGroupExchange:
         return ProcessGroupExchange(self.recovery.enter().group.process_group, members=self.members)
 
-    def close(self) -> None:
-        self.members.close()
-
     def begin(self, node: GossipNode) -> None:
         """Counts from the start of ``node``, whose copies are equal at all nodes."""
         self.node = node
-        self._sent, self._held = dict.fromkeys(around(node), 0), dict.fromkeys(around(node), 0)
+        self._sent, self._held = dict.fromkeys(_neighbor_ids(node), 0), dict.fromkeys(_neighbor_ids(node), 0)
         self.recovery.attach(self, begun=True)
 
     def join(self, theta: torch.Tensor, options: GossipOptions) -> None:
         """Takes the model of a neighbour into ``theta``."""
-        graph, position = among(self._topology, self.nodes), self.nodes.index(self.members.node)
+        graph, position = self._topology.restricted(self.nodes), self.nodes.index(self.members.node)
         self.node = GossipNode(theta, graph, position, options, ids=self.nodes)
         self.recovery.attach(self)
 
     def rejoin(self, round_index: int) -> None:
-        """Goes on with a theta that was saved after so many rounds, unless the others have come further."""
+        """Resumes from a theta saved after ``round_index`` rounds, unless the others are ahead."""
         self.members.joins = self.members.joins or round_index < self.node.round
         self.node.round = max(self.node.round, round_index)
         self._sent, self._held, self._loaded = {}, {}, True  # so that all copies are sent again
         self.recovery.recover()
+
+    def admits(self, parameters: Iterable[torch.Tensor], *, first: bool = False) -> bool:
+        """Returns whether ``parameters`` may replace theta, which holds the weights after the last round.
+
+        So theta stays finite, for this node to return to and for others to join from. Raises NonFiniteError
+        and leaves the run if that does not help, or if these are the ``first`` weights.
+        """
+        if not self.is_explicit or all(math.isfinite(each.detach().sum()) for each in parameters):
+            self._resets = 0
+            return True
+        self._resets += 1
+        node = self.members.node
+        if first or self._resets >= _RESETS:
+            self.members.close()
+            when = "at the start" if first else f"in {_RESETS} consecutive steps"
+            raise NonFiniteError(
+                f"gossip: node {node} had NaN or infinity in its weights {when}; the others continue without "
+                "it. Restart it with a new model and optimizer, and it copies a neighbour's weights"
+            )
+        _LOG.warning("node %d: its weights are not finite; it returns to those of its last round", node)
+        return False
 
     def rests(self) -> bool:
         """Returns whether to train on without a round, because the link of some node has become slow.
@@ -141,8 +165,8 @@ class Crew:
             self._sent[message.target] += 1
         if node.topology.period == 1:
             # The next packet takes the memory of the one before this.
-            self._recent = [*self._recent[1 - RECENT :], node._packets.pop(node.position)]
-            if len(self._recent) == RECENT:
+            self._recent = [*self._recent[1 - _RECENT :], node._packets.pop(node.position)]
+            if len(self._recent) == _RECENT:
                 node._packets[node.position] = self._recent[0]
         start_s = time.monotonic()
         received = self._deliver(outbox, expected)
@@ -170,61 +194,54 @@ class Crew:
 
     def status(self) -> Mapping[str, Any]:
         node = self.node
-        facts = Facts(
+        facts = EdgeCounters(
             round=node.round,
             halvings=round(-math.log2(node._backoff)),
             sums=isinstance(node._theirs, Sums),
             sent=self._sent,
             held=self._held,
         )
-        return {"round": node.round, "facts": facts.values(), "loaded": self._loaded}
+        return {"round": node.round, "facts": asdict(facts), "loaded": self._loaded}
 
     def rebuild(self, roster: Roster) -> None:
-        """Goes on in a new group with the theta and the copies of this node, or those of a neighbour."""
+        """Continues in a new group with the theta and the copies of this node, or those of a neighbour."""
         counts, group = self.exchange.counts, roster.group.process_group
         self.exchange = ProcessGroupExchange(group, members=self.members)
         self.exchange.counts = counts
         node, me, joined = self.node, self.members.node, roster.joined
         sums = isinstance(node._theirs, Sums)
-        facts = dict.fromkeys(self.nodes, Facts(round=0, halvings=0, sums=sums, sent={}, held={}))
-        facts |= {each: Facts.of(status["facts"]) for each, status in roster.statuses.items()}
+        facts = dict.fromkeys(self.nodes, EdgeCounters(round=0, halvings=0, sums=sums, sent={}, held={}))
+        facts |= {each: EdgeCounters.of(status["facts"]) for each, status in roster.statuses.items()}
         if any(status["loaded"] for status in roster.statuses.values()):  # others may have no checkpoint
             joined = tuple(each for each in self.nodes if each in joined or not facts[each].round)
         facts |= {each: replace(facts[each], sent={}, held={}) for each in joined}
         if len(joined) == len(self.nodes):  # then the most advanced one has the model
             best = max(joined, key=lambda each: (facts[each].round, -each))
             joined = tuple(each for each in joined if each != best)
-        graph = among(self._topology, self.nodes)
+        graph = self._topology.restricted(self.nodes)
         neighbors = {
             each: [self.nodes[k] for k in graph.distinct_neighbors(position)]
             for position, each in enumerate(self.nodes)
         }
-        recent = -1 if any(each.sums for each in facts.values()) else RECENT if graph.period == 1 else 0
-        needed = sendings(neighbors, joined, facts, recent)
-        outbox = [
-            Message(source=me, target=sending.target, kind="copy", packet=packet)
-            for sending in needed
-            if sending.source == me != sending.target
-            for packet in self._packets(node, sending)
-        ]
+        recent = -1 if any(each.sums for each in facts.values()) else _RECENT if graph.period == 1 else 0
+        needed = _resends(neighbors, joined, facts, recent)
+        outbox = []
+        for each in (each for each in needed if each.source == me != each.target):
+            vector = _own_copy(node, each.target) if each.of == me else node.theta
+            packets = self._recent[-each.packets :] if each.packets else [_exact(vector)]
+            outbox += [Message(source=me, target=each.target, kind="copy", packet=one) for one in packets]
         due = [each for each in needed if each.target == me != each.source for _ in range(each.packets or 1)]
-        expected = [self._expects(node, each) for each in due]
+        expect = partial(Expected, target=me, kind="copy", shape=tuple(node.theta.shape))
+        expected = [
+            expect(source=each.source, codec=None if each.packets else Uncompressed()) for each in due
+        ]
         received = self._deliver(outbox, expected)
         self._share_others({each.target: each.source for each in needed if each.of == each.target})
         arrived = [(each, message.packet) for each, message in zip(due, received, strict=True)]
-        self.node = resumed(node, graph, self.nodes, facts, arrived)
+        self.node = _resumed(node, graph, self.nodes, facts, arrived)
         self._sent = {peer: facts[me].sent.get(peer, 0) for peer in neighbors[me]}
         self._held = {peer: facts[peer].sent.get(me, 0) for peer in neighbors[me]}
         self._loaded = False
-
-    def _packets(self, node: GossipNode, sending: Sending) -> Sequence[Packet]:
-        if sending.packets:
-            return self._recent[-sending.packets :]
-        return [whole(own_copy(node, sending.target) if sending.of == node.node else node.theta)]
-
-    def _expects(self, node: GossipNode, sending: Sending) -> Expected:
-        codec, shape = None if sending.packets else Uncompressed(), tuple(node.theta.shape)
-        return Expected(source=sending.source, target=node.node, kind="copy", shape=shape, codec=codec)
 
     def _deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
         """Delivers messages between nodes, which the exchange calls by their ranks in the group."""
@@ -257,14 +274,14 @@ def guard(node: GossipNode, exchange: ProcessGroupExchange) -> None:
 
 
 def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[Members, Spares] | None:
-    """Returns members for the processes of the default group, where they can go on without one of them.
+    """Returns members for the processes of the default group, where they can continue without one of them.
 
     That needs three or more, each started by itself, that met at the TCPStore of rank 0.
     """
     if not dist.is_initialized() or group not in (None, dist.group.WORLD) or dist.is_torchelastic_launched():
         return None
     rank, world = dist.get_rank(), dist.get_world_size()
-    if world < _LEAST or world != topology.num_nodes or "cpu:gloo" not in dist.get_backend_config():
+    if world < _LEAST or world != topology.num_nodes:
         return None
     store = root = c10d._get_default_store()
     while isinstance(root, PrefixStore):
@@ -274,3 +291,132 @@ def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[
     number = _FOUND[c10d._get_default_group()] = _FOUND.get(c10d._get_default_group(), 0) + 1
     store = PrefixStore(f"gossip/{number}", store)
     return Members(store, rank, range(world)), Spares(store, rank, range(world), host=0)
+
+
+@dataclass(frozen=True, kw_only=True)
+class EdgeCounters:
+    """What a node tells the others after a change of the group.
+
+    It counts the packets on its edges, by neighbour: ``sent`` are in the copy that the neighbour should have
+    of it, ``held`` in its copy of the neighbour. An edge without copies has no entry.
+    """
+
+    round: int
+    halvings: int
+    sums: bool  # whether it keeps a sum in place of copies
+    sent: dict[int, int]
+    held: dict[int, int]
+
+    @classmethod
+    def of(cls, values: Mapping[str, Any]) -> EdgeCounters:
+        """Inverts `asdict` after JSON has turned the integer keys into strings."""
+        counts = {name: {int(key): int(n) for key, n in values[name].items()} for name in ("sent", "held")}
+        return cls(**{**values, **counts})
+
+
+@dataclass(frozen=True, kw_only=True)
+class Resend:
+    """What ``source`` sends for the copy that ``target`` has of ``of``: the last ``packets``, or all (0)."""
+
+    of: int
+    source: int
+    target: int
+    packets: int = 0
+
+
+def _resends(
+    neighbors: Mapping[int, Sequence[int]],
+    joined: Sequence[int],
+    facts: Mapping[int, EdgeCounters],
+    recent: int,
+) -> list[Resend]:
+    """Returns what nodes must send each other, so that all copies on the graph of ``neighbors`` are right.
+
+    ``joined`` nodes take over the model of a neighbour, and so do the copies that others have of them.
+    ``recent`` is how many packets nodes have kept.
+    """
+    first = next(node for node in neighbors if node not in joined)
+    sources = {new: next((each for each in neighbors[new] if each not in joined), first) for new in joined}
+    needed = [Resend(of=new, source=source, target=new) for new, source in sources.items()]
+    for target, around in neighbors.items():
+        for of in around:
+            source = sources.get(of, of)
+            sent, held = facts[of].sent.get(target), facts[target].held.get(of)
+            if of in joined or target in joined or sent is None or held is None or sent - held > recent:
+                needed.append(Resend(of=of, source=source, target=target))
+            elif sent > held:
+                needed.append(Resend(of=of, source=of, target=target, packets=sent - held))
+    return needed
+
+
+def _exact(vector: torch.Tensor) -> Packet:
+    """Returns ``vector`` as a packet that receivers decode to the same bits."""
+    return encode(vector, Uncompressed())
+
+
+def _neighbor_ids(node: GossipNode) -> list[int]:
+    """Returns the ids of all neighbours of ``node``."""
+    return [node.ids[k] for k in node.topology.distinct_neighbors(node.position)]
+
+
+def _own_copy(node: GossipNode, peer: int) -> torch.Tensor:
+    """Returns the copy of ``node`` that ``peer`` should have; theta where they have not been neighbours."""
+    if node.topology.period == 1:
+        return node.reference
+    return node.sent_to(peer) if peer in _neighbor_ids(node) else node.theta
+
+
+def _resumed(
+    node: GossipNode,
+    graph: Topology,
+    nodes: Sequence[int],
+    facts: Mapping[int, EdgeCounters],
+    arrived: Sequence[tuple[Resend, Packet]],
+) -> GossipNode:
+    """Returns the node on ``graph`` that continues with the theta and the copies of ``node``.
+
+    ``arrived`` are the packets for it, and ``node`` must not be used any more.
+    """
+    me, theta = node.node, node.theta
+    packets: dict[int, list[Packet]] = {}
+    for resend, packet in arrived:
+        packets.setdefault(resend.of, []).append(packet)
+    if joins := me in packets:
+        decode(packets[me][0], out=theta)
+    missed = {resend.of for resend, _ in arrived if resend.packets}
+    fresh = GossipNode(theta, graph, nodes.index(me), replace(node.options, codec=node.codec), ids=nodes)
+    if not joins:
+        for key, copy in fresh._own.items():
+            copy.copy_(_own_copy(node, nodes[key]))
+    if isinstance(fresh._theirs, Sums):
+        # A neighbour without a packet has joined with the theta of this node.
+        copies = {nodes.index(peer): packets.get(peer, [_exact(theta)])[0] for peer in _neighbor_ids(fresh)}
+        fresh._theirs.add({**copies, fresh.position: _exact(fresh.reference)}, rebuild=True)
+    else:
+        for peer in _neighbor_ids(fresh):
+            theirs = fresh.received_from(peer)  # a copy of theta
+            if peer in packets and peer not in missed:
+                decode(packets[peer][0], out=theirs)
+            elif peer in missed or (not joins and peer in facts[me].held and me in facts[peer].sent):
+                theirs.copy_(node.received_from(peer))
+            if peer in missed:
+                _catch_up(node, peer, theirs, packets[peer], facts[peer].held[me] > facts[me].held[peer])
+    fresh.round = 1 + max(each.round for each in facts.values())
+    fresh._backoff = 0.5 ** max(each.halvings for each in facts.values())
+    return fresh
+
+
+def _catch_up(
+    node: GossipNode, peer: int, theirs: torch.Tensor, packets: Sequence[Packet], moves: bool
+) -> None:
+    """Decodes the packets that were missed into the copy ``theirs`` of ``peer``.
+
+    With ``moves`` the peer has finished the interrupted round and was moved by their edge. This end then
+    moves by as much the other way, or the mean would change.
+    """
+    for packet in packets:
+        decode(packet, out=theirs, add=True)
+        if moves:
+            weight = node.topology.weights()[node.position, node.ids.index(peer)]
+            mix(node.theta, theirs, node.reference, node.step_size * float(weight))
+            moves = False

@@ -22,17 +22,19 @@ from dance.codecs.coding import decode, mix
 from dance.codecs.packet import Packet
 from dance.gossip.node import NodeBase
 from dance.gossip.step_size import GossipOptions, default_step_size
-from dance.gossip.vectors import Copies, check_vector, encode_change, load_vectors, start_copy
+from dance.gossip.vectors import Copies, encode_change, load_vectors, start_copy
 
 _CHUNK = 1 << 16  # elements whose mean is taken at a time, in cache
 
 
 class HubNode(NodeBase):
-    """Gossips ``theta`` (flat float32, changed in place) of node ``node`` through a relay.
+    """One node of gossip through a `HubRelay`. Per round call `encode`, exchange the packets, call `receive`.
 
-    ``reference`` is the public copy that all nodes and the relay start from; None takes the present theta,
-    which must then be equal at all nodes. Per round call `encode`, exchange the packets, call `receive`. Of
-    ``options``, ``order`` must be "fresh"; ``memory`` and ``rebuild_every`` have no effect.
+    Args:
+        theta: The weights, a flat float32 CPU tensor that is changed in place.
+        node: This node's id.
+        options: ``order`` must be "fresh"; ``memory`` and ``rebuild_every`` have no effect.
+        reference: As for `GossipNode`; the relay starts from it too.
     """
 
     def __init__(
@@ -43,11 +45,10 @@ class HubNode(NodeBase):
         *,
         reference: torch.Tensor | None = None,
     ) -> None:
-        check_vector(theta)
+        start = start_copy(theta, reference)
         super().__init__(theta, options or GossipOptions(), node, default_step_size, (node,))
         if self.options.order != "fresh":
             raise ValueError(f"gossip: a hub takes order 'fresh' only, got {self.options.order!r}")
-        start = start_copy(theta, reference)
         self.reference = start.clone()
         self.relayed = start.clone()  # m_hat, equal at all nodes
 
@@ -63,8 +64,7 @@ class HubNode(NodeBase):
 
     def receive(self, packet: Packet) -> None:
         """Decodes the relay's packet and moves theta, in place. Ends the round."""
-        if self._sent is None:
-            raise ValueError(f"gossip: round {self.round} is not sent yet; call encode before receive")
+        self._check_sent()
         decode(packet, out=self.relayed, add=True)
         with self._guarded((self.node,)):
             mix(self.theta, self.relayed, self.reference, self.step_size)
@@ -78,23 +78,25 @@ class HubNode(NodeBase):
 
 
 class HubRelay:
-    """The relay of a hub with ``num_nodes`` nodes; ``reference`` is the public copy that all start from.
+    """The hub, with a copy of each node. Per round call `receive` with all their packets, then `encode`.
 
-    ``node`` is the id of the node that runs it. Per round call `receive` with the packets of all nodes, then
-    `encode`. It holds a copy for each node.
+    Args:
+        reference: The public copy that all nodes start from.
+        node: The id of the node that runs the relay.
+        num_nodes: Number of nodes that gossip.
+        options: Codec and seeds of the relay's packets.
     """
 
     def __init__(
         self, reference: torch.Tensor, node: int, num_nodes: int, options: GossipOptions | None = None
     ) -> None:
-        check_vector(reference)
+        start = start_copy(reference)
         if num_nodes < 1:
             raise ValueError(f"gossip: expected at least 1 node at the hub, got {num_nodes}")
         self.options = options or GossipOptions()
         self.node = node
         self.num_nodes = num_nodes
         self.round = 0
-        start = reference.detach()
         self.copies = Copies(start, range(num_nodes))  # theta_hat of each node, in their order
         self.mean = start.clone()  # m
         self.relayed = start.clone()  # m_hat

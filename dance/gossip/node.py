@@ -28,7 +28,6 @@ from dance.gossip.vectors import (
     Copies,
     Sums,
     check_finite,
-    check_vector,
     encode_change,
     load_vectors,
     packet_seed,
@@ -85,7 +84,8 @@ class NodeBase(Copyable):
         self._codec = c
         if self._default is not None:
             self._full_step = self._default(c)
-        self._reset_guards()
+        for guard in self._guards.values():
+            guard.reset()
 
     @property
     def step_size(self) -> float:
@@ -98,7 +98,8 @@ class NodeBase(Copyable):
         """
         self._backoff /= 2.0
         self.alarm = False
-        self._reset_guards()
+        for guard in self._guards.values():
+            guard.reset()
         _LOG.warning(
             "node %d, %s: the distance to the public copy kept growing; the step size is halved to %.4g",
             self.node,
@@ -106,9 +107,10 @@ class NodeBase(Copyable):
             self.step_size,
         )
 
-    def _reset_guards(self) -> None:
-        for guard in self._guards.values():
-            guard.reset()
+    def _check_sent(self) -> dict[int, Packet]:
+        if self._sent is None:
+            raise ValueError(f"gossip: round {self.round} is not sent yet; call encode before receive")
+        return self._sent
 
     def _check_unsent(self) -> None:
         """Raises ValueError if this round is already sent, NonFiniteError if theta is not finite."""
@@ -181,12 +183,24 @@ class NodeBase(Copyable):
 
 
 class GossipNode(NodeBase):
-    """Gossips ``theta`` (flat float32, changed in place) as ``position`` of ``topology``.
+    """One node of gossip on a graph, for use with your own transport.
 
-    ``reference`` is the public copy that all nodes start from; None takes the present theta, which must then
-    be equal at all nodes (zeros always are). ``ids`` are the node ids of the positions, where they are not
-    0..n-1. Per round call `encode`, exchange the packets, call `receive`; with an `Exchange` send `messages`
-    and receive `expected`.
+    Per round call `encode`, exchange the packets and call `receive`; with an `Exchange`, deliver `messages`
+    and `expected`.
+
+    Args:
+        theta: The weights, a flat float32 CPU tensor that is changed in place.
+        topology: An undirected graph.
+        position: This node's position in it.
+        options: Codec, step size and further options.
+        reference: The public copy that all nodes start from; None takes ``theta``, which must then be equal
+            at all nodes.
+        ids: The node ids of the positions, if they are not 0..n-1.
+
+    Example:
+        >>> node = dance.gossip.GossipNode(torch.zeros(1000), dance.topology.ring(4), 0)
+        >>> sorted(node.encode())  # a packet for each peer
+        [1, 3]
     """
 
     def __init__(
@@ -199,7 +213,7 @@ class GossipNode(NodeBase):
         reference: torch.Tensor | None = None,
         ids: Sequence[int] | None = None,
     ) -> None:
-        check_vector(theta)
+        start = start_copy(theta, reference)
         if not topology.symmetric:
             raise ValueError(
                 f"gossip: {topology} is directed, which does not preserve the mean of public copies; "
@@ -210,7 +224,6 @@ class GossipNode(NodeBase):
         self.ids = tuple(range(topology.num_nodes)) if ids is None else tuple(ids)
         if len(self.ids) != topology.num_nodes:
             raise ValueError(f"gossip: expected {topology.num_nodes} ids for {topology}, got {len(self.ids)}")
-        start = start_copy(theta, reference)
         self._fixed = topology.period == 1
         edges = topology.distinct_neighbors(position)
         # This node's public copies: one on a fixed graph, one per edge of a sequence.
@@ -242,9 +255,7 @@ class GossipNode(NodeBase):
     def received_from(self, peer: int) -> torch.Tensor:
         """Returns the public copy of ``peer`` (its id); ValueError with memory="sum"."""
         if isinstance(self._theirs, Sums):
-            raise ValueError(
-                "gossip: with memory='sum' a node keeps no copies of others; use memory='copies'"
-            )
+            raise ValueError("gossip: memory='sum' keeps no copies of other nodes; use memory='copies'")
         return self._theirs.vectors[self.ids.index(peer)]
 
     @property
@@ -267,8 +278,7 @@ class GossipNode(NodeBase):
 
     def receive(self, packets: Mapping[int, Packet]) -> None:
         """Decodes the packets of all `peers`, by id, and moves theta, in place. Ends the round."""
-        if self._sent is None:
-            raise ValueError(f"gossip: round {self.round} is not sent yet; call encode before receive")
+        sent = self._check_sent()
         if set(packets) != set(self.peers):
             raise ValueError(
                 f"gossip: expected packets from nodes {list(self.peers)} in round {self.round}, "
@@ -281,7 +291,7 @@ class GossipNode(NodeBase):
                 )
         arrived = {j: packets[self.ids[j]] for j in self._neighbors()}
         if isinstance(self._theirs, Sums):
-            self._theirs.add({**self._sent, **arrived}, rebuild=self._rebuilds())
+            self._theirs.add({**sent, **arrived}, rebuild=self._rebuilds())
         else:
             self._theirs.add(arrived)
         self._sent = None

@@ -39,19 +39,22 @@ _STRETCHES, _STRETCH = 16, 1 << 10  # stretches, because single elements would l
 
 @dataclass(frozen=True, kw_only=True)
 class GossipOptions:
-    """Options of gossip. All nodes need the same, except for ``codec``, which each node may choose.
+    """Options of gossip. All nodes need the same, except for ``codec``.
 
-    ``step_size``: a number, or "auto" for a value that is known to work for codec and graph. Unequal step
-    sizes do not preserve the mean, so nodes with different codecs need a number: the smallest
-    `default_step_size` of the codecs in use. ``order``: "fresh" exchanges packets and then moves theta;
-    "overlap" moves it with the copies of the previous round, so that nodes can compute during the exchange.
-    ``memory``: "copies" of each neighbour, their weighted "sum" (fixed graphs only), or "auto": copies up to
-    1 GiB. ``rebuild_every``: rounds after which sums are computed again from uncompressed packets (0: never).
-    ``guard``: detect divergence. A guard only sets the node's ``alarm``; every `AGREE_EVERY` rounds all nodes
-    share their alarms and call ``halve`` together. Seeds of packets depend on ``key`` and ``run_seed``.
-    ``outlier``: where `ChocoGossip` can go on without a node, it leaves out one whose change is more than
-    that many times the median of its neighbours; the node then takes its model from another. It costs a pass
-    over each packet.
+    Args:
+        codec: The codec of this node's packets.
+        step_size: In (0, 1], or "auto" for `default_step_size`. Unequal step sizes do not preserve the mean,
+            so nodes with different codecs need a number: the smallest default among their codecs.
+        order: "fresh" exchanges packets and then moves the weights. "overlap" moves them with the copies of
+            the previous round, so that nodes can compute during the exchange.
+        memory: "copies" of each neighbour, their weighted "sum" (fixed graphs), or "auto": copies to 1 GiB.
+        rebuild_every: Rounds after which sums are recomputed from uncompressed packets; 0: never.
+        guard: Detect divergence. Every `AGREE_EVERY` rounds nodes share their alarms and halve the step size.
+        nonfinite: "raise", or "zero" to send no change for NaN and infinity.
+        run_seed: Seeds stochastic codecs, together with ``key``.
+        key: Names the tensor in seeds and log lines.
+        outlier: Where `ChocoGossip` can lose nodes, it drops one whose change exceeds this multiple of the
+            median of its neighbours; that node then copies a model. It costs a pass over each packet.
     """
 
     codec: Like = "sign"
@@ -79,17 +82,23 @@ class GossipOptions:
 
 
 def default_step_size(codec: Like, topology: Topology | None = None) -> float:
-    """Returns the step size that "auto" takes for ``codec`` on ``topology`` (None: through a hub).
+    """Returns the step size that "auto" stands for.
 
-    It is the value for a ring of 8, on other graphs times ((2/3) / max_i (1 - w_ii))^2 where that is below 1.
+    It is the value for a ring of 8, on other graphs times ((2/3) / max_i (1 - w_ii))^2 if that is below 1.
     The weight that a node gives away limits the step, not the spectral gap: top-10 % diverges at 0.3 on the
-    complete graph of 8 (gap 1) and on the star (1/8), but not on a ring of 32 (1/78: test_consensus.py -k
-    spectral). Through a hub a node gives away all its weight. Sign is an exception there: at 0.5 and 0.7
-    nodes end on a limit cycle, more than a hundredth of their size apart, from 0.9 on they agree to the last
-    bits (test_gossip.py -k limit_cycle), and discriminators that agree train better generators
-    (FID 92 on Fashion-MNIST; 132 with a step of 0.5).
+    complete graph of 8 (gap 1), but not on a ring of 32 (gap 1/78). Through a hub a node gives away all its
+    weight; sign is an exception there, because steps below 0.9 end in a limit cycle.
 
-    Raises ValueError for a graph that never agrees, and for a codec of unknown contraction.
+    Args:
+        codec: The codec of the packets.
+        topology: The graph; None for gossip through a hub.
+
+    Raises:
+        ValueError: The graph is not connected, or the codec has no known contraction.
+
+    Example:
+        >>> dance.gossip.default_step_size("sign", dance.topology.ring(8))
+        0.5
     """
     c = to_codec(codec)
     contraction = c.contraction
@@ -99,7 +108,7 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
         )
     if topology is not None and topology.num_nodes > 1 and topology.spectral_gap() == 0.0:
         raise ValueError(
-            f"{topology}: its nodes never agree (spectral gap 0); join them or lengthen the sequence"
+            f"{topology}: its nodes never agree (spectral gap 0); connect them or lengthen the sequence"
         )
     base = _RING_OF_8.get(c.name, min(_CAP, _PER_CONTRACTION * contraction))
     if contraction >= _FINE:
@@ -111,11 +120,13 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
 
 
 def theory_step_size(codec: Like, topology: Topology) -> float:
-    """Returns the step size that is proved to converge (Koloskova et al. 2019).
+    """Returns the step size that is proved to converge (Koloskova et al. 2019), far below those that work.
 
-    It is much smaller than the step sizes that work in practice. For a fixed symmetric matrix W of spectral
-    gap delta, a codec of contraction w and beta = ||I - W||_2:
+    For spectral gap delta, contraction w and beta = ||I - W||_2 it is
     delta^2 w / (16 delta + delta^2 + 4 beta^2 + 2 delta beta^2 - 8 delta w).
+
+    Raises:
+        ValueError: ``topology`` is not one symmetric matrix W, or ``codec`` has no known contraction.
     """
     contraction = to_codec(codec).contraction
     if contraction is None or topology.period != 1 or not topology.symmetric:
@@ -201,7 +212,7 @@ class DivergenceGuard:
         self._rows.extend((float(row[0]), float(row[1]), float(row[2])) for row in state["rows"])
         self._distance = None if state["distance"] is None else float(state["distance"])
         last = state.get("last")
-        self._last = None if last is None else last.clone()
+        self._last = None if last is None else last.to("cpu", copy=True)
 
 
 def _sampled(theta: torch.Tensor) -> torch.Tensor:

@@ -113,22 +113,15 @@ def encode_change(
     return packet
 
 
-def check_vector(theta: torch.Tensor) -> None:
-    """Raises ValueError unless ``theta`` is a flat float32 tensor on the CPU."""
-    if theta.dtype != torch.float32 or theta.dim() != 1 or not theta.is_contiguous():
-        raise ValueError(
-            "gossip: expected one flat contiguous float32 tensor, "
-            f"got {theta.dtype} of shape {tuple(theta.shape)}"
-        )
-    if theta.device.type != "cpu":
-        raise ValueError(f"gossip: expected a tensor on the CPU, got one on {theta.device}; move it first")
-
-
-def start_copy(theta: torch.Tensor, reference: torch.Tensor | None) -> torch.Tensor:
-    """Returns the public copy to start from: ``reference``, or ``theta`` where there is none."""
-    if reference is None:
-        return theta.detach()
-    check_vector(reference)
+def start_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:
+    """Checks both vectors and returns the public copy to start from: ``reference``, or else ``theta``."""
+    reference = theta if reference is None else reference
+    for each in (theta, reference):
+        if each.dtype != torch.float32 or each.dim() != 1 or not each.is_contiguous():
+            got = f"{each.dtype} of shape {tuple(each.shape)}"
+            raise ValueError(f"gossip: expected one flat contiguous float32 tensor, got {got}")
+        if each.device.type != "cpu":
+            raise ValueError(f"gossip: expected a tensor on the CPU, got one on {each.device}; move it first")
     if reference.shape != theta.shape:
         raise ValueError(
             f"gossip: expected a reference like theta {tuple(theta.shape)}, got {tuple(reference.shape)}"

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
+from functools import partial
 from hashlib import blake2b
+from pathlib import Path
 from signal import SIGKILL
 from typing import Any
 
 import numpy as np
 import pytest
+import simulated_gpu
 import torch
 import torch.distributed as dist
 from faults import Nodes, nodes
+from processes import run_ranks
+from torch.utils._pytree import tree_map_only
 
 import dance
 from dance.distributed.members import Members
@@ -117,3 +123,94 @@ def test_exploded_weights_do_not_spread_and_are_replaced() -> None:
         for largest, present in run.next(0, 1, 2, 3):
             assert largest < 10.0
             assert present == 4
+
+
+def _spoilt(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Node 2 has NaN, later infinity, in weights and buffers, and finally in every step. It starts again."""
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    device, value = hear()
+    if device != "cpu":
+        simulated_gpu.start(simulated_gpu.build())
+    model = torch.nn.Module()
+    model.weight = torch.nn.Parameter(torch.full((NUMEL,), value).to(device))
+    model.register_buffer("statistics", torch.ones(3).to(device))
+    try:
+        members = Members(store, node, range(3))
+        gossip = dance.ChocoGossip(model, dance.topology.ring(3), "int8", members=members)
+        while True:
+            spoils = {10: [2], 20: [0, 2], 21: [2], 40: [2], 41: [2], 42: [2]}.get(gossip.round, [])
+            if node in spoils:
+                for each in (model.weight.data, model.statistics):
+                    each.copy_(torch.full(each.shape, torch.inf if gossip.round == 20 else torch.nan))
+            gossip.step()
+            weight, statistics = model.weight.detach().cpu(), model.statistics.cpu()
+            assert weight.isfinite().all()
+            if gossip.round == 30 or (gossip.round > 45 and value == 9.0):
+                say((weight.min().item(), weight.max().item(), statistics.tolist(), gossip._node.ids))
+                value = 0.0
+            time.sleep(0.01 * (gossip.round > 45))
+    except dance.NonFiniteError as error:
+        say(str(error))
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.parametrize("device", ["cpu", "cuda:1"])
+def test_values_that_are_not_finite_at_one_node_harm_no_other(device: str) -> None:
+    """Nothing trains, so all nodes must end at the mean of the first weights."""
+    if device != "cpu" and (reason := simulated_gpu.missing() or not simulated_gpu.build()):
+        pytest.skip(str(reason))
+    with nodes(_spoilt, 0, 1, 2) as run:
+        for node in range(3):
+            run.tell((device, float(node)), node)
+        for low, high, _, present in run.next(0, 1, 2):
+            assert (low, high, present) == (
+                pytest.approx(1.0, abs=1e-5),
+                pytest.approx(1.0, abs=1e-5),
+                (0, 1, 2),
+            )
+        assert "node 2 had NaN or infinity in its weights in 3 consecutive steps" in run.next(2)[0]
+        run.start(2)
+        run.tell((device, float("nan")), 2)
+        assert "at the start" in run.next(2)[0]
+        run.start(2)
+        run.tell((device, 9.0), 2)  # it copies node 0, whose buffer is not finite
+        ((low, high, statistics, present),) = run.next(2)
+        assert (low, high) == pytest.approx((1.0, 1.0), abs=1e-5)
+        assert (statistics, present) == ([1.0, 1.0, 1.0], (0, 1, 2))
+
+
+def _on_both_devices(rank: int, library: str) -> tuple[list[list[bytes]], list[str]]:
+    """The model after four steps, resumed after two: on the CPU, and on a GPU over NCCL and over gloo."""
+    import simulated_nccl
+
+    simulated_gpu.start(Path(library))
+    found = []
+    for device, group in (("cpu", None), ("cuda:1", simulated_nccl.new_group()), ("cuda:1", None)):
+        torch.manual_seed(rank)
+        model = torch.nn.Sequential(torch.nn.Linear(20, 30), torch.nn.Linear(30, 5))
+        model[0].requires_grad_(False)
+        model.register_buffer("mask", torch.rand(4))
+        model.to(device)
+        state = None
+        for _ in range(2):
+            gossip = dance.ChocoGossip(model, dance.topology.ring(3), "sign", group=group)
+            if state is not None:
+                gossip.load_state_dict(
+                    tree_map_only(torch.Tensor, partial(torch.Tensor.to, device=device), state)
+                )
+            for _ in range(2):
+                model[1].weight.data.add_(torch.randn(5, 30).to(device))
+                gossip.step()
+            state = gossip.full_state_dict()
+        found.append([each.cpu().numpy().tobytes() for each in model.state_dict().values()])
+    return found, simulated_gpu.faults()
+
+
+@pytest.mark.processes
+def test_a_model_on_a_gpu_gets_the_bits_of_one_on_the_cpu() -> None:
+    if reason := simulated_gpu.missing():
+        pytest.skip(reason)
+    for (cpu, nccl, gloo), faults in run_ranks(_on_both_devices, 3, str(simulated_gpu.build())):
+        assert cpu == nccl == gloo
+        assert faults == []

@@ -22,6 +22,7 @@ from weakref import WeakKeyDictionary, finalize
 
 import torch
 import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
 
 from dance.base.snapshot import check_group
 from dance.codecs import HEADER_NBYTES
@@ -31,7 +32,7 @@ from dance.distributed.exchange.message import CONTROL, Expected, Message, check
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.distributed.exchange.waiting import lost
 from dance.distributed.exchange.waiting import timeout_s as group_timeout_s
-from dance.distributed.members import Members
+from dance.distributed.members import Members, groups
 from dance.distributed.waiters import Waiters
 from dance.errors import FrameError, PeerError
 
@@ -41,6 +42,7 @@ _Sends = Sequence[tuple[Message, Sequence[Any]]]  # with their operations
 
 # Messages so far by (source, target), shared by all exchanges of a group, whose tags must differ, too.
 _SEQUENCES: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, int], int]] = WeakKeyDictionary()
+_TWINS: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
 
 
 @dataclass(kw_only=True)
@@ -63,7 +65,8 @@ class ProcessGroupExchange:
     """Delivers over ``group`` (None: the default one). A process has one node, whose id is its rank.
 
     A phase may take ``timeout_s``; None takes the timeout of the group. After a timeout or a lost peer the
-    exchange can no longer be used. The errors then name the lost node if ``members`` know it.
+    exchange can no longer be used. The errors then name the lost node if ``members`` know it. Messages travel
+    over the host: for a group with NCCL alone, all ranks make their first exchange together.
     """
 
     def __init__(
@@ -82,40 +85,30 @@ class ProcessGroupExchange:
             raise ValueError(f"exchange: expected timeout_s above 0, got {timeout_s}")
         if dist.get_rank(group) < 0:
             raise ValueError("exchange: this process is no member of the group; make one in members only")
-        if "cpu:" not in (backends := dist.get_backend_config(group)):
-            raise ValueError(
-                f"exchange: messages go over the CPU, the group has {backends} only; make it with "
-                "torch.distributed.init_process_group('cpu:gloo,cuda:nccl') or new_group(backend='gloo')"
-            )
-        self._group = group
+        self._group = group if "cpu:" in dist.get_backend_config(group) else _gloo_twin(group)
         self._given_timeout_s = timeout_s
         self._members = members
         self._deadline_s = math.inf  # of this phase
         self.num_nodes = dist.get_world_size(group)
         self.nodes = (dist.get_rank(group),)
         self.lost: frozenset[int] = frozenset()
-        self._ranks = {
-            node: node if group is None else dist.get_global_rank(group, node)
-            for node in range(self.num_nodes)
-        }
+        self._ranks = {node: dist.get_global_rank(self.group, node) for node in range(self.num_nodes)}
         self.counts = Traffic()
         self._links = Meters()
-        key = dist.group.WORLD if group is None else group
-        assert key is not None
-        self._timeout_s = group_timeout_s(key) if timeout_s is None else timeout_s
-        self._sequence = _SEQUENCES.setdefault(key, {})
+        self._timeout_s = group_timeout_s(self.group) if timeout_s is None else timeout_s
+        self._sequence = _SEQUENCES.setdefault(self.group, {})
         self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
         self._broken: str | None = None
         self.payload_s = 0.0
         """The longest time that a payload of the last phase took to come, after its header."""
         self.meanwhile: Callable[[], None] | None = None
         """Called once, in the next phase, while its messages travel."""
-        self._waiters = self._new_waiters(key)
+        self._waiters = self._new_waiters(self.group)
         self._start_s = time.monotonic()
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
-        check_group(self._group, "exchange")
+        check_group(None if self._group is _TWINS.get(dist.group.WORLD) else self._group, "exchange")
         return partial(ProcessGroupExchange, timeout_s=self._given_timeout_s), ()
 
     def continue_in(self, group: dist.ProcessGroup, nodes: Sequence[int], num_nodes: int) -> None:
@@ -142,9 +135,7 @@ class ProcessGroupExchange:
     @property
     def group(self) -> dist.ProcessGroup:
         """The process group in use; its ranks are the nodes that are not lost, in their order."""
-        group = dist.group.WORLD if self._group is None else self._group
-        assert group is not None
-        return group
+        return self._group or c10d._get_default_group()
 
     @property
     def links(self) -> Meters:
@@ -384,3 +375,15 @@ class ProcessGroupExchange:
 def _canonical_order(items: Sequence[Message] | Sequence[Expected]) -> list[int]:
     """Returns the order in which both ends number messages: by pair, by kind, then as given."""
     return sorted(range(len(items)), key=lambda k: (items[k].source, items[k].target, items[k].kind))
+
+
+def _gloo_twin(group: dist.ProcessGroup | None) -> dist.ProcessGroup:
+    """Returns a gloo group of the same ranks. Unlike with `new_group`, other processes take no part."""
+    group = group or c10d._get_default_group()
+    if group not in _TWINS:
+        store, name = c10d._get_process_group_store(group), f"{c10d._world.pg_names[group]}/gloo"
+        ranks, timeout = dist.get_process_group_ranks(group), dist.default_pg_timeout
+        _TWINS[group] = groups.make(
+            store, name, ranks, dist.get_rank(), connect_s=timeout.total_seconds(), timeout=timeout
+        )
+    return _TWINS[group]
