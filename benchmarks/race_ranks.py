@@ -73,20 +73,15 @@ def _lines(found: Findings) -> list[list[str]]:
 
 def simulated(ranks: int, seed: int) -> list[dict[str, Any]]:
     """Returns how the race's own workers end."""
-    from dance.race import TASKS, Network, Point, Strategy
+    from dance.race import TASKS, Network
     from dance.race.running import train_all
-    from dance.race.strategies import Alone
-    from dance.race.strategies.ddp import Ddp
-    from dance.race.strategies.muon import Dance
+    from dance.race.strategies import Alone, Dance, Ddp
     from dance.race.sweep import tuned
 
-    task, ends = TASKS["digits"](), dict[str, Point]()
-
-    def keep(strategy: Strategy, point: Point) -> None:
-        ends[strategy.title()] = point
-
+    task = TASKS["digits"]()
     ways = [tuned(each, "digits") for each in (Alone, Ddp, Dance)]
-    train_all(ways, task, Network(workers=ranks), steps=task.steps, seed=seed, by_class=False, on_point=keep)
+    points = train_all(ways, task, Network(workers=ranks), task.steps, seed, by_class=False)
+    ends = {strategy.title(): point for strategy, point in points}
     return [
         {"ranks": ranks, "way": way, "loss": end.loss, "accuracy": end.accuracy, "bytes": end.bytes_sent}
         for way, end in ends.items()
@@ -106,9 +101,9 @@ def learn(seed: int) -> dict[str, Any]:
 
     from dance.local_sgd import LocalSGD
     from dance.race import TASKS, Workers
-    from dance.race.muon import Muon
     from dance.race.running import schedule
-    from dance.race.strategies.muon import Dance
+    from dance.race.strategies import Dance
+    from dance.race.strategy import Muon
     from dance.race.sweep import tuned
 
     task, settings = TASKS["digits"](), vars(tuned(Dance, "digits"))

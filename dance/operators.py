@@ -1,5 +1,4 @@
-"""Operators `torch.ops.dance.*`, which torch.compile keeps in its graphs; import this module to register
-them.
+"""Operators `torch.ops.dance.*`, which torch.compile keeps in its graphs; this import registers them.
 
 Payloads are uint8 tensors without a header, and codecs are texts, so pass codec, shape, dtype and seed again
 to decode. An operator takes several microseconds longer than `dance.encode` and its siblings: use those in
@@ -13,7 +12,8 @@ kernel.
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+import re
+from collections.abc import Callable, Sequence
 from inspect import signature
 from typing import Any
 
@@ -22,6 +22,7 @@ from dance.errors import needed_by
 with needed_by(__name__):
     import torch
     from torch import Tensor
+    from torch._library.custom_ops import CustomOpDef
 
 from dance.codecs import Codec, codec, coding
 from dance.codecs.arrays import kind_of
@@ -35,6 +36,9 @@ if hasattr(torch.Tag, "cudagraph_unsafe") and "tags" in signature(torch.library.
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 _SEEDS = 1 << 64
+_ENCODES = "int seed=0, str nonfinite='raise') -> Tensor"
+_DECODES = "int seed=0, float weight=1.0)"
+_REDUCES = "ScalarType dtype=float32, int[] seeds=[], bool mean=False"
 
 
 def _codec(text: str) -> Codec:
@@ -65,9 +69,8 @@ def _packet(payload: Tensor, text: str, shape: Sequence[int], dtype: torch.dtype
     c = _codec(text)
     numel, number = math.prod(shape), _number(dtype)
     kind = kind_of(payload, "payload")
-    packet = Packet(
-        c, tuple(shape), c.layout(numel, number)[0], kind, kind.payload(payload, "payload"), numel
-    )
+    spec = c.layout(numel, number)[0]
+    packet = Packet(c, tuple(shape), spec, kind, kind.payload(payload, "payload"), numel)
     packet.seed, packet._dtype = seed % _SEEDS, number
     return packet
 
@@ -80,10 +83,7 @@ def _packets(
         raise ValueError(
             f"torch.ops.dance.reduce: expected {len(payloads)} seeds, one per payload, got {len(seeds)}"
         )
-    return [
-        _packet(payload, text, shape, dtype, seed)
-        for payload, seed in zip(payloads, seeds or [0] * len(payloads), strict=True)
-    ]
+    return [_packet(each, text, shape, dtype, seeds[k] if seeds else 0) for k, each in enumerate(payloads)]
 
 
 def _first(payloads: Sequence[Tensor]) -> Tensor:
@@ -96,30 +96,48 @@ def _fake_payload(like: Tensor, text: str, numel: int, dtype: torch.dtype) -> Te
     return like.new_empty(_codec(text).layout(numel, _number(dtype))[1], dtype=torch.uint8)
 
 
-def _fake_encode(x: Tensor, codec: str, **_: Any) -> Tensor:
-    return _fake_payload(x, codec, int(x.numel()), x.dtype)
+def _fake_encode(x: Tensor, *state_and_codec: Any, **_: Any) -> Tensor:
+    return _fake_payload(x, state_and_codec[-1], int(x.numel()), x.dtype)
 
 
-@torch.library.custom_op(
-    "dance::encode",
-    mutates_args=(),
-    schema="(Tensor x, str codec, *, int seed=0, str nonfinite='raise') -> Tensor",
-    **_WAITS,
-)
+def _fake_decode(payload: Tensor, codec: str, shape: Any, *, dtype: Any = torch.float32, **_: Any) -> Tensor:
+    _codec(codec)
+    return payload.new_empty(shape, dtype=_DTYPES[_number(dtype)])
+
+
+def _fake_decode_add(payload: Tensor, out: Tensor, codec: str, **_: Any) -> None:
+    _codec(codec)
+
+
+def _fake_reduce_encode(
+    payloads: Any, codec: str, shape: Any, again: str, *_: Any, dtype: Any = torch.float32, **__: Any
+) -> Tensor:
+    _codec(codec)
+    return _fake_payload(_first(payloads), again, math.prod(shape), dtype)
+
+
+def _operator(schema: str, fake: Callable[..., Any]) -> Callable[[Callable[..., Any]], CustomOpDef]:
+    """Registers a function under its name, with the kernel ``fake`` for tracing."""
+
+    def register(function: Callable[..., Any]) -> CustomOpDef:
+        name, changed = f"dance::{function.__name__}", re.findall(r"\(a!\)\?? (\w+)", schema)
+        tags = _WAITS if "encode" in name else {}
+        operator: CustomOpDef = torch.library.custom_op(
+            name, function, mutates_args=changed, schema=schema, **tags
+        )
+        operator.register_fake(fake)
+        return operator
+
+    return register
+
+
+@_operator(f"(Tensor x, str codec, *, {_ENCODES}", _fake_encode)
 def encode(x: Tensor, codec: str, *, seed: int = 0, nonfinite: str = "raise") -> Tensor:
     """Returns the payload of `dance.encode`."""
     return _sent(coding.encode(x, _codec(codec), seed=seed % _SEEDS, nonfinite=nonfinite))
 
 
-encode.register_fake(_fake_encode)
-
-
-@torch.library.custom_op(
-    "dance::encode_feedback",
-    mutates_args=("residual",),
-    schema="(Tensor x, Tensor(a!) residual, str codec, *, int seed=0, str nonfinite='raise') -> Tensor",
-    **_WAITS,
-)
+@_operator(f"(Tensor x, Tensor(a!) residual, str codec, *, {_ENCODES}", _fake_encode)
 def encode_feedback(
     x: Tensor, residual: Tensor, codec: str, *, seed: int = 0, nonfinite: str = "raise"
 ) -> Tensor:
@@ -127,12 +145,7 @@ def encode_feedback(
     return _sent(coding.encode_feedback(x, residual, _codec(codec), seed=seed % _SEEDS, nonfinite=nonfinite))
 
 
-@torch.library.custom_op(
-    "dance::encode_difference",
-    mutates_args=("reference",),
-    schema="(Tensor x, Tensor(a!) reference, str codec, *, int seed=0, str nonfinite='raise') -> Tensor",
-    **_WAITS,
-)
+@_operator(f"(Tensor x, Tensor(a!) reference, str codec, *, {_ENCODES}", _fake_encode)
 def encode_difference(
     x: Tensor, reference: Tensor, codec: str, *, seed: int = 0, nonfinite: str = "raise"
 ) -> Tensor:
@@ -142,17 +155,9 @@ def encode_difference(
     )
 
 
-encode_feedback.register_fake(lambda x, residual, codec, **_: _fake_encode(x, codec))
-encode_difference.register_fake(lambda x, reference, codec, **_: _fake_encode(x, codec))
-
-
-@torch.library.custom_op(
-    "dance::decode",
-    mutates_args=(),
-    schema=(
-        "(Tensor payload, str codec, SymInt[] shape, *, ScalarType dtype=float32, int seed=0, "
-        "float weight=1.0) -> Tensor"
-    ),
+@_operator(
+    f"(Tensor payload, str codec, SymInt[] shape, *, ScalarType dtype=float32, {_DECODES} -> Tensor",
+    _fake_decode,
 )
 def decode(
     payload: Tensor,
@@ -168,20 +173,9 @@ def decode(
     return decoded
 
 
-@decode.register_fake
-def _(
-    payload: Tensor, codec: str, shape: Sequence[int], *, dtype: torch.dtype = torch.float32, **_: Any
-) -> Tensor:
-    return payload.new_empty(shape, dtype=_DTYPES[_number(dtype)])
-
-
-@torch.library.custom_op(
-    "dance::decode_add",
-    mutates_args=("out",),
-    schema=(
-        "(Tensor payload, Tensor(a!) out, str codec, *, ScalarType? dtype=None, int seed=0, "
-        "float weight=1.0) -> ()"
-    ),
+@_operator(
+    f"(Tensor payload, Tensor(a!) out, str codec, *, ScalarType? dtype=None, {_DECODES} -> ()",
+    _fake_decode_add,
 )
 def decode_add(
     payload: Tensor,
@@ -197,18 +191,9 @@ def decode_add(
     coding.decode(_packet(payload, codec, out.shape, dtype, seed), out=out, add=True, weight=weight)
 
 
-@decode_add.register_fake
-def _(payload: Tensor, out: Tensor, codec: str, **_: Any) -> None:
-    _codec(codec)
-
-
-@torch.library.custom_op(
-    "dance::reduce",
-    mutates_args=(),
-    schema=(
-        "(Tensor[] payloads, str codec, SymInt[] shape, *, ScalarType dtype=float32, int[] seeds=[], "
-        "bool mean=False) -> Tensor"
-    ),
+@_operator(
+    f"(Tensor[] payloads, str codec, SymInt[] shape, *, {_REDUCES}) -> Tensor",
+    lambda payloads, *others, **options: _fake_decode(_first(payloads), *others, **options),
 )
 def reduce(
     payloads: Sequence[Tensor],
@@ -224,28 +209,10 @@ def reduce(
     return total
 
 
-@reduce.register_fake
-def _(
-    payloads: Sequence[Tensor],
-    codec: str,
-    shape: Sequence[int],
-    *,
-    dtype: torch.dtype = torch.float32,
-    **_: Any,
-) -> Tensor:
-    _codec(codec)
-    return _first(payloads).new_empty(shape, dtype=_DTYPES[_number(dtype)])
-
-
-@torch.library.custom_op(
-    "dance::reduce_encode",
-    mutates_args=("residual",),
-    schema=(
-        "(Tensor[] payloads, str codec, SymInt[] shape, str again, Tensor(a!)? residual=None, *, "
-        "ScalarType dtype=float32, int[] seeds=[], bool mean=False, int seed=0, str nonfinite='raise') "
-        "-> Tensor"
-    ),
-    **_WAITS,
+@_operator(
+    "(Tensor[] payloads, str codec, SymInt[] shape, str again, Tensor(a!)? residual=None, *, "
+    f"{_REDUCES}, {_ENCODES}",
+    _fake_reduce_encode,
 )
 def reduce_encode(
     payloads: Sequence[Tensor],
@@ -264,43 +231,13 @@ def reduce_encode(
 
     The other arguments are those of `reduce`.
     """
+    packets, c, seed = _packets(payloads, codec, shape, dtype, seeds), _codec(again), seed % _SEEDS
     return _sent(
-        coding.reduce(
-            _packets(payloads, codec, shape, dtype, seeds),
-            codec=_codec(again),
-            mean=mean,
-            seed=seed % _SEEDS,
-            nonfinite=nonfinite,
-            residual=residual,
-        )
+        coding.reduce(packets, codec=c, mean=mean, seed=seed, nonfinite=nonfinite, residual=residual)
     )
 
 
-@reduce_encode.register_fake
-def _(
-    payloads: Sequence[Tensor],
-    codec: str,
-    shape: Sequence[int],
-    again: str,
-    residual: Tensor | None = None,
-    *,
-    dtype: torch.dtype = torch.float32,
-    **_: Any,
-) -> Tensor:
-    _codec(codec)
-    return _fake_payload(_first(payloads), again, math.prod(shape), dtype)
-
-
-@torch.library.custom_op(
-    "dance::mix",
-    mutates_args=("x",),
-    schema="(Tensor(a!) x, Tensor neighbour_sum, Tensor reference, float step_size) -> ()",
-)
+@_operator("(Tensor(a!) x, Tensor neighbour_sum, Tensor reference, float step_size) -> ()", lambda *_: None)
 def mix(x: Tensor, neighbour_sum: Tensor, reference: Tensor, step_size: float) -> None:
     """Does `dance.mix`: x += step_size * (neighbour_sum - reference), in place."""
     coding.mix(x, neighbour_sum, reference, step_size)
-
-
-@mix.register_fake
-def _(x: Tensor, neighbour_sum: Tensor, reference: Tensor, step_size: float) -> None:
-    return None

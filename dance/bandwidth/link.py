@@ -12,7 +12,7 @@ from typing import TypeVar
 from dance.bandwidth.readers import read_trace
 from dance.bandwidth.trace import Trace, is_synthetic, parse_trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
-from dance.base.read_text import read_text
+from dance.base.read_text import located, read_text
 
 T = TypeVar("T")
 
@@ -78,18 +78,14 @@ def parse_link(text: str) -> Link:
     delay_s = delay_s or 0.0
     if is_synthetic(rates):
         return Link(trace=parse_trace(rates), delay_s=delay_s)
-    try:
+    with located(f"link {text[:200]!r}: "):
         mbps = [parse_mbps(rate) for rate in _BETWEEN_RATES.split(rates)]
-    except ValueError as error:
-        raise ValueError(f"link {text[:200]!r}: {error}") from None
     up, down = mbps[0], mbps[-1]
     if len(mbps) <= 2 and up is not None and down is not None:
         return Link(rate_mbps=up, down_mbps=down if len(mbps) == 2 else None, delay_s=delay_s)
     if isfile(rates):
-        try:
+        with located("", f" (a file of links for nodes is given as @{rates})"):
             return Link(trace=read_trace(rates), delay_s=delay_s)
-        except ValueError as error:
-            raise ValueError(f"{error} (a file of links for nodes is given as @{rates})") from None
     raise ValueError(
         f"link {text[:200]!r}: expected 10mbit,5ms or 10mbit/50mbit,5ms (up/down), a trace's path, or a "
         "synthetic trace such as steps:100,10@30s"
@@ -137,19 +133,15 @@ def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, 
     texts: dict[int, tuple[str, str]] = {}  # place for error messages, and value
     for place, clause in _clauses(text):
         match = _CLAUSE.fullmatch(clause)
-        try:
+        with located(place):
             nodes = range(num_nodes) if match is None else _numbers(match["nodes"], num_nodes)
-        except ValueError as error:
-            raise ValueError(f"{place}{error}") from None
         value = (clause if match is None else match["value"]).strip()
         texts.update({node: (place, value.replace(_HERE, str(node))) for node in nodes})
     parsed: dict[str, T] = {}
     for place, value in texts.values():
         if value not in parsed:
-            try:
+            with located(place):
                 parsed[value] = parse(value)
-            except ValueError as error:
-                raise ValueError(f"{place}{error}") from None
     return {node: parsed[value] for node, (_, value) in sorted(texts.items())}
 
 
@@ -159,10 +151,8 @@ def _clauses(text: str) -> list[tuple[str, str]]:
     parts = [("", part) for part in text.split(";")]
     if text.startswith("@"):
         path = text[1:].strip()
-        try:
+        with located("", "; expected a file of lines such as '0: 1gbit'"):
             lines = read_text(path, _LARGEST).split("\n")
-        except ValueError as error:
-            raise ValueError(f"{error}; expected a file of lines such as '0: 1gbit'") from None
         parts = [
             (f"{path}, line {number}: ", part)
             for number, line in enumerate(lines, start=1)

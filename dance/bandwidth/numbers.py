@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import date
 
 import numpy as np
@@ -50,10 +51,8 @@ class Numbers:
         if len(joined) > _LONGEST * len(cells) and max(map(len, cells)) > _LONGEST:
             raise UnclearError(next(k for k, cell in enumerate(cells) if len(cell) > _LONGEST), "")
         if self._mark != "," and "," not in joined:
-            try:
+            with suppress(ValueError):
                 return np.array(list(map(float, cells)), dtype=np.float64)
-            except ValueError:
-                pass
         mark = self._mark or "."
         group = re.escape(("." if mark == "," else ",") + _SPACES)
         number = re.compile(
@@ -62,14 +61,12 @@ class Numbers:
         values = np.empty(len(cells))
         for k, cell in enumerate(cells):
             text = cell.strip()
-            if number.fullmatch(text) is None or not any(c.isdigit() for c in text):
-                try:
-                    values[k] = float(text)  # inf and nan are reported later
-                    continue
-                except ValueError:
-                    raise UnclearError(k, "") from None
-            text = re.sub(f"[{group}]", "", text).replace(mark, ".")
-            values[k] = float(text)
+            if number.fullmatch(text):
+                text = re.sub(f"[{group}]", "", text).replace(mark, ".")
+            try:
+                values[k] = float(text)  # inf and nan are reported later
+            except ValueError:
+                raise UnclearError(k, "") from None
         return values
 
     def find_decimal_mark(self, cells: Sequence[str]) -> None:

@@ -10,11 +10,11 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import NoReturn
+from unicodedata import normalize
 
 import numpy as np
 import numpy.typing as npt
 
-from dance.bandwidth.header import Columns, parse_header, rate_without_unit, split_header
 from dance.bandwidth.numbers import Clock, Floats, Numbers, UnclearError, epoch_unit_s, is_clock
 from dance.bandwidth.trace import Trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, rate_unit
@@ -34,7 +34,21 @@ _MOST_BINS = 10**7
 _HEAD = 60  # lines that are searched for a header
 _LONGEST_HEADER = 5000  # characters
 _NOTHING = ' \t,;|"\r\v\f\x85\xa0\u2028'  # a line of these characters is empty
-_PLAIN = Columns(separator=None, count=2, time_at=0, rate_at=1, to_s=None, to_mbps=1.0)
+_TIMES_S = {
+    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
+    **dict.fromkeys(("ms", "msec", "msecs", "millisecond", "milliseconds", "millis"), 1e-3),
+    **dict.fromkeys(("us", "µs", "μs", "usec", "microsecond", "microseconds"), 1e-6),
+    **dict.fromkeys(("ns", "nsec", "nanosecond", "nanoseconds"), 1e-9),
+    **dict.fromkeys(("min", "mins", "minute", "minutes"), 60.0),
+    **dict.fromkeys(("h", "hour", "hours"), 3600.0),
+}
+_CLOCKS = frozenset(("time", "t", "timestamp", "elapsed", "epoch", "clock", "datetime", "date", "zeit"))
+# Columns with these words are times, but not the time of the row.
+_OTHER_TIMES = frozenset(
+    ("rtt", "latency", "delay", "ping", "jitter", "duration", "interval", "gap", "timeout", "lag")
+)
+_RATES = re.compile("rate|throughput|bandwidth", re.IGNORECASE)
+_SEPARATORS = ("\t", ";", ",", "|")
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -102,14 +116,13 @@ def _read(blocks: Iterator[_Rows], bin_s: float) -> Trace:
             break
     else:
         raise _FileError(f": found none; expected {_FORMATS}")
-    found = _header(first)
-    if found is not None:
+    if (found := _header(first)) is not None:
         at, columns = found
         rest = _Rows(numbers=first.numbers[at + 1 :], texts=first.texts[at + 1 :])
         return _table(columns, chain((rest,), blocks), headed=True)
     before = [text for number, text in comments if number < first.numbers[0]]
     for k, text in enumerate(first.texts[:5]):
-        if len(text) <= _LONGEST_HEADER and (name := rate_without_unit(text)) is not None:
+        if len(text) <= _LONGEST_HEADER and (name := _rate_without_unit(text)) is not None:
             raise _FileError(
                 f", line {first.numbers[k]}: {name!r} names no unit; "
                 f"write {name} (Mbit/s), (kbit/s) or (MB/s)"
@@ -119,7 +132,8 @@ def _read(blocks: Iterator[_Rows], bin_s: float) -> Trace:
     if len(first.texts[0].split()) == 1 and not re.search("[,;\t|]", first.texts[0].strip()):
         return _mahimahi(chain((first,), blocks), bin_s)
     commented = _commented_header(first, before)
-    return _table(commented or _PLAIN, chain((first,), blocks), headed=commented is not None)
+    plain = Columns(separator=None, count=2, time_at=0, rate_at=1, to_s=None, to_mbps=1.0)
+    return _table(commented or plain, chain((first,), blocks), headed=commented is not None)
 
 
 def _header(rows: _Rows) -> tuple[int, Columns] | None:
@@ -132,7 +146,7 @@ def _header(rows: _Rows) -> tuple[int, Columns] | None:
                 break
             continue
         try:
-            columns = parse_header(text)
+            columns = _parse_header(text)
         except ValueError as error:
             fault = (k, str(error))
             continue
@@ -157,12 +171,12 @@ def _commented_header(rows: _Rows, comments: Sequence[str]) -> Columns | None:
     words = text.split()
     if separator == "," and len(words) > 1 and not any(word.endswith(",") for word in words):
         separator = None  # decimal commas between spaces
-    count = len(split_header(text, separator))
+    count = len(_split_header(text, separator))
     for comment in reversed(comments[-_HEAD:]):
         if len(comment) > _LONGEST_HEADER:
             continue
         try:
-            columns = parse_header(comment)
+            columns = _parse_header(comment)
         except ValueError as error:
             raise _FileError(f": {error}") from None
         if columns is not None and columns.count == count:
@@ -207,15 +221,11 @@ def _table(columns: Columns, blocks: Iterable[_Rows], *, headed: bool) -> Trace:
             seconds = seconds * to_s
             if columns.to_s is None and headed and not times and _are_days(seconds):
                 rows.fail(0, "seconds or a time of day (this looks like a spreadsheet's count of days)")
-        wrong = np.flatnonzero(~(np.diff(seconds, prepend=last_s) > 0.0))
-        if wrong.size:
-            k = int(wrong[0])
+        for k in np.flatnonzero(~(np.diff(seconds, prepend=last_s) > 0.0)).tolist():
             before = last_s if k == 0 else float(seconds[k - 1])
             above = f", above {before:g} s" if math.isfinite(before) else ""
             rows.fail(k, f"strictly rising times{above}")
-        wrong = np.flatnonzero(~((rates >= 0.0) & np.isfinite(rates)))
-        if wrong.size:
-            k = int(wrong[0])
+        for k in np.flatnonzero(~((rates >= 0.0) & np.isfinite(rates))).tolist():
             rows.fail(k, _GAP if np.isnan(rates[k]) else "a finite rate >= 0")
         last_s = float(seconds[-1])
         times.append(seconds)
@@ -242,8 +252,9 @@ def _cells(rows: _Rows, columns: Columns, headed: bool) -> tuple[_Rows, list[lis
     count = columns.count
     if columns.separator is None:
         cells = [text.split() for text in rows.texts]
-        if any(len(row) != count for row in cells):
-            cells = [_with_date(row) if len(row) == count + 1 else row for row in cells]
+        for row in cells:
+            if len(row) == count + 1 and re.match(r"\d+[-/.]\d+[-/.]\d+$", row[0]):  # a date and a time
+                row[:2] = [" ".join(row[:2])]
     else:
         reader = csv.reader(rows.texts, delimiter=columns.separator, skipinitialspace=True, strict=True)
         cells, begins, begin = [], [], 0
@@ -257,23 +268,12 @@ def _cells(rows: _Rows, columns: Columns, headed: bool) -> tuple[_Rows, list[lis
         if len(cells) < len(rows.texts):
             rows = _Rows(numbers=[rows.numbers[k] for k in begins], texts=[rows.texts[k] for k in begins])
     for k, row in enumerate(cells):
+        while len(row) > count and not row[-1].strip():
+            row.pop()
         if len(row) != count:
-            while len(row) > count and not row[-1].strip():
-                row.pop()
-            if len(row) != count:
-                rows.fail(k, f"{count} columns, as in the header" if headed else _unheaded(rows.texts[k], k))
+            plain = _HEADER if re.search("[,;|]", rows.texts[k]) else "'seconds mbps'" if k else _FORMATS
+            rows.fail(k, f"{count} columns, as in the header" if headed else plain)
     return rows, cells
-
-
-def _with_date(row: list[str]) -> list[str]:
-    """Joins the first two cells if they are a date and a time of day."""
-    return [" ".join(row[:2]), *row[2:]] if re.match(r"\d+[-/.]\d+[-/.]\d+$", row[0]) else row
-
-
-def _unheaded(text: str, k: int) -> str:
-    if re.search("[,;|]", text):
-        return _HEADER
-    return _FORMATS if k == 0 else "'seconds mbps'"
 
 
 def _mahimahi(blocks: Iterable[_Rows], bin_s: float) -> Trace:
@@ -288,9 +288,7 @@ def _mahimahi(blocks: Iterable[_Rows], bin_s: float) -> Trace:
                 if not re.fullmatch("[0-9]{1,15}", text):
                     rows.fail(k, "a whole millisecond (Mahimahi)")
         found = np.array(list(map(int, texts)), dtype=np.int64)
-        falling = np.flatnonzero(np.diff(found, prepend=last_ms) < 0)
-        if falling.size:
-            k = int(falling[0])
+        for k in np.flatnonzero(np.diff(found, prepend=last_ms) < 0).tolist():
             rows.fail(k, f"no millisecond before {found[k - 1] if k else last_ms} (Mahimahi)")
         last_ms = int(found[-1]) if found.size else last_ms
         stamps.append(found)
@@ -308,3 +306,121 @@ def _mahimahi(blocks: Iterable[_Rows], bin_s: float) -> Trace:
     counts = np.bincount(into, minlength=bins)
     rates = counts * (_PACKET_NBYTES / BYTES_PER_MEGABIT) / width_s
     return Trace(times_s=width_s * np.arange(bins, dtype=np.float64), mbps=rates)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Columns:
+    """Positions and units of the times and rates in a table.
+
+    ``to_s`` None: times of a clock, or numbers whose size shows their unit. ``separator`` None: spaces.
+    """
+
+    separator: str | None
+    count: int
+    time_at: int
+    rate_at: int
+    to_s: float | None
+    to_mbps: float
+
+
+def _separators(line: str) -> list[str | None]:
+    return [*(each for each in _SEPARATORS if each in line), None]
+
+
+def _split_header(line: str, separator: str | None) -> list[str]:
+    """Returns the names of a header; a unit in brackets belongs to the name before it."""
+    if separator is None:
+        return re.split(r"\s+(?![\[(])", line.strip())
+    cells = [cell.strip().strip("\"'").strip() for cell in line.split(separator)]
+    while cells and not cells[-1]:
+        cells.pop()
+    return cells
+
+
+def _parse_header(line: str) -> Columns | None:
+    """Returns the columns of a header; None if the line is not a header.
+
+    Raises ValueError for a header whose rates have an ambiguous unit, or with several columns of times or
+    rates.
+    """
+    fault: ValueError | None = None
+    line = normalize("NFKC", line.replace("\udcb5", "µ"))  # µ in Windows and Latin code pages
+    if line.isupper():  # databases write rate_mbps as RATE_MBPS; MB/S stays unclear
+        line = line.replace("BPS", "bps")
+    for separator in _separators(line):
+        try:
+            if (found := _columns(_split_header(line, separator), separator)) is not None:
+                return found
+        except ValueError as error:  # noqa: PERF203
+            fault = fault or error
+    if fault is not None:
+        raise fault
+    return None
+
+
+def _rate_without_unit(line: str) -> str | None:
+    """Returns the name of a column of rates that has no unit, if the line looks like a header."""
+    for separator in _separators(line):
+        names = _split_header(line, separator)
+        rates = [name for name in names if _RATES.search(name)]
+        if rates and any(_time_score(name) for name in names if name not in rates):
+            return rates[0]
+    return None
+
+
+def _columns(names: Sequence[str], separator: str | None) -> Columns | None:
+    rates: dict[int, float] = {}
+    unclear: dict[int, str] = {}
+    for k, name in enumerate(names):
+        try:
+            if (factor := _rate(name)) is not None:
+                rates[k] = factor
+        except ValueError as error:  # noqa: PERF203
+            unclear[k] = str(error)
+    scores = {k: _time_score(name) for k, name in enumerate(names) if k not in rates and k not in unclear}
+    most = max(scores.values(), default=0)
+    if not most or not (rates or unclear):
+        return None
+    if not rates:
+        raise ValueError(next(iter(unclear.values())))
+    times = [k for k, found in scores.items() if found == most]
+    for what, found in (("times", times), ("rates", list(rates))):
+        if len(found) > 1:
+            several = " and ".join(repr(names[k]) for k in found)
+            raise ValueError(f"expected a header with one column of {what}, got {several}; keep one of them")
+    ((rate_at, to_mbps),) = rates.items()
+    return Columns(
+        separator=separator,
+        count=len(names),
+        time_at=times[0],
+        rate_at=rate_at,
+        to_s=_TIMES_S.get(_words(names[times[0]])[-1]),  # a column of times has a word
+        to_mbps=to_mbps,
+    )
+
+
+def _time_score(name: str) -> int:
+    """Returns how likely a column is the time of its row, from 0 (it is not) to 3."""
+    words = _words(name)
+    if not words or _OTHER_TIMES & set(words):
+        return 0
+    if _CLOCKS & set(words):
+        return 1 if words == ["date"] else 3
+    return 2 if words[-1] in _TIMES_S else 0
+
+
+def _rate(name: str) -> float | None:
+    """Returns the Mbit/s of the unit at the end of a column's name, None without a unit of a rate."""
+    name = name.strip()
+    bracket = re.search(r"[(\[]([^()\[\]]*)[)\]]$", name)
+    if bracket is not None:
+        return rate_unit(bracket[1])
+    pieces = re.split(r"[\s_,:]+", name)
+    # The unit may be several words, as in 'MB / s', or part of one, as in 'throughputMbps'.
+    within = re.search(r"[a-z]((?:[KMGT]i?)[bB]\w*(?:/s)?)$", pieces[-1])
+    candidates = [" ".join(pieces[-count:]) for count in range(min(4, len(pieces)), 0, -1)]
+    return next(filter(None, map(rate_unit, (*candidates, *([within[1]] if within else [])))), None)
+
+
+def _words(name: str) -> list[str]:
+    return [word for word in re.split(r"[^a-zµμ]+", name.lower()) if word]

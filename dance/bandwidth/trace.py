@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from pathlib import Path
 from typing import Any
 
@@ -13,6 +14,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth.units import BYTES_PER_MEGABIT, parse_mbps, parse_seconds
+from dance.base.read_text import located
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -179,19 +181,12 @@ def cellular(
     noise = np.random.default_rng(seed).normal(size=_count(duration_s, step_s))
     keep = math.exp(-step_s / correlation_s)
     fresh = math.sqrt(1.0 - keep * keep)
-    level = float(noise[0])
-    levels = [level]
-    for each in noise[1:].tolist():
-        level = keep * level + fresh * each
-        levels.append(level)
+    levels = [*accumulate(noise.tolist(), lambda level, each: keep * level + fresh * each)]
     variance = math.log1p(deviation * deviation)
     return _even(mbps * np.exp(math.sqrt(variance) * np.array(levels) - 0.5 * variance), step_s)
 
 
-_KINDS: dict[str, Callable[..., Trace]] = {
-    each.__name__: each for each in (steps, markov, walk, periodic, cellular)
-}
-_SEVERAL = (steps, markov)  # generators that take several rates
+_KINDS: dict[str, Any] = {each.__name__: each for each in (steps, markov, walk, periodic, cellular)}
 
 
 def is_synthetic(text: str) -> bool:
@@ -206,35 +201,29 @@ def parse_trace(text: str) -> Trace:
     ``periodic:50,amplitude=0.8,period=60s``, ``cellular:20,deviation=0.5,correlation=10s,duration=600s``.
     Options are the generator's arguments, times without their ``_s`` and with a unit; ``@30s`` is hold=30s.
     """
-    try:
-        return _parse(text)
-    except ValueError as error:
-        raise ValueError(f"trace {text!r}: {error}") from None
-
-
-def _parse(text: str) -> Trace:
-    kind, _, rest = text.strip().partition(":")
-    make = _KINDS.get(kind.strip())
-    if make is None:
-        raise ValueError(f"unknown generator {kind!r}; expected one of {', '.join(_KINDS)}")
-    parameters = inspect.signature(make).parameters.values()
-    known = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
-    rates: list[float] = []
-    options: dict[str, Any] = {}
-    for item in rest.split(","):
-        name, equals, value = item.partition("=")
-        if equals:
-            options.update(_option(name.strip(), value.strip(), known))
-            continue
-        rate, at, hold = item.partition("@")
-        rates.append(_rate(rate.strip()))
-        if at:
-            options.update(_option("hold", hold.strip(), known))
-    if make in _SEVERAL:
-        return make(rates, **options)
-    if len(rates) != 1:
-        raise ValueError(f"expected one rate, got {len(rates)}")
-    return make(rates[0], **options)
+    with located(f"trace {text!r}: "):
+        kind, _, rest = text.strip().partition(":")
+        make = _KINDS.get(kind.strip())
+        if make is None:
+            raise ValueError(f"unknown generator {kind!r}; expected one of {', '.join(_KINDS)}")
+        parameters = inspect.signature(make).parameters.values()
+        known = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
+        rates: list[float] = []
+        options: dict[str, Any] = {}
+        for item in rest.split(","):
+            name, equals, value = item.partition("=")
+            if equals:
+                options.update(_option(name.strip(), value.strip(), known))
+                continue
+            rate, at, hold = item.partition("@")
+            rates.append(_rate(rate.strip()))
+            if at:
+                options.update(_option("hold", hold.strip(), known))
+        takes_several = make in (steps, markov)
+        if len(rates) != 1 and not takes_several:
+            raise ValueError(f"expected one rate, got {len(rates)}")
+        trace: Trace = make(rates if takes_several else rates[0], **options)
+        return trace
 
 
 def _rate(word: str) -> float:
@@ -267,7 +256,6 @@ def _positive(**values: float) -> None:
 
 
 def _count(duration_s: float, step_s: float) -> int:
-    """Returns the number of steps in a duration."""
     _positive(duration_s=duration_s, step_s=step_s)
     if not 1 <= duration_s / step_s <= 1e7:
         raise ValueError(f"expected 1 to 10^7 steps, got {duration_s:g} s in steps of {step_s:g} s")

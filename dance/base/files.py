@@ -46,6 +46,11 @@ def write_atomic(path: Path, data: bytes) -> None:
         raise
 
 
+def make_folder(folder: Path) -> None:
+    with writing(folder):
+        folder.mkdir(parents=True, exist_ok=True)
+
+
 def clear_leftovers(folder: Path) -> None:
     """Removes temporary files that killed processes left in `folder`, if no other process writes there."""
     for path in folder.glob(".*.tmp"):
@@ -73,8 +78,7 @@ def claimed(folder: Path, run: str, say: Callable[[str], None] = lambda _: None)
     `say`, and is no error.
     """
     made = [path for path in (folder, *folder.parents) if not path.exists()]
-    with writing(folder):
-        folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder)
     holder: dict[str, str] = {"run": run}
     while True:
         with writing(folder):

@@ -14,7 +14,8 @@ import json
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -46,19 +47,26 @@ _NO_TEXT = (
 )
 
 
+@contextmanager
+def located(before: str, after: str = "") -> Iterator[None]:
+    """Adds the place and the remedy to the message of a ValueError within the block."""
+    try:
+        yield
+    except ValueError as error:
+        raise ValueError(f"{before}{error}{after}") from None
+
+
 def blocks_of_lines(path: str | Path, largest: int = LARGEST_TABLE) -> Iterator[list[str]]:
     """Yields the lines of a file in blocks of a few million characters, without their ends (LF, CRLF or CR).
 
-    Bytes that are not UTF-8 become lone surrogates, for which `check_decoded` raises. Raises ValueError for a
+    Bytes that are not UTF-8 become lone surrogates, for which `read_text` raises. Raises ValueError for a
     file that cannot be read, is not text, or is larger than ``largest`` bytes.
     """
     rest, size = "", 0
     try:
         with open(os.path.expanduser(path), "rb") as raw:
-            if raw.seekable() and raw.seek(0, io.SEEK_END) > largest:
+            if os.fstat(raw.fileno()).st_size > largest:
                 raise ValueError(_too_large(path, largest))
-            if raw.seekable():
-                raw.seek(0)
             coding = _coding(path, raw.peek(1 << 13))
             errors = "surrogateescape" if coding.startswith("utf-8") else "strict"
             with io.TextIOWrapper(raw, encoding=coding, errors=errors, newline=None) as file:
@@ -84,19 +92,14 @@ def blocks_of_lines(path: str | Path, largest: int = LARGEST_TABLE) -> Iterator[
 def read_text(path: str | Path, largest: int = _LARGEST_DOCUMENT) -> str:
     """Returns the text of a file; lines end with LF. Raises ValueError for what is not Unicode text."""
     lines = [line for block in blocks_of_lines(path, largest) for line in block]
-    check_decoded(path, lines)
-    return "\n".join(lines)
-
-
-def check_decoded(path: str | Path, lines: Sequence[str], first: int = 1) -> None:
-    """Raises ValueError for the first line that is not Unicode; ``first`` is the number of ``lines[0]``."""
-    for number, line in enumerate(lines, start=first):
+    for number, line in enumerate(lines, start=1):
         if not line.isascii() and (odd := re.search(r"\S*[\udc80-\udcff]\S*", line)) is not None:
             there = odd[0].encode("utf-8", "surrogateescape")
             raise ValueError(
                 f"{path}, line {number}: {str(there)[1:]} is no UTF-8 (perhaps {there.decode('latin-1')!r}); "
                 "save the file as UTF-8"
             )
+    return "\n".join(lines)
 
 
 def read_json(path: str | Path, largest: int = _LARGEST_DOCUMENT) -> Any:

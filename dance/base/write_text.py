@@ -11,6 +11,7 @@ import io
 import re
 import shlex
 import sys
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING
 from urllib.parse import quote
@@ -58,6 +59,19 @@ def print_whole(table: Table) -> None:
     from rich.console import Console
 
     Console(width=1000, highlight=False).print(table, crop=False, soft_wrap=True)
+
+
+def print_rows(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> None:
+    """Prints a table whose first column has names and whose others have figures."""
+    from rich import box
+    from rich.table import Table
+
+    table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
+    for k, column in enumerate(columns):
+        table.add_column(column, justify="right" if k else "left", no_wrap=True)
+    for row in rows:
+        table.add_row(*(in_terminal(cell) if isinstance(cell, str) else cell for cell in row))
+    print_whole(table)
 
 
 def in_shell(path: object) -> str:

@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date
+from functools import partial
 from typing import Any, Literal
 
 import numpy as np
 
 import dance
 from dance.bandwidth import Trace, cellular
-from dance.base.write_text import print_whole, visible
+from dance.base.write_text import print_rows, visible
 from dance.cli.bench import codec_of, elements, sized
 from dance.cli.roofline import torch_with_gpu
 from dance.codecs import Codec, Uncompressed
@@ -45,13 +46,13 @@ class CalibrateConfig:
     """Candidates; none given: those of the policy `auto`, with or without --feedback. The policy Table leaves
     out those that lose more than its max_error."""
     numel: tuple[str, ...] = ("64Ki", "1Mi", "16Mi")
-    """Sizes in elements; 64Ki, 1Mi and plain numbers are understood."""
+    """Sizes in elements, such as 64Ki, 1Mi or 5000."""
     mbps: tuple[float, ...] = (1.0, 10.0, 100.0, 1000.0, 10000.0)
     """Mean rates of the link in Mbit/s."""
     deviation: tuple[float, ...] = (0.0, 0.25, 0.5, 1.0)
-    """Standard deviations of the rate, as shares of the mean."""
+    """Standard deviations of the rate, relative to the mean."""
     latency_ms: float = 0.2
-    """Time of a message without bytes, in milliseconds."""
+    """Latency of each message in milliseconds."""
     feedback: bool = False
     """For collectives with error feedback: it allows coarser codecs, and encoding takes longer."""
     device: Literal["cpu", "cuda"] = "cpu"
@@ -68,13 +69,16 @@ def calibrate(
     Ctrl-C ends it with the sizes that are done, if there are any, and `about` says so. Raises ValueError for
     what is unknown or out of range, UnavailableError where there is no GPU to measure.
     """
-    codecs = tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec)) or _candidates(config)
+    codecs = tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec))
+    send = Send(kind=config.collective, round=1, numel=1, world=2, feedback=config.feedback)
+    codecs = codecs or CandidateCodecs(None, None).of(send)
     numels = tuple(sorted({elements(text, "calibrate") for text in config.numel}))
     rates, deviations = checked_links(config.mbps, config.deviation, config.latency_ms)
     if config.world < 2:
         raise ValueError(f"calibrate: --world: expected at least 2 ranks, got {config.world}")
     if config.device == "cuda":
         torch_with_gpu("calibrate")
+    measure = partial(measure_speed, feedback=config.feedback, device=config.device)
     each = len(codecs) + len(rates)
     wanted, total = numels, len(numels) * each
     seconds = np.empty((len(numels), len(rates), len(deviations), len(codecs)))
@@ -83,10 +87,7 @@ def calibrate(
             speeds: list[Speed] = []
             for c, codec in enumerate(codecs):
                 on_step(f"measuring {codec}, {sized(numel)} elements", i * each + c, total)
-                size = min(numel, _LARGEST)
-                speeds.append(
-                    measure_speed(codec, feedback=config.feedback, device=config.device, numel=size)
-                )
+                speeds.append(measure(codec, numel=min(numel, _LARGEST)))
             for j, rate in enumerate(rates):
                 text = f"simulating {sized(numel)} elements over {rate:g} Mbit/s"
                 on_step(text, i * each + len(codecs) + j, total)
@@ -137,12 +138,6 @@ def checked_links(
     return tuple(sorted(set(mbps))), tuple(sorted(set(deviation)))
 
 
-def _candidates(config: CalibrateConfig) -> tuple[Codec, ...]:
-    world = max(config.world, 2)  # a collective, whatever was given
-    send = Send(kind=config.collective, round=1, numel=1, world=world, feedback=config.feedback)
-    return CandidateCodecs(None, None).of(send)
-
-
 def trace_of(mbps: float, deviation: float, seed: int) -> Trace:
     """Returns a link of that mean rate whose deviation is that share of it."""
     if deviation == 0.0:
@@ -175,17 +170,9 @@ def print_links(
     title: str, mbps: Sequence[float], deviations: Sequence[float], cells: Sequence[Sequence[str]]
 ) -> None:
     """Prints a table with a row for each rate and a column for each deviation."""
-    from rich import box
-    from rich.table import Table
-
-    print(visible(title))  # not the title of the table, which is cut into lines of its width
-    table = Table(box=box.SIMPLE_HEAD, pad_edge=False)
-    table.add_column("Mbit/s", justify="right", no_wrap=True)
-    for deviation in deviations:
-        table.add_column(f"dev. {deviation:.0%}", no_wrap=True)
-    for rate, row in zip(mbps, cells, strict=True):
-        table.add_row(f"{rate:g}", *row)
-    print_whole(table)
+    print(visible(title))
+    columns = ["Mbit/s", *(f"dev. {deviation:.0%}" for deviation in deviations)]
+    print_rows(columns, [[f"{rate:g}", *row] for rate, row in zip(mbps, cells, strict=True)])
 
 
 def _cell(calibration: Calibration, seconds: Any) -> str:

@@ -13,7 +13,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Literal
 
 from dance.base.files import plain, write_atomic
-from dance.base.write_text import in_terminal, print_whole, visible
+from dance.base.threads import torch_threads
+from dance.base.write_text import in_terminal, print_rows, visible
 
 if TYPE_CHECKING:
     from dance.race import Point, Strategy
@@ -29,7 +30,7 @@ examples:
   dance race --full
   dance race --mbps 100 --workers 8
   dance race --task fashion-mnist --by-class --only DDP DiLoCo dance
-  dance race --add mine.py    # a file with a class like those of dance/race/strategies"""
+  dance race --add mine.py    # a file with a class like those in dance/race/strategies.py"""
 
 _WIDTH = 40
 _MOST_WORKERS = 64
@@ -57,27 +58,27 @@ class RaceConfig:
     workers: int = 4
     """Number of workers, each with its own part of the data."""
     by_class: bool = False
-    """Give each worker a few classes, not a random part."""
+    """Non-IID data: give each worker a few classes, not a random part."""
     full: bool = False
     """Run all tasks, and those with classes a second time by class."""
     mbps: float = 1.0
     """Rate of each worker's link in Mbit/s. For the 50,000 parameters of the digits' model 1 Mbit/s is what
     100 Mbit/s are for 5 million."""
     latency_ms: float = 25.0
-    """Time that a message takes beside its bytes."""
+    """Latency of each message."""
     step_ms: float = 20.0
     """Time of a training step without messages."""
     steps: int = 0
     """Training steps; 0: as many as the task needs."""
     seeds: int = 1
-    """Runs of each strategy, whose means count."""
+    """Runs of each strategy; the table shows their means."""
     only: tuple[str, ...] = ()
     """Strategies that take part, by their names in the table; none given: all that suit the task.
     'alone, Muon', 'DDP, Muon' and 'dance, AdamW' keep their optimizer and take part only if named here."""
     add: tuple[Path, ...] = ()
     """Python files with more strategies."""
     out: Path = Path("race.svg")
-    """Picture of the curves; a file beside it, with the suffix .json, gets the figures."""
+    """SVG file for the curves; the figures go into a .json file beside it."""
 
 
 def races(config: RaceConfig) -> list[RaceConfig]:
@@ -98,8 +99,7 @@ def races(config: RaceConfig) -> list[RaceConfig]:
 def race(config: RaceConfig) -> list[Outcome]:
     """Runs the race with a live table, writes its files, and returns the table."""
     from dance.race import TASKS, Network
-    from dance.race.outcome import outcomes
-    from dance.race.picture import svg_of
+    from dance.race.outcome import outcomes, svg_of
     from dance.race.running import train_all
     from dance.race.sweep import tuned
 
@@ -112,26 +112,18 @@ def race(config: RaceConfig) -> list[Outcome]:
     curves: dict[str, list[list[Point]]] = {kind.title(): [] for kind in strategies}
     together = max(1, _MOST_WORKERS // config.workers)  # strategies that fit into one process
 
-    with _one_thread(), _live(curves) as show:
-
-        def on_point(strategy: Strategy, point: Point) -> None:
-            curves[strategy.title()][-1].append(point)
-            show()
-
+    with torch_threads(1), _live(curves) as show:  # operations are too small for more threads
         for seed, first in product(range(config.seeds), range(0, len(strategies), together)):
             some = strategies[first : first + together]
             for kind in some:
                 curves[kind.title()].append([])
-            train_all(
-                [tuned(kind, config.task, config.optimizer) for kind in some],
-                task,
-                network,
-                steps=config.steps or task.steps,
-                seed=seed,
-                by_class=config.by_class,
-                on_point=on_point,
-                guard=_named,
-            )
+            made = [tuned(kind, config.task, config.optimizer) for kind in some]
+            steps = config.steps or task.steps
+            for each, point in train_all(
+                made, task, network, steps, seed, by_class=config.by_class, guard=_named
+            ):
+                curves[each.title()][-1].append(point)
+                show()
     found = outcomes(curves)
     data = f"{task.name}{', by class' if config.by_class else ''}"
     setting = f"{config.workers} workers, {config.optimizer}, {config.mbps:g} Mbit/s"
@@ -144,18 +136,12 @@ def race(config: RaceConfig) -> list[Outcome]:
 
 def print_table(config: RaceConfig, found: Sequence[Outcome]) -> None:
     """Prints the table at the end, and the result in one sentence."""
-    from rich.table import Table
-
     from dance.race.outcome import COLUMNS, cells, last_line
 
-    table = Table(box=None, padding=(0, 2, 0, 0))
-    for column in COLUMNS:
-        table.add_column(column, justify="right" if column else "left")
     has_target = any(each.name == "DDP" for each in found)
-    for each in found:
-        name, reached, *rest = map(in_terminal, cells(each))
-        table.add_row(name, reached if has_target else "-", *rest)
-    print_whole(table)
+    print_rows(
+        COLUMNS, [[name, when if has_target else "-", *rest] for name, when, *rest in map(cells, found)]
+    )
     note = f"simulated, with --optimizer {config.optimizer}: copies of the methods, not LocalSGD itself"
     print(visible(f"{note}\n{config.out} shows the curves\n{last_line(found)}", lines=True))
 
@@ -203,7 +189,7 @@ def _chosen(config: RaceConfig) -> list[type[Strategy]]:
         known |= {each.title(): each for each in here}
     for name in config.only:
         if name not in known:
-            raise ValueError(f"race: --only {name!r}: there is {', '.join(map(repr, known))}")
+            raise ValueError(f"race: --only {name!r}: choose from {', '.join(map(repr, known))}")
     if config.only:
         return [known[name] for name in known if name in config.only]
     quick = [each for each in known.values() if config.task != "digits" or not each.slow]
@@ -216,19 +202,6 @@ def _is_strategy(value: Any) -> bool:
 
     own = isinstance(value, type) and issubclass(value, Strategy) and value is not Strategy
     return own and value not in STRATEGIES
-
-
-@contextmanager
-def _one_thread() -> Iterator[None]:
-    """Lets torch compute with one thread: operations are too small for more."""
-    import torch
-
-    before = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
 
 
 @contextmanager
@@ -248,7 +221,7 @@ def _live(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterator[Callable[
 def _strips(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Any:
     from rich.table import Table
 
-    from dance.race.picture import strip
+    from dance.race.outcome import strip
 
     newest = {name: own[-1] for name, own in curves.items() if own and own[-1]}
     everything = [point for points in newest.values() for point in points]

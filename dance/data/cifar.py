@@ -162,7 +162,7 @@ def _read(path: Path, limit: int = _MAX_BYTES) -> bytes:
 
 
 def _read_batches(place: Path, kind: _Set) -> tuple[list[Batch], tuple[str, ...]]:
-    """Returns the train and the test part, and the names of classes."""
+    """Returns the train and the test split, and the names of classes."""
     paths = [place / f"{stem}{end}" for end in (".bin", "") for stem in (*kind.batches, kind.meta)]
     files = (
         _members(place) if place.is_file() else ((p.name, partial(_read, p)) for p in paths if p.is_file())
@@ -221,7 +221,7 @@ def _has_sheets(folder: Path) -> bool:
 
 
 def _read_sheets(folder: Path) -> list[Batch]:
-    """Returns the train and the test part."""
+    """Returns the train and the test split."""
     from PIL import Image
 
     parts = []

@@ -7,8 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
-from dance.data.array_files import named
-from dance.data.array_names import from_arrays, image_key, label_key, part_of
+from dance.data.arrays import from_arrays, image_key, label_key, named, part_of
 from dance.data.images import ImageData
 from dance.data.picture import Fit, as_array, fitted, pillow
 from dance.data.pixels import PictureSet
@@ -61,12 +60,12 @@ def from_dataset(
     pictures = PictureSet(name, fit, [len(source) for source in sources.values()])
     labels: dict[str, list[Any]] = {where: [] for where in sources}
     places = [(where, index) for where, source in sources.items() for index in range(len(source))]
-    for where, index in with_bar(places, len(places), "reading the data set"):
+    for where, index in with_bar(places, len(places), "reading the dataset"):
         item, known = f"{where}, item {index}", labels[where]
         try:
             image, label = _divided(sources[where][index])
             picture = fitted(image, fit)
-        except Exception as error:  # whatever a data set, its transforms or pillow raise for an item
+        except Exception as error:  # whatever a dataset, its transforms or pillow raise for an item
             kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
             raise ValueError(f"{item}: {kind}{error}") from error
         pictures.put(item, picture)
@@ -112,7 +111,7 @@ def _arrays(value: Any) -> Any:
     leaves = _leaves(value)
     if len(leaves) < 2 or not all(map(_is_array, leaves)):
         return value if isinstance(value, Mapping) and len(leaves) == 1 and _is_array(leaves[0]) else None
-    # A tuple of single pictures is a set of items.
+    # A tuple of single images is a set of items.
     images, labels = leaves[0].shape, leaves[1].shape
     if isinstance(value, Mapping) or (images[:1] == labels[:1] and len(labels) < min(3, len(images))):
         return value
@@ -130,13 +129,13 @@ def _is_array(value: Any) -> bool:
 
 
 def _parts(datasets: Mapping[Any, Any], test: Any, name: str) -> tuple[Any, Any, list[str]]:
-    """Returns train and test part of a dict of Datasets, and what is in neither."""
+    """Returns train and test split of a dict of Datasets, and what is in neither."""
     found: dict[str, Any] = {}
     for key in datasets:
         found.setdefault(part_of(str(key)) or f"other {key}", key)
     order = [found[part] for part in ("train", "test", "val") if part in found] or list(datasets)[:1]
     if not order:
-        raise ValueError(f"{name}: the data set is empty")
+        raise ValueError(f"{name}: the dataset is empty")
     taken = order[:1] if test is not None else order[:2]
     left_out = [f"{key} ({len(datasets[key]):,} items)" for key in datasets if key not in taken]
     return datasets[taken[0]], datasets[taken[1]] if len(taken) > 1 else test, left_out
@@ -148,7 +147,7 @@ def _check(where: str, source: Any) -> None:
     if isinstance(source, (str, bytes)) or hasattr(source, "__fspath__"):
         raise ValueError(f"{where}: {source!r} is a path; use it as RunConfig(data=...) or dance.data.load")
     if isinstance(source, DataLoader):
-        raise ValueError(f"{where}: a DataLoader gives batches; give its data set, loader.dataset")
+        raise ValueError(f"{where}: a DataLoader gives batches; give its dataset, loader.dataset")
     has_items = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if isinstance(source, IterableDataset) or not has_items:
         raise ValueError(
@@ -156,7 +155,7 @@ def _check(where: str, source: Any) -> None:
             "you want in a list: list(itertools.islice(dataset, 10_000))"
         )
     if not len(source):
-        raise ValueError(f"{where}: the data set is empty")
+        raise ValueError(f"{where}: the dataset is empty")
 
 
 def _class_names(source: Any) -> tuple[str, ...]:

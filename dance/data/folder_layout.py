@@ -1,4 +1,4 @@
-"""The pictures of a folder that make a data set: its parts and classes, without masks and second copies.
+"""The images of a folder that make a dataset: its parts and classes, without masks and second copies.
 
 PATH/train and PATH/test, or what people call them, are the two parts. Sub-folders are classes; a flat folder
 has no labels. Under `--partition folders` each D-Node has a folder: PATH/node-1, PATH/node-2 and so on.
@@ -21,12 +21,12 @@ from dance.errors import DanceError
 
 _TRAIN = ("train", "training", "trn")
 _TEST = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # the first there is
-# A folder with such a word in its name is no class where it stands alone.
+# A folder with such a word in its name is not a class where it stands alone.
 _HOLDERS = {
     *("images", "image", "imgs", "img", "pictures", "pics", "photos", "photo", "jpegimages", "jpeg", "jpg"),
     *("png", "data", "dataset", "files", "all", "samples", *_TRAIN, *_TEST),
 }
-# Ends of names for what belongs to a picture, or to a folder of pictures.
+# Ends of names for what belongs to an image, or to a folder of images.
 _BESIDE = re.compile(
     r"(?:^|[-_ .])(?:masks?|labels?|annotations?|annots?|gts?|gtfine|gtcoarse|ground[-_ ]?truths?"
     r"|thumbnails?|thumbs?|seg\w*)(?:[-_ ]?\d+)?$",
@@ -45,7 +45,7 @@ _SAMPLE = 8
 
 @dataclass(frozen=True, kw_only=True)
 class PictureFiles:
-    """The files of a data set's pictures: those of the train part and perhaps of the test part.
+    """The files of a dataset's images: those of the train split and perhaps of the test split.
 
     labels: for each part the class of each file, by its number in `class_names`, or None. left_out: what is
     not read, in words.
@@ -58,7 +58,7 @@ class PictureFiles:
 
 
 def picture_files(root: Folder) -> PictureFiles:
-    """Returns the pictures of a scanned folder. Raises DanceError naming the folder at fault."""
+    """Returns the images of a scanned folder. Raises DanceError naming the folder at fault."""
     _leave_out_masks(root)
     parts, unused = _parts(root)
     for part in parts:
@@ -95,7 +95,7 @@ def node_folder(path: Path, number: int, alone: bool) -> Path:
 
 
 def _parts(top: Folder) -> tuple[list[Folder], Counter[str]]:
-    """Returns the folder of all pictures, or those of the two parts; and counts of pictures in neither."""
+    """Returns the folder of all images, or those of the two parts; and counts of images in neither."""
     unused: Counter[str] = Counter()
     while True:
         inside = [folder for folder in top.folders.values() if folder.may_be_a_class]
@@ -134,7 +134,7 @@ def _unwrapped(part: Folder) -> Folder:
 
 
 def _inner(folder: Folder) -> Folder:
-    """Returns the only folder in this one if it is no class (it holds folders, or is called `images`)."""
+    """Returns the only folder in this one if it is not a class (it holds folders, or is called `images`)."""
     inside = [each for each in folder.folders.values() if each.may_be_a_class]
     if folder.files or len(inside) != 1 or not inside[0].count:
         return folder
@@ -157,12 +157,12 @@ def _words(name: str) -> list[str]:
 
 
 def _classes(part: Folder) -> list[str]:
-    """Returns the names of sub-folders that are classes, in order; none where pictures lie beside them."""
+    """Returns the names of sub-folders that are classes, in order; none where images lie beside them."""
     return [] if part.files else sorted(name for name, each in part.folders.items() if each.may_be_a_class)
 
 
 def _check(part: Folder) -> None:
-    """Raises DanceError where a part has no pictures, or some beside and some in sub-folders."""
+    """Raises DanceError where a part has no images, or some beside and some in sub-folders."""
     stray = next((folder for folder in part.folders.values() if folder.count), None)
     if part.files and stray is not None:
         raise DanceError(
@@ -212,7 +212,7 @@ def _without_copies(folder: Folder) -> tuple[Folder, Counter[str]]:
         if 2 * each.count == folder.count and not left_out:
             rest = {other: kept[other] for other in kept if other != name}
             others.append(Folder(folder.path, folder.files, rest))
-        # Classes may well hold pictures of the same names and, by mistake, the same pictures.
+        # Classes may well hold images of the same names and, by mistake, the same images.
         whole = len(_home(each).folders) > 1 or _AGAIN.search(name)
         if whole and any(_same(each, other) for other in others):
             left_out[f"in {name}, a copy"] = kept.pop(name).count
@@ -229,13 +229,13 @@ def _home(folder: Folder) -> Folder:
 
 
 def _sample(folder: Folder) -> list[tuple[str, str]]:
-    """Returns the first pictures: their places below its home, and their paths."""
+    """Returns the first images: their places below its home, and their paths."""
     home = _home(folder)
     return [(os.path.relpath(path, home.path), path) for path in islice(home.pictures(), _SAMPLE)]
 
 
 def _same(one: Folder, other: Folder) -> bool:
-    """Returns whether as many pictures are there, and the first have the same names and bytes."""
+    """Returns whether as many images are there, and the first have the same names and bytes."""
     if one.count != other.count:
         return False
     pairs = list(zip(_sample(one), _sample(other), strict=True))

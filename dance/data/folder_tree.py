@@ -1,4 +1,4 @@
-"""The content of a folder and those below it: pictures by name, and counts of other files.
+"""The content of a folder and those below it: images by name, and counts of other files.
 
 Links are followed. Hidden and system folders are left out.
 """
@@ -31,7 +31,7 @@ _NOT_DRAWN = {"BUFR", "GRIB", "HDF5", "MPEG", "WMF", "EPS"}
 # Recognised by their first bytes, whatever the file is called.
 _BY_CONTENT = ("JPEG", "PNG", "GIF", "WEBP", "TIFF", "BMP", "AVIF", "JPEG2000")
 _RAW = ".3fr .arw .cr2 .cr3 .dng .erf .nef .nrw .orf .pef .raf .raw .rw2 .srw"
-# Pictures that need something first.
+# Images that need something first.
 _REMEDIES = {
     ".heic .heif .hif": "pip install pillow-heif",
     ".dcm .dicom .ima .nii .nii.gz .mha .nrrd": "save them as PNG or TIFF",
@@ -41,7 +41,7 @@ _REMEDIES = {
     ".jxl .exr .hdr .xcf .svs .ndpi .czi .nd2": "save them as PNG or TIFF",
 }
 _REMEDY_OF = {ending: remedy for endings, remedy in _REMEDIES.items() for ending in endings.split()}
-# Endings of files that are not looked into: those beside each picture of some sets, second copies, broken
+# Extensions of files that are not looked into: those beside each image of some sets, second copies, broken
 # downloads, and what looks like a TIFF and holds a thumbnail, or more than a photo.
 _NO_PICTURES = {
     *(".txt", ".json", ".xml", ".csv", ".npy", ".npz"),
@@ -55,7 +55,7 @@ _NAMED = 5
 
 @dataclass
 class Folder:
-    """A folder with the names of its pictures and its sub-folders, each in order."""
+    """A folder with the names of its images and its sub-folders, each in order."""
 
     path: str
     files: list[str] = field(default_factory=list)
@@ -68,7 +68,7 @@ class Folder:
 
     @cached_property
     def count(self) -> int:
-        """The number of pictures here and below."""
+        """The number of images here and below."""
         return len(self.files) + sum(folder.count for folder in self.folders.values())
 
     @cached_property
@@ -78,7 +78,7 @@ class Folder:
         return self.count > 0 or not others or not others.isdisjoint({*_REMEDY_OF, _BROKEN})
 
     def pictures(self) -> Iterator[str]:
-        """Yields the paths of all pictures here and below, in order of their names."""
+        """Yields the paths of all images here and below, in order of their names."""
         for name in sorted([*self.files, *self.folders]):
             if name in self.folders:
                 yield from self.folders[name].pictures()
@@ -86,7 +86,7 @@ class Folder:
                 yield os.path.join(self.path, name)
 
     def all_left_out(self) -> Counter[str]:
-        """Returns the numbers of files here and below that are not read, by ending."""
+        """Returns the numbers of files here and below that are not read, by extension."""
         total = self.left_out.copy()
         for folder in self.folders.values():
             total.update(folder.all_left_out())
@@ -99,7 +99,7 @@ def scanned(path: str) -> Folder:
 
 
 def in_words(left_out: Counter[str]) -> tuple[str, ...]:
-    """Returns counts of files by ending as texts with remedies: "30 .heic (pip install pillow-heif)"."""
+    """Returns counts of files by extension as texts with remedies: "30 .heic (pip install pillow-heif)"."""
     order = sorted(left_out, key=lambda key: (key not in _REMEDY_OF, -left_out[key], key))
     remedies = {key: f" ({_REMEDY_OF[key]})" if key in _REMEDY_OF else "" for key in order}
     texts = [f"{left_out[key]:,} {short_name(key)}{remedies[key]}" for key in order[:_NAMED]]
@@ -154,7 +154,7 @@ def _readable_endings() -> frozenset[str]:
 
 
 def _kind(path: str, ending: str) -> str | None:
-    """Returns the kind of a file whose ending says no picture; None: it is a picture by its content."""
+    """Returns the kind of a file whose extension says no image; None: it is an image by its content."""
     if ending in _NO_PICTURES or ending.endswith("~"):
         return ending
     try:

@@ -18,7 +18,7 @@ from numpy.typing import NDArray
 
 from dance.data.images import ImageData
 from dance.data.picture import Fit
-from dance.data.pixels import StoredArray, pictures_in, stored
+from dance.data.pixels import pictures_in, stored
 from dance.data.reading import reading
 from dance.errors import DanceError
 
@@ -36,7 +36,7 @@ _NAME = re.compile(
     re.IGNORECASE,
 )
 _IDX = re.compile(r"^[^.].*(idx|ubyte)", re.IGNORECASE)
-# None, or one that archives, browsers and wget add; image_idx3.png is a picture.
+# None, or one that archives, browsers and wget add; image_idx3.png is an image.
 _ENDING = re.compile(r"|\.(gz|bin|\d+|idx.*|.*ubyte.*)", re.IGNORECASE)
 _PACKED = b"\x1f\x8b"
 # deflate packs at most 1,032 bytes into one, so a header that says more is damaged.
@@ -47,7 +47,7 @@ _MAX_DEPTH, _MAX_ENTRIES = 4, 10_000
 
 @dataclass(frozen=True, kw_only=True)
 class IdxFiles:
-    """The files of one set: images and perhaps labels of the train part and perhaps the test part.
+    """The files of one set: images and perhaps labels of the train split and perhaps the test split.
 
     spare: further copies of them.
     """
@@ -110,17 +110,21 @@ def is_idx(path: Path) -> bool:
 
 
 def set_of(path: Path) -> IdxFiles:
-    """Returns the set that a file of images belongs to; only the test part for images of that."""
+    """Returns the set that a file of images belongs to; only the test split for images of that."""
     found = next(iter(find_idx(path)), IdxFiles(parts=[(path, None)]))
     return next((IdxFiles(parts=[part]) for part in found.parts[1:] if part[0] == path), found)
 
 
 def load_idx(name: str, files: IdxFiles, fit: Fit | None = None) -> ImageData:
-    """Reads a set; labels and the test part may be missing."""
-    arrays = [_images(images) for images, _ in files.parts]
+    """Reads a set; labels and the test split may be missing. EMNIST stores its images transposed."""
+    arrays, labels = [], []
+    for path, labels_path in files.parts:
+        images = read_idx(path, 3)
+        arrays.append(stored(str(path), images.swapaxes(1, 2) if "emnist" in path.name.lower() else images))
+        own = None if labels_path is None else read_idx(labels_path)
+        labels.append(own[:, 0] if own is not None and own.ndim == 2 else own)  # QMNIST has more columns
     pictures = pictures_in(arrays, str(files.images.parent), fit or Fit())
-    left_out = [f"{path.name}, a further copy" for path in files.spare]
-    return pictures.data(name, [_labels(labels) for _, labels in files.parts], left_out=left_out)
+    return pictures.data(name, labels, left_out=[f"{path.name}, a further copy" for path in files.spare])
 
 
 def load_folder_of_idx(name: str, folder: Path, fit: Fit | None = None) -> ImageData:
@@ -175,17 +179,3 @@ def _named_so(folder: Path) -> Iterator[tuple[Path, re.Match[str]]]:
             match = _NAME.match(name)
             if match and _IDX.search(name) and _ENDING.fullmatch(Path(name).suffix):
                 yield Path(place, name), match
-
-
-def _images(path: Path) -> StoredArray:
-    images = read_idx(path, 3)
-    if "emnist" in path.name.lower():  # its files hold each image with rows and columns exchanged
-        images = images.swapaxes(1, 2)
-    return stored(str(path), images)
-
-
-def _labels(path: Path | None) -> NDArray[Any] | None:
-    if path is None:
-        return None
-    labels = read_idx(path)
-    return labels[:, 0] if labels.ndim == 2 else labels  # QMNIST's: the class, then facts about the writer

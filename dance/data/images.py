@@ -1,7 +1,4 @@
-"""ImageData: a data set in memory, in the one form that training and evaluation know, and in words.
-
-Labels as people keep them (numbers with gaps, texts, one-hot rows) become classes 0, 1, ... with names.
-"""
+"""`ImageData`, which every reader returns, and the numbering of labels as classes 0, 1, ..."""
 
 from __future__ import annotations
 
@@ -27,16 +24,17 @@ _SMALL, _PHOTO = 64, 32
 
 @dataclass(frozen=True, kw_only=True)
 class ImageData:
-    """A data set in memory.
+    """A dataset in memory.
 
-    images: float32, (n, channels, height, width), values in [-1, 1]; labels: int64, (n,), or None.
-    test_images, test_labels: the real images that generated ones are compared with. A set without a test
-    part of its own (digits, most folders) has the same tensors in both places.
-    class_names: of the labels 0, 1, ..., where they have names. centres: of a set of points (n, 1, 1, 2), the
-    modes that it is drawn from, (modes, 2); deviation: theirs.
-    left_out: what lay beside the images and was not read, in words with counts. value_range: the values of
-    black and white in images of more than 8 bits; None: all have 8. source: the folder or file that was
-    read, beside which private runs keep their ledger; None for public data sets and arrays in memory.
+    Attributes:
+        images: float32, (n, channels, height, width), in [-1, 1].
+        labels: int64, (n,), or None; ``class_names`` has their names, if any.
+        test_images: The reference for FID; the same tensor as ``images`` without a test split.
+        centres: For points (n, 1, 1, 2), their modes (modes, 2), of standard deviation ``deviation``.
+        left_out: Descriptions of the files that were skipped.
+        value_range: Black and white of images of more than 8 bits.
+        source: The path that was read, beside which private runs keep their ledger; None for public datasets
+            and arrays in memory.
     """
 
     name: str
@@ -89,7 +87,6 @@ def size_to_try(sides: Iterable[int]) -> int:
 
 
 def left_out_text(left_out: Sequence[str]) -> str:
-    """Returns what `in_a_line` ends with."""
     return f"; left out: {', '.join(visible(text) for text in left_out)}" if left_out else ""
 
 
@@ -113,10 +110,10 @@ def _classes_text(data: ImageData) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Classes:
-    """Labels of the parts of a data set, numbered alike.
+    """Labels of the parts of a dataset, numbered alike.
 
     parts: int64, (n,), from 0, or None for a part without labels. names: of the classes, in order; () where
-    the labels were 0, 1, ... already and have no names. why_not: why labels that were given are no classes.
+    the labels were 0, 1, ... already and have no names. why_not: why labels that were given are not classes.
     """
 
     parts: tuple[NDArray[np.int64] | None, ...]
@@ -162,11 +159,11 @@ def classes_of(parts: Sequence[Any], names: Sequence[str] = ()) -> Classes:
 def _flat(part: Any, *, named: bool) -> NDArray[Any] | None:
     """Returns integers or texts, (n,). Raises _NoClassesError for anything else.
 
-    None: the labels of a test part are hidden, for which Hugging Face's data sets with named classes have -1.
+    None: the labels of a test split are hidden, for which Hugging Face's datasets with named classes have -1.
     """
     try:
         values = np.asarray(part)
-    except ValueError:  # a list of unlike things
+    except ValueError:  # a list of different things
         values = np.empty(len(part), object)
         values[:] = part
     if not len(values):

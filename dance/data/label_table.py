@@ -1,4 +1,4 @@
-"""Labels of pictures in a table beside them, as Kaggle and medical archives have them (train.csv)."""
+"""Labels of images in a table beside them, as Kaggle and medical archives have them (train.csv)."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from itertools import islice
 from pathlib import Path
 
 from dance.base.read_text import LARGEST_TABLE, blocks_of_lines, read_text
-from dance.data.array_names import letters
+from dance.data.arrays import letters
 from dance.data.folder_layout import PictureFiles
 from dance.data.images import classes_of, counted
 from dance.errors import DanceError
 
 _ENDINGS = (".csv", ".tsv", ".txt")
 _DELIMITERS = ",;\t| "
-# Tables lie in the folder that was named, in one between it and the pictures, or in one of these.
+# Tables lie in the folder that was named, in one between it and the images, or in one of these.
 _FOLDERS = ("labels", "annotations", "metadata", "csv")
 # Names of the column with labels, the surest first, also as in ClassId; then any name that ends with one.
 _COLUMNS = ("label", "labels", "class", "category", "target", "diagnosis", "dx", "breed", "species")
 # The only other column may be something else: numbers of lines (which have no name in spreadsheets, and
-# "Unnamed: 0" in those of pandas), parts, captions; and what has another value for nearly every picture.
+# "Unnamed: 0" in those of pandas), parts, captions; and what has another value for nearly every image.
 _NO_LABELS = ("", "index", "unnamed", "split", "partition", "fold", "set", "subset", "caption", "text")
 _FEW = 20
 # Sub-folders with such names are pieces of one set, not classes.
 _PIECE = re.compile(r"(.*[-_ ])?(part|images?|imgs?|batch|fold|chunk|split)[-_ ]*\d+", re.IGNORECASE)
 # Number of lines that tell which column names the files, and which character divides columns.
 _SAMPLE = 2000
-# Of more tables each is about a single picture.
+# Of more tables each is about a single image.
 _MOST = 20
 
 
 def with_table(path: Path, pictures: PictureFiles) -> PictureFiles:
-    """Returns the pictures with labels from a table in `path`, if their folders give none.
+    """Returns the images with labels from a table in `path`, if their folders give none.
 
     Images without a label are then left out. Raises DanceError for a table that gives an image two labels, or
     has odd characters in them.
@@ -67,12 +67,10 @@ def _labels_of(path: Path, files: Sequence[str]) -> tuple[dict[str, str], list[s
     index = _index(files) if places else {}
     for place in places:
         try:
-            found = _read(place, index)
-        except (ValueError, csv.Error) as error:
+            tables += _read(place, index)
+        except (ValueError, csv.Error) as error:  # noqa: PERF203
             if not place.lower().endswith(".txt"):
                 left_out.append(str(error).removeprefix(f"{os.path.dirname(place)}{os.sep}"))
-            continue
-        tables += found
     for table in sorted(tables, key=lambda table: -len(table.rows)):  # train.csv and test.csv
         if labels.keys() & table.rows.keys():
             continue
@@ -99,7 +97,7 @@ def _places(path: Path, files: Sequence[str]) -> list[str]:
         if place.lower().endswith(_ENDINGS) and "submission" not in os.path.basename(place).lower()
     ]
     texts = {place for place in tables if place.lower().endswith(".txt")}
-    if len(texts) > _MOST:  # one beside each picture
+    if len(texts) > _MOST:  # one beside each image
         tables = [place for place in tables if place not in texts]
     return tables if len(tables) <= _MOST else []
 
@@ -115,12 +113,11 @@ def _index(files: Sequence[str]) -> dict[str, str]:
 
 
 def _find(index: dict[str, str], cell: str) -> str | None:
-    """Returns the file that a cell names."""
     return next((index[name] for name in _forms(cell) if index.get(name)), None)
 
 
 def _forms(name: str) -> list[str]:
-    """Returns a file's name with folder and ending, without, and as a number without zeros."""
+    """Returns a file's name with folder and extension, without, and as a number without zeros."""
     parts = name.strip().replace("\\", "/").lower().split("/")
     stem = os.path.splitext(parts[-1])[0]
     number = str(int(stem)) if stem.isdecimal() and len(stem) < 40 else ""
@@ -129,7 +126,7 @@ def _forms(name: str) -> list[str]:
 
 @dataclass(kw_only=True)
 class _Table:
-    """A table that names pictures in one of its columns; rows by picture, strays: rows without one."""
+    """A table that names images in one of its columns; rows by image, strays: rows without one."""
 
     path: str
     column: int
@@ -139,12 +136,11 @@ class _Table:
 
     @property
     def first_rows(self) -> dict[str, list[str]]:
-        """The first row of each picture."""
         return {file: rows[0] for file, rows in self.rows.items()}
 
 
 def _read(path: str, index: dict[str, str]) -> list[_Table]:
-    """Returns a table; none, if the file names no pictures. Raises ValueError for one that is no text."""
+    """Returns a table; none, if the file names no images. Raises ValueError for one that is no text."""
     lines = [f"{line}\n" for block in blocks_of_lines(path) for line in block]
     best, delimiter, column = 0, "", 0
     for each in _DELIMITERS:
@@ -175,7 +171,7 @@ def _read(path: str, index: dict[str, str]) -> list[_Table]:
 
 
 def _labels(table: _Table) -> dict[str, str] | None:
-    """Returns the label of each picture that has one; None where no column is clearly theirs."""
+    """Returns the label of each image that has one; None where no column is clearly theirs."""
     column = _label_column(table)
     if column is None:
         return _one_hot(table)

@@ -1,4 +1,4 @@
-"""load: from a name or a path to a data set in memory."""
+"""load: from a name or a path to a dataset in memory."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from pathlib import Path
 import numpy as np
 
 from dance.data import cifar, idx
-from dance.data.array_files import open_arrays
-from dance.data.array_names import from_arrays
+from dance.data.arrays import from_arrays, open_arrays
 from dance.data.folder_layout import picture_files
 from dance.data.folder_tree import Folder, scanned
 from dance.data.images import ImageData, counted
@@ -86,7 +85,7 @@ def _load_path(path: Path, fit: Fit) -> ImageData:
     sets, place = idx.find_idx(path), cifar.find_cifar(path)
     if sets and place is not None:  # as below the root of torchvision's downloads
         raise DanceError(
-            f"{path}: holds several data sets, {sets[0].images.parent} and {place}; give the path of one"
+            f"{path}: holds several datasets, {sets[0].images.parent} and {place}; give the path of one"
         )
     if sets:
         return idx.load_folder_of_idx(name, path, fit)
@@ -99,12 +98,12 @@ def _load_path(path: Path, fit: Fit) -> ImageData:
 
 
 def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
-    """Reads every picture below `path`. Raises DanceError naming the files at fault and the remedy."""
+    """Reads every image below `path`. Raises DanceError naming the files at fault and the remedy."""
     return replace(_load_pictures(scanned(str(path)), fit or Fit()), source=Path(path).absolute())
 
 
 def _load_pictures(tree: Folder, fit: Fit) -> ImageData:
-    """Reads every picture of a scanned folder, to the end, so that one error can name all bad files."""
+    """Reads every image of a scanned folder, to the end, so that one error can name all bad files."""
     path = Path(tree.path)
     found = with_table(path, picture_files(tree))
     failures: list[str] = []

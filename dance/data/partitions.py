@@ -1,4 +1,4 @@
-"""The division of a data set over nodes: iid, by classes, by Dirichlet shares."""
+"""The division of a dataset over nodes: iid, by classes, by Dirichlet shares."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One picture of a file, a Dataset or an array as pixels: as a viewer shows it, and of the right size.
+"""One image of a file, a Dataset or an array as pixels: as a viewer shows it, and of the right size.
 
 A file is decoded no larger than needed and within a limit of its own; a TIFF page by page.
 """
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 from numpy.typing import NDArray
 
+from dance.data.reading import required
 from dance.data.value_range import BYTES, Values, bytes_in, check_inside, scaled
-from dance.errors import UnavailableError
 
 if TYPE_CHECKING:
     from PIL import Image
@@ -34,7 +34,7 @@ _ORIENTATION, _SUBFILE_TYPE, _PHOTOMETRIC = 274, 254, 262
 MOST_PIXELS = 250_000_000
 # A JPEG is decoded at 1/2, 1/4 or 1/8 where that leaves at least this many times the size asked for, and then
 # resized. For noise and for waves of any length the result is on average within one level (of 255) of that
-# from the whole picture.
+# from the whole image.
 _MARGIN = 4
 
 _loading = RLock()
@@ -42,13 +42,15 @@ _loading = RLock()
 
 @dataclass(frozen=True, kw_only=True)
 class Fit:
-    """Changes to pictures: `size`: resize and centre-crop to size x size; `channels`: 1 grey, 3 colour.
+    """How images are converted while they are read.
 
-    None leaves a picture's size as it is; channels None: grey if all files are, else colour.
-    pad: instead of cropping, add strips in the mean colour of the picture's border.
-    value_range: the values of black and white in pictures of more than 8 bits, in arrays and in masks, like
-    (0, 4095); what lies outside is black or white. None: as the values of the whole set tell, or an error.
-    exact: a value outside `value_range` is an error, and pictures of 8 bits are left alone.
+    Args:
+        size: Resize and centre-crop to size x size; None keeps the size.
+        channels: 1 for grayscale, 3 for colour; None: grayscale if all images are.
+        value_range: Black and white of deep images, arrays and masks, such as (0, 4095); values outside are
+            clipped. None infers it from the whole dataset.
+        exact: Values outside ``value_range`` are an error, and 8-bit images are left unchanged.
+        pad: Pad with the mean colour of the border instead of cropping.
     """
 
     size: int | None = None
@@ -59,7 +61,7 @@ class Fit:
 
     @property
     def range_of_bytes(self) -> tuple[float, float] | None:
-        """The value_range if it applies to pictures of 8 bits too; any other leaves them as they are."""
+        """The value_range if it applies to images of 8 bits too; any other leaves them as they are."""
         span = self.value_range
         applies = span is not None and span != BYTES and span[0] >= 0 and span[1] <= 255 and not self.exact
         return span if applies else None
@@ -67,10 +69,10 @@ class Fit:
 
 @dataclass(frozen=True, kw_only=True)
 class Fitted:
-    """A picture of the right size, (height, width, 1 or 3), or a block of them, (n, height, width, 1 or 3).
+    """An image of the right size, (height, width, 1 or 3), or a block of them, (n, height, width, 1 or 3).
 
     pixels: uint8, or of more than 8 bits float32 in [-1, 1]; where black and white are not known yet, float32
-    as they are. values: of the picture before it was resized, for `range_of`; None: the range is known.
+    as they are. values: of the image before it was resized, for `range_of`; None: the range is known.
     negative: the least of these values is white.
     """
 
@@ -83,7 +85,7 @@ def fitted(picture: Any, fit: Fit) -> Fitted:
     """Returns a PIL image, array or tensor as pixels: upright, opaque on white, grey or colour, resized.
 
     Arrays are (h, w), (h, w, c) or (c, h, w) with c from 1 to 4 (the last of 2 or 4 is opacity), tensors
-    (h, w) or (c, h, w). Raises ValueError saying what is wrong with the picture.
+    (h, w) or (c, h, w). Raises ValueError saying what is wrong with the image.
     """
     if not hasattr(picture, "getexif"):
         return fitted_array(_channels_last(picture), fit)
@@ -112,7 +114,7 @@ def as_array(value: Any) -> NDArray[Any]:
 
 
 def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
-    """Returns a picture with 8 bits per channel."""
+    """Returns an image with 8 bits per channel."""
     values = None
     if image.mode in ("L", "RGB"):  # a palette's colours are what they are
         if fit.value_range is None:
@@ -135,20 +137,18 @@ def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
 
 
 def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
-    """Returns a picture with values of any dtype, (height, width, 1 to 4), of the right size.
+    """Returns an image with values of any dtype, (height, width, 1 to 4), of the right size.
 
-    So does a block of pictures, (n, height, width, 1 or 3), whose size and channels need no change.
+    So does a block of images, (n, height, width, 1 or 3), whose size and channels need no change.
     """
     if not array.size:
-        raise ValueError(f"an empty picture of shape {array.shape}")
+        raise ValueError(f"an empty image of shape {array.shape}")
     channels = array.shape[-1]
     if array.dtype == np.bool_:
         array, fit = array * np.uint8(255), replace(fit, value_range=BYTES, exact=False)
     if array.dtype == np.uint8 and array.ndim == 3:
-        from PIL import Image
-
         array = np.ascontiguousarray(array[..., 0] if channels == 1 else array)
-        return _fitted_image(Image.fromarray(array, ("L", "LA", "RGB", "RGBA")[channels - 1]), fit)
+        return _fitted_image(pillow().fromarray(array, ("L", "LA", "RGB", "RGBA")[channels - 1]), fit)
     if array.dtype.kind not in "iuf":
         raise ValueError(f"values of dtype {array.dtype}; expected integers or floats")
     lows, highs = array.min((-3, -2, -1)), array.max((-3, -2, -1))
@@ -161,7 +161,7 @@ def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
     if fit.exact and fit.value_range is not None:
         check_inside(values, fit.value_range)
     if channels in (2, 4):
-        raise ValueError(f"{channels} channels of {array.dtype}; opacity is read from 8-bit pictures only")
+        raise ValueError(f"{channels} channels of {array.dtype}; opacity is read from 8-bit images only")
     levels = array.astype(np.float32)
     if fit.channels == 1 and channels == 3:
         levels = (levels @ _TO_GREY)[..., None]
@@ -169,9 +169,7 @@ def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
     if fit.value_range is not None:
         levels, low, high = scaled(levels, fit.value_range), -1.0, 1.0
     if fit.size is not None and levels.shape[-3:-1] != (fit.size, fit.size):
-        from PIL import Image
-
-        planes = [Image.fromarray(np.ascontiguousarray(plane)) for plane in np.moveaxis(levels, 2, 0)]
+        planes = [pillow().fromarray(np.ascontiguousarray(plane)) for plane in np.moveaxis(levels, 2, 0)]
         levels = np.stack([_resized(plane, fit.size, pad=fit.pad) for plane in planes], -1).clip(low, high)
     return Fitted(pixels=levels, values=values if fit.value_range is None else None)
 
@@ -212,8 +210,6 @@ def _channels_last(picture: Any) -> NDArray[Any]:
 
 def _opaque(image: Image.Image) -> Image.Image:
     """Returns the image on white where it is transparent."""
-    from PIL import Image
-
     if image.mode not in ("RGBA", "LA", "PA", "RGBa", "La") and "transparency" not in image.info:
         return image
     grey = image.mode in _GREY
@@ -221,21 +217,18 @@ def _opaque(image: Image.Image) -> Image.Image:
         image = image.convert("RGBA" if image.mode == "RGBa" else "LA")
     clear = image.convert("RGBA")
     if clear.getchannel("A").getextrema() != (255, 255):
-        clear = Image.alpha_composite(Image.new("RGBA", clear.size, "white"), clear)
+        clear = pillow().alpha_composite(pillow().new("RGBA", clear.size, "white"), clear)
     return clear.convert("L" if grey else "RGB")
 
 
 @cache
 def pillow() -> Any:
     """Returns pillow's Image module, with all formats. Raises UnavailableError where it is not installed."""
-    try:
-        from PIL import Image
-    except ImportError as error:
-        raise UnavailableError("pictures need pillow; pip install 'dance-gan[gan]'") from error
+    image = required("PIL.Image", "reading images")
     with suppress(ImportError):
         import_module("pillow_heif").register_heif_opener()
-    Image.init()
-    return Image
+    image.init()
+    return image
 
 
 def pages(path: str) -> list[tuple[str, int]]:
@@ -279,7 +272,7 @@ def read_page(page: tuple[str, int], fit: Fit) -> tuple[Fitted, bool] | str:
     except pillow().DecompressionBombError:
         return too_large
     except Exception as error:  # pillow's readers raise whatever a damaged file makes them
-        return f"{path}: not a readable image ({_reason(path, error)}); repair it or take it away"
+        return f"{path}: not a readable image ({_reason(path, error)}); repair or remove it"
 
 
 def _reason(path: str, error: Exception) -> str:
@@ -292,7 +285,7 @@ def _reason(path: str, error: Exception) -> str:
         return "an empty file"
     if start[4:] in HEIC:
         return "HEIC by its content; pip install pillow-heif"
-    return "no picture by its content" if "cannot identify" in str(error) else str(error)
+    return "no image by its content" if "cannot identify" in str(error) else str(error)
 
 
 @contextmanager
@@ -300,7 +293,7 @@ def large_pictures() -> Iterator[None]:
     """Sets pillow's own limit, which is one for the process, to that of `read_page` while the block runs.
 
     By default pillow warns from 89 megapixels, and refuses photos of 200. No limit would let icons hold
-    pictures of any size.
+    images of any size.
     """
     image = pillow()
     with _loading:

@@ -1,4 +1,4 @@
-"""All pictures of a data set as pixels: read one by one, or as arrays of any size."""
+"""All images of a dataset as pixels: read one by one, or as arrays of any size."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from dance.errors import DanceError, PictureError
 
 # Numbers that are converted at once.
 _BLOCK = 1 << 22
-# Smaller squares than 8 x 8 are no pictures written as rows.
+# Smaller squares than 8 x 8 are no images written as rows.
 _LEAST_SIDE = 8
 
 
 @dataclass(frozen=True, kw_only=True)
 class StoredArray:
-    """An array of n pictures, or of n labels, that is read in blocks.
+    """An array of n images, or of n labels, that is read in blocks.
 
     blocks: called with a number of items, it gives the array in pieces of that length. where: file and name,
     for messages.
@@ -69,11 +69,11 @@ class PictureSet:
         self._added = 0
         self._pixels: NDArray[Any] = np.empty((0, fit.channels or 1, 0, 0), np.uint8)
         self._bytes, self._deep = Values(), Values()  # of 8 bits, and of more
-        self._unscaled: list[slice] = []  # pictures whose black and white are not known yet
+        self._unscaled: list[slice] = []  # images whose black and white are not known yet
         self._negative: list[slice] = []
 
     def put(self, where: str, picture: Fitted) -> None:
-        """Takes the next picture, or block of them. Raises PictureError for another size than the first."""
+        """Takes the next image, or block of them. Raises PictureError for another size than the first."""
         pixels = picture.pixels.reshape(-1, *picture.pixels.shape[-3:])
         count, height, width, channels = pixels.shape
         if not self._added:
@@ -120,10 +120,10 @@ class PictureSet:
         class_names: Sequence[str] = (),
         left_out: Sequence[str] = (),
     ) -> ImageData:
-        """Returns the data set, with the labels of its parts numbered alike.
+        """Returns the dataset, with the labels of its parts numbered alike.
 
-        labels, class_names: as `dance.data.images.classes_of` takes them; labels that are no classes are left
-        out. Raises DanceError where the value range is unclear or a part does not have a label per picture.
+        labels, class_names: as for `classes_of`; labels that are not classes are left
+        out. Raises DanceError where the value range is unclear or a part does not have a label per image.
         """
         import torch
 
@@ -152,7 +152,7 @@ class PictureSet:
             name=name,
             images=images[0],
             labels=numbers[0],
-            test_images=images[-1],  # without a test part the same tensors
+            test_images=images[-1],  # without a test split the same tensors
             test_labels=numbers[-1],
             num_classes=classes.count,
             class_names=classes.names,
@@ -162,10 +162,10 @@ class PictureSet:
 
 
 def pictures_in(arrays: Sequence[StoredArray], where: str, fit: Fit) -> PictureSet:
-    """Returns the pictures in the arrays of a train part and perhaps a test part.
+    """Returns the images in the arrays of a train split and perhaps a test split.
 
     An array is (n, height, width), (n, height, width, channels), (n, channels, height, width), or a square
-    grey picture per row, of any dtype. Raises PictureError naming the array at fault and the remedy.
+    grey image per row, of any dtype. Raises PictureError naming the array at fault and the remedy.
     """
     arrays = [_channels_last(array) for array in arrays]
     fit = replace(fit, channels=fit.channels or (3 if any(array.shape[3] > 2 for array in arrays) else 1))
@@ -188,14 +188,14 @@ def pictures_in(arrays: Sequence[StoredArray], where: str, fit: Fit) -> PictureS
 
 
 def _channels_last(array: StoredArray) -> StoredArray:
-    """Returns the array as (n, height, width, channels). Raises PictureError if it holds no pictures."""
+    """Returns the array as (n, height, width, channels). Raises PictureError if it holds no images."""
     shape, where = array.shape, array.where
 
     def turned(axes: tuple[int, int, int], turn: Callable[[NDArray[Any]], NDArray[Any]]) -> StoredArray:
         return replace(array, shape=(shape[0], *axes), blocks=lambda count: map(turn, array.blocks(count)))
 
     if array.dtype.kind not in "biuf":
-        what = "Python objects (pictures of unlike sizes?)" if array.dtype.kind == "O" else str(array.dtype)
+        what = "Python objects (images of different sizes?)" if array.dtype.kind == "O" else str(array.dtype)
         raise PictureError(f"{where} holds {what}; save one array of numbers, (n, height, width[, channels])")
     if len(shape) == 2:
         side = math.isqrt(shape[1])
@@ -203,10 +203,10 @@ def _channels_last(array: StoredArray) -> StoredArray:
             return turned((side, side, 1), lambda block: block.reshape(-1, side, side, 1))
     if len(shape) == 3:
         if shape[2] in (3, 4) and min(shape[:2]) >= _LEAST_SIDE:
-            raise PictureError(f"{where} has shape {shape}, a single picture; a data set needs many")
+            raise PictureError(f"{where} has shape {shape}, a single image; a dataset needs many")
         if shape[0] == shape[1] != shape[2] and shape[0] >= _LEAST_SIDE:
             raise PictureError(
-                f"{where} has shape {shape}; for {shape[2]} pictures along the last axis use "
+                f"{where} has shape {shape}; for {shape[2]} images along the last axis use "
                 f"numpy.moveaxis(array, -1, 0), for {shape[0]} along the first array[..., None]"
             )
         return turned((shape[1], shape[2], 1), lambda block: block[..., None])

@@ -10,18 +10,29 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import contextmanager, suppress
+from importlib import import_module
 from pathlib import Path
-from typing import TypeVar
+from typing import Any, TypeVar
 
-from dance.errors import DanceError, PictureError
+from dance import errors
+from dance.base.threads import usable_cores
+from dance.errors import DanceError, PictureError, UnavailableError
 
 A = TypeVar("A")
 B = TypeVar("B")
 
-# A picture of the largest size takes a GB while it is decoded.
+# An image of the largest size takes a GB while it is decoded.
 _MOST_THREADS = 4
 # Bytes per pixel and channel: a value is kept as float32, and as uint8 while it is read.
 _BYTES = 5
+
+
+def required(module: str, who: str) -> Any:
+    """Returns an optional module. Raises UnavailableError that says how to install it."""
+    try:
+        return import_module(module)
+    except ImportError as error:
+        raise UnavailableError(errors.remedy(who, ImportError(name=module))) from error
 
 
 @contextmanager
@@ -47,8 +58,7 @@ def in_order(work: Callable[[A], B], items: Iterable[A]) -> Iterator[B]:
 
     Ctrl-C ends it at once, because items that have not begun are dropped.
     """
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-    threads = min(_MOST_THREADS, cores)
+    threads = min(_MOST_THREADS, usable_cores())
     pool = ThreadPoolExecutor(threads, thread_name_prefix="dance-pictures")
     ahead: deque[Future[B]] = deque()
     try:

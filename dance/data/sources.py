@@ -1,34 +1,41 @@
-"""The data sets known by name: their public homes, the SHA-256 of their files, and their places on disk.
+"""Datasets known by name: where their files are, and downloads that resume and are checked by SHA-256.
 
-Two need no files of their own: scikit-learn's digits, and points around eight modes, the usual test of mode
-collapse (Metz et al. 2017, appendix).
+Two need no files: scikit-learn's digits, and points around eight modes, the usual test of mode collapse (Metz
+et al. 2017, appendix).
 """
 
 from __future__ import annotations
 
+import gzip
 import math
 import os
+import shutil
+import zlib
 from collections.abc import Callable
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from importlib.util import find_spec
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 
 from dance.data import cifar, idx
 from dance.data.images import ImageData
-from dance.errors import DanceError, UnavailableError
+from dance.data.reading import required
+from dance.errors import DanceError
 
 # The Gaussians: their number, the radius of their ring, their standard deviation, the numbers of points.
 # The points are the same in all runs; only their division over nodes follows from a run's seed.
 NUM_MODES, RADIUS, DEVIATION = 8, 0.8, 0.02
 _TRAIN, _TEST, _SEED = 16_000, 10_000, 8
+_TIMEOUT_S = 30
+_CHUNK = 1 << 16
+_PAGE = (b"<!doctype html", b"<html")
 
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """A data set known by name: its public homes, its files' SHA-256, its layouts on disk.
+    """A dataset known by name: its mirrors, its files' SHA-256, its layouts on disk.
 
     read: called with name, folder and, where images are to be changed, a Fit.
     """
@@ -123,14 +130,10 @@ SOURCES: dict[str, Source] = {
 
 
 def load_digits() -> ImageData:
-    """Returns the digits; they have no test part of their own."""
+    """Returns the digits; they have no test split of their own."""
     import torch
 
-    try:
-        from sklearn import datasets
-    except ImportError as error:
-        raise UnavailableError("data 'digits' needs scikit-learn; pip install 'dance-gan[gan]'") from error
-    bunch: Any = datasets.load_digits()
+    bunch = required("sklearn.datasets", "data 'digits'").load_digits()
     pixels = torch.from_numpy(np.asarray(bunch.images, dtype=np.float32))
     images = (pixels / 8.0 - 1.0).unsqueeze(1).contiguous()  # pixels are 0..16
     labels = torch.from_numpy(np.asarray(bunch.target, dtype=np.int64))
@@ -140,7 +143,6 @@ def load_digits() -> ImageData:
 
 
 def load_gaussians() -> ImageData:
-    """Returns the points, as many of each mode."""
     import torch
 
     angles = torch.arange(NUM_MODES, dtype=torch.float64) * (2 * math.pi / NUM_MODES)
@@ -161,22 +163,18 @@ def load_gaussians() -> ImageData:
 
 
 # Sets that need no files of their own.
-BUILT_IN: dict[str, Callable[[], ImageData]] = {
-    "digits": load_digits,
-    "gaussians": load_gaussians,
-}
+BUILT_IN: dict[str, Callable[[], ImageData]] = {"digits": load_digits, "gaussians": load_gaussians}
 
 
 def cache_dir() -> Path:
     """Returns the folder for downloads and classifiers: $DANCE_CACHE, else the platform's cache folder."""
-    given = os.environ.get("DANCE_CACHE")
-    if given:
+    if given := os.environ.get("DANCE_CACHE"):
         return Path(given).expanduser()
-    return Path(pooch_module().os_cache("dance"))
+    return Path(required("pooch", "the cache folder").os_cache("dance"))
 
 
 def available() -> list[Available]:
-    """Returns every data set known by name, and where its files are on this machine."""
+    """Returns every dataset known by name, and where its files are on this machine."""
     sklearn = find_spec("sklearn")
     sets = [
         Available(
@@ -210,30 +208,147 @@ def find(source: Source) -> Path:
     )
 
 
-def fetch_folder(source: Source) -> Path:
-    """Returns the folder for downloads of a set."""
-    given = os.environ.get("DANCE_DATA")
-    return Path(given).expanduser() / source.name if given else cache_dir() / "data" / source.name
-
-
 def names() -> tuple[str, ...]:
-    """Returns all names that `load` knows."""
     return (*BUILT_IN, *SOURCES)
 
 
-def pooch_module() -> Any:
-    """Returns pooch. Raises UnavailableError with the remedy where it is not installed."""
-    try:
-        import pooch
-    except ImportError as error:
-        raise UnavailableError(
-            "downloads and the cache folder need pooch; pip install 'dance-gan[gan]'"
-        ) from error
-    return pooch
-
-
 def _folders(source: Source) -> list[Path]:
-    """Returns the places where the files of a set may lie."""
     given = os.environ.get("DANCE_DATA")
     folders = [Path(given).expanduser() / folder for folder in source.folders] if given else []
     return [*folders, *map(Path, source.system_folders), cache_dir() / "data" / source.name]
+
+
+class _DownloadError(Exception):
+    """The reason why a mirror failed."""
+
+
+def fetch(name: str, *, show_progress: bool = True) -> Path:
+    """Downloads a public dataset and verifies its SHA-256.
+
+    Existing files are kept and partial downloads resumed. Concurrent calls wait for the first.
+
+    Args:
+        name: "mnist", "fashion-mnist" or "cifar10".
+        show_progress: Show the progress of the download.
+
+    Returns:
+        Its folder: $DANCE_DATA/NAME, or one in `cache_dir` if that variable is unset.
+
+    Raises:
+        ValueError: The name is unknown or needs no download.
+        DanceError: The files cannot be downloaded or written.
+    """
+    from filelock import FileLock
+
+    if name in BUILT_IN:
+        raise ValueError(f"data {name!r} needs no download; use it as --data {name}")
+    if (source := SOURCES.get(name)) is None:
+        raise ValueError(f"unknown data {name!r}; dance data fetch knows: {', '.join(SOURCES)}")
+    given = os.environ.get("DANCE_DATA")
+    folder = Path(given).expanduser() / name if given else cache_dir() / "data" / name
+    try:
+        folder.mkdir(parents=True, exist_ok=True)
+        with ExitStack() as stack:
+            with suppress(OSError, NotImplementedError):  # no locks there; downloads are checked anyway
+                stack.enter_context(FileLock(folder.with_name(f".{name}.lock")))
+            for file in source.sha256:
+                _fetch_file(source, file, folder, show_progress)
+    except OSError as error:  # those of the network end in _fetch_file
+        raise DanceError(
+            f"data {name!r}: cannot write to {folder} ({error.strerror or error}); make room there, or set "
+            "DANCE_DATA to another folder"
+        ) from error
+    return folder
+
+
+def _fetch_file(source: Source, file: str, folder: Path, show_progress: bool) -> None:
+    """Tries each mirror in turn. Raises DanceError with the failure of each."""
+    target, sha256 = folder / file, source.sha256[file]
+    if target.exists() and _hash(target) == sha256:
+        return
+    failures: list[str] = []
+    for home in source.homes:
+        try:
+            _download(home + file, sha256, target, show_progress)
+            return
+        except _DownloadError as error:  # noqa: PERF203
+            failures.append(f"{home}{file}: {error}")
+    raise DanceError(
+        f"data {source.name!r}: could not download {file} ({'; '.join(failures)}). Check the network and "
+        f"call it again, or put the files {', '.join(source.sha256)} into {folder} by hand; {source.hint}"
+    )
+
+
+def _download(url: str, sha256: str, target: Path, show_progress: bool) -> None:
+    """Downloads a file beside `target`, and renames it when it is whole."""
+    part = target.with_name(f"{target.name}.part")
+    continued = part.exists() and part.stat().st_size > 0
+    _receive(url, part, show_progress)
+    if _hash(part) == sha256 or _unpack(part, sha256):
+        part.replace(target)
+        return
+    part.unlink()
+    if not continued:
+        raise _DownloadError("the bytes are not the published ones")
+    _download(url, sha256, target, show_progress)  # the old beginning was of another file
+
+
+def _receive(url: str, part: Path, show_progress: bool) -> None:
+    """Writes the rest of the file at `url` to `part`, as it was sent: decoded, it could not be continued."""
+    import requests
+    import urllib3
+    from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
+
+    have = part.stat().st_size if part.exists() else 0
+    headers = {"Accept-Encoding": "identity"} | ({"Range": f"bytes={have}-"} if have else {})
+    name = TextColumn("{task.description}", markup=False)
+    try:
+        with (
+            requests.get(url, headers=headers, stream=True, timeout=_TIMEOUT_S) as answer,
+            Progress(
+                name, BarColumn(), DownloadColumn(), TransferSpeedColumn(), disable=not show_progress
+            ) as bar,
+        ):
+            if answer.status_code == 416:  # there is no rest: `part` was whole, or is of another file
+                return
+            answer.raise_for_status()
+            have = have if answer.status_code == 206 else 0
+            length = int(answer.headers.get("Content-Length") or 0)
+            task = bar.add_task(part.stem, completed=have, total=have + length if length else None)
+            chunks = answer.raw.stream(_CHUNK, decode_content=False)
+            chunk = next(chunks, b"")
+            is_page = "text/html" in answer.headers.get("Content-Type", "")
+            if is_page or chunk.lstrip()[:14].lower().startswith(_PAGE):
+                raise _DownloadError(
+                    "a web page came in place of the file; does this network or its proxy ask for a login?"
+                )
+            with open(part, "ab" if have else "wb") as file:
+                while chunk:
+                    file.write(chunk)
+                    bar.advance(task, len(chunk))
+                    chunk = next(chunks, b"")
+    except requests.ConnectionError as error:
+        raise _DownloadError(f"no connection ({type(error).__name__})") from error
+    except urllib3.exceptions.HTTPError as error:
+        raise _DownloadError(f"the connection broke off ({error})") from error
+    except requests.RequestException as error:
+        raise _DownloadError(str(error)) from error
+    if length and (size := part.stat().st_size) < have + length:
+        raise _DownloadError(f"the connection broke off after {size} of {have + length} bytes")
+
+
+def _hash(path: Path) -> str:
+    return str(required("pooch", "a download").file_hash(path))
+
+
+def _unpack(part: Path, sha256: str) -> bool:
+    """Undoes a packing that the server added without being asked; returns whether that gives the file."""
+    unpacked = part.with_suffix(".unpacked")
+    with suppress(gzip.BadGzipFile, EOFError, zlib.error), gzip.open(part) as packed:
+        with open(unpacked, "wb") as file:
+            shutil.copyfileobj(packed, file)
+        if _hash(unpacked) == sha256:
+            unpacked.replace(part)
+            return True
+    unpacked.unlink(missing_ok=True)
+    return False

@@ -1,6 +1,6 @@
-"""The value range of a data set: the values of black and white, judged over all pictures, not by file.
+"""The value range of a dataset: the values of black and white, judged over all images, not by file.
 
-Pictures of 8 bits go from 0 to 255. Deeper ones (16-bit PNG, int32 or float TIFF, arrays) do not say what
+Images of 8 bits go from 0 to 255. Deeper ones (16-bit PNG, int32 or float TIFF, arrays) do not say what
 their black and white are; a range of values that could mean several things is an error.
 """
 
@@ -18,7 +18,7 @@ from dance.errors import PictureError
 BYTES = (0.0, 255.0)
 # Usual numbers of bits per pixel; an error suggests the range of the first that is enough.
 _DEPTHS = (8, 10, 12, 14, 16)
-# 8-bit pictures of which none has a value above this are labels (a mask), or 5 bits in 8, and look black.
+# 8-bit images of which none has a value above this are labels (a mask), or 5 bits in 8, and look black.
 _DARK = 31
 # Fewer values than this are too few to judge by.
 _FEW = 1024
@@ -30,9 +30,9 @@ class UnclearRangeError(PictureError):
 
 @dataclass
 class Values:
-    """The least and largest value of some pictures.
+    """The least and largest value of some images.
 
-    varied: whether any picture has more than one value. whole: whether all are integers by their dtype.
+    varied: whether any image has more than one value. whole: whether all are integers by their dtype.
     """
 
     low: float = math.inf
@@ -43,12 +43,11 @@ class Values:
 
     @classmethod
     def between(cls, low: Any, high: Any, count: int, *, whole: bool = True) -> Values:
-        """Returns the values of pictures whose own least and largest ones are `low` and `high`."""
+        """Returns the values of images whose own least and largest ones are `low` and `high`."""
         varied = bool(np.not_equal(low, high).any())
         return cls(low=float(np.min(low)), high=float(np.max(high)), count=count, varied=varied, whole=whole)
 
     def add(self, other: Values) -> None:
-        """Includes the values of further pictures."""
         self.varied |= other.varied
         self.low, self.high = min(self.low, other.low), max(self.high, other.high)
         self.count += other.count
@@ -82,13 +81,13 @@ def check_inside(values: Values, span: tuple[float, float]) -> None:
 def range_of(values: Values, name: str) -> tuple[float, float]:
     """Returns the values of black and white. Raises UnclearRangeError with the range found and the flag.
 
-    Integers up to 255 are pictures of 8 bits, and up to 65,535 of 16 where they need more than 14; floats
+    Integers up to 255 are images of 8 bits, and up to 65,535 of 16 where they need more than 14; floats
     go from 0 to 1, from -1 to 1 or from 0 to 255, where they use at least half of it.
     """
     low, high, whole = values.low, values.high, values.whole
     if not values.count:
         return BYTES
-    # Labels, or too few bits: such pictures look black.
+    # Labels, or too few bits: such images look black.
     dark = values.count >= _FEW and values.varied and high <= _DARK / (1 if whole else 255)
     if low < 0:
         candidates = {(-1.0, 1.0): not whole and -1 <= low <= -0.5 and 0.5 <= high <= 1}

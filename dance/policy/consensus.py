@@ -1,23 +1,203 @@
-"""Base class of policies that learn from collectives: shared measurements, and when ranks exchange them."""
+"""Policies that learn from collectives: the measurements that ranks exchange, so that all decide alike.
+
+The exchange reduces one float64 vector to its elementwise maximum. For each of the latest calls it holds: its
+seconds and the mean of similar calls (both negated, so that the least one wins), the sum of its parts, and
+its wire's seconds per byte; then the slowest rank's speed of each codec, the number of the latest call, and a
+digest of all decisions, as it is and negated, which shows whether ranks decided alike.
+
+Time that a rank waits for ranks that start later must not count against the codec. The least seconds over
+ranks are those of the last rank to start, which waits for no one. They show the speed of the link, but not
+the cost of compressed calls: the others' messages have already arrived there, while the others wait for its
+own. So the cost is taken from means over many calls, at the rank that spends least.
+"""
 
 from __future__ import annotations
 
+import hashlib
 import math
-from collections.abc import Mapping
-from typing import Any
+import threading
+from collections import deque
+from collections.abc import Mapping, Sequence
+from typing import Any, ClassVar
+
+import numpy as np
 
 from dance.bandwidth import LinkEstimate
-from dance.codecs import Codec
-from dance.codecs.speed import CodecSpeeds
-from dance.policy.base import Figures, Outcome, Policy, Send, Shape, shape_of
-from dance.policy.history import CallHistory
-from dance.policy.model import GroupModel
+from dance.base.snapshot import Copyable
+from dance.codecs import Codec, Uncompressed
+from dance.codecs import codec as to_codec
+from dance.codecs.speed import CodecSpeeds, Speed
+from dance.policy.base import Figures, Outcome, Policy, Send, Shape, plan_of, shape_of
+from dance.policy.candidates import CALL_S
+from dance.policy.model import AgreedCall, GroupModel
 
+# Calls that are remembered: more than take place between two exchanges and until the second one
+# is passed on. Later outcomes are ignored.
+_CALLS = 64
+_MEAN_CALLS = 8  # calls in the mean that tells a call's cost
+_STALL = 4.0  # a call counts for at most this many times the fastest one in the mean
+_MISSING = -1e30  # less than any measurement, and finite, so that sums do not overflow
+_CODECS = 24  # codecs whose speeds fit: candidates, with and without feedback
+_ROWS = 4
+_LENGTH = _ROWS * _CALLS + 2 * _CODECS + 3  # fixed (2,456 bytes): the all-reduce works even if ranks disagree
+_DIGEST_NBYTES = 6  # exact in a float64
 _LEARNING_CALLS = 3  # figures are exchanged after each of the first calls of a shape ...
 _PATIENCE_CALLS = 16  # ... and up to this one if their outcomes arrive late
 _EXCHANGE_S = 3e-4  # estimated time of an exchange and a new decision, without the wire
 _EXCHANGE_SHARE = 0.01  # of the calls' time that exchanges may take
 _GAPS = (8, 32)  # least and most calls between exchanges while nothing is unexpected
+
+
+class CallHistory(Copyable):
+    """The latest calls with this rank's outcomes, and codec speeds, as figures to be agreed on.
+
+    `begin` and `read` are called alike at all ranks; `observe` when an outcome arrives, on any thread.
+    """
+
+    _recreated: ClassVar = {"_lock": threading.Lock}
+
+    def __init__(self, speeds: CodecSpeeds | None = None) -> None:
+        self.speeds = CodecSpeeds() if speeds is None else speeds
+        self.agreed_speeds: dict[tuple[Codec, bool, str], Speed] = {}
+        self._codecs: list[tuple[Codec, bool, str]] = []  # whose speeds are exchanged, in this order
+        self._calls: list[tuple[Send, Codec] | None] = [None] * _CALLS
+        self._figures = np.full((_ROWS, _CALLS), _MISSING)  # rows as in the first lines of this file
+        self._seconds: dict[tuple[Shape, Codec], deque[float]] = {}  # of the latest calls
+        self.digest = ""
+        """Of all decisions so far."""
+        self._latest: Send | None = None
+        self._lock = threading.Lock()
+
+    def add_to_digest(self, text: str) -> None:
+        """Adds a decision to the digest that ranks compare."""
+        self.digest = hashlib.blake2s((self.digest + text).encode()).hexdigest()
+
+    def add_codecs(self, codecs: Sequence[Codec], send: Send) -> None:
+        """Includes the speeds of ``codecs`` in all later figures."""
+        for codec in codecs:
+            key = (codec, send.feedback, send.device)
+            if key not in self._codecs:
+                if len(self._codecs) == _CODECS:
+                    raise ValueError(
+                        f"policy: expected at most {_CODECS} candidates, with and without feedback "
+                        f"together; {codec} is one more"
+                    )
+                self._codecs.append(key)
+
+    def begin(self, send: Send, codec: Codec) -> None:
+        """Makes room for the outcome of a call that has just been decided on."""
+        slot = send.round % _CALLS
+        with self._lock:
+            self._calls[slot] = (send, codec)
+            self._figures[:, slot] = _MISSING
+        self._latest = send
+
+    def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
+        """Adds a call's outcome at this rank, unless the call was agreed on or dropped meanwhile."""
+        slot = send.round % _CALLS
+        with self._lock:
+            if self._calls[slot] != (send, codec):
+                return
+            parts = plan_of(send, codec)
+            self._figures[0, slot] = -outcome.seconds
+            self._figures[1, slot] = -self._mean_s(send, codec, outcome.seconds)
+            if parts.algorithm == "direct":
+                return
+            if outcome.wire_s is not None:
+                parts_s = CALL_S + outcome.encode_s + outcome.wire_s + outcome.decode_s
+                self._figures[2, slot] = min(outcome.seconds, parts_s)
+                self._figures[3, slot] = outcome.wire_s / max(1, outcome.wire_bytes)
+            if (codec, send.feedback, send.device) in self._codecs and parts.encoded and parts.decoded:
+                encode_s, decode_s = outcome.encode_s / parts.encoded, outcome.decode_s / parts.decoded
+                speed = Speed(encode_s=encode_s, decode_s=decode_s)
+                self.speeds.observe(codec, speed, feedback=send.feedback, device=send.device)
+
+    def _mean_s(self, send: Send, codec: Codec, seconds: float) -> float:
+        """Returns the mean of the latest calls of this shape and codec, without the first, which was cold."""
+        key = (shape_of(send), codec)
+        if key not in self._seconds:
+            self._seconds[key] = deque(maxlen=_MEAN_CALLS)
+            return seconds
+        latest = self._seconds[key]
+        latest.append(seconds)
+        most_s = _STALL * min(latest)
+        return sum(min(each, most_s) for each in latest) / len(latest)
+
+    def forget_costs(self) -> None:
+        """Drops the seconds of earlier calls, because the link has changed."""
+        with self._lock:
+            for latest in self._seconds.values():
+                latest.clear()
+
+    def figures(self) -> Figures:
+        """Returns this rank's vector; measures the speeds of new codecs."""
+        vector = np.zeros(_LENGTH)
+        with self._lock:
+            vector[: _ROWS * _CALLS] = self._figures.ravel()
+            for k, (codec, feedback, device) in enumerate(self._codecs):
+                speed = self.speeds.of(codec, feedback=feedback, device=device)
+                vector[_ROWS * _CALLS + 2 * k :][:2] = speed.encode_s, speed.decode_s
+        vector[-3] = 0 if self._latest is None else self._latest.round
+        vector[-2] = number = self._digest_number()
+        vector[-1] = -number
+        return vector
+
+    def read(self, figures: Figures) -> list[AgreedCall]:
+        """Returns the calls that are new in an agreed vector, in order.
+
+        Raises ValueError if ranks have decided differently.
+        """
+        if figures.shape != (_LENGTH,) or figures[-2] != -figures[-1]:  # largest and smallest digest
+            raise ValueError(
+                "policy: the ranks of this group have decided differently; give all of them a policy with "
+                "the same arguments and state, one policy a group, and the same calls in the same order"
+            )
+        speeds = figures[_ROWS * _CALLS : -3].reshape(-1, 2).tolist()
+        for key, (encode_s, decode_s) in zip(self._codecs, speeds, strict=False):
+            if encode_s == decode_s == 0.0 and not isinstance(key[0], Uncompressed):
+                continue  # the codec was added after these figures were taken
+            self.agreed_speeds[key] = Speed(encode_s=encode_s, decode_s=decode_s)
+        calls: list[AgreedCall] = []
+        with self._lock:
+            agreed = figures[: _ROWS * _CALLS].reshape(_ROWS, _CALLS)
+            for slot in np.flatnonzero(agreed[0] > _MISSING).tolist():
+                call = self._calls[slot]
+                # Already read (this exchange began before the last one had ended), or a later call's slot.
+                if call is None or call[0].round > figures[-3]:
+                    continue
+                seconds, mean_s, parts_s, wire_s = agreed[:, slot].tolist()
+                calls.append(
+                    AgreedCall(
+                        send=call[0],
+                        codec=call[1],
+                        seconds=-seconds,
+                        cost_s=max(-mean_s, parts_s),
+                        wire_s_per_byte=wire_s if wire_s > _MISSING else None,
+                    )
+                )
+                self._calls[slot] = None
+                self._figures[:, slot] = _MISSING
+        return sorted(calls, key=lambda call: call.send.round)
+
+    def _digest_number(self) -> int:
+        """Returns a digest of all decisions and the latest call that fits into a float64."""
+        send = self._latest
+        text = "" if send is None else f"{send.kind} {send.round} {send.numel} {send.world} {send.dtype}"
+        digest = hashlib.blake2s((self.digest + text).encode()).digest()
+        return int.from_bytes(digest[:_DIGEST_NBYTES], "little")
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "digest": self.digest,
+            "coded": [[str(codec), feedback, device] for codec, feedback, device in self._codecs],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.digest = state["digest"]
+        self._codecs = [(to_codec(text), feedback, device) for text, feedback, device in state["coded"]]
+        self._latest = None
+        self._calls = [None] * _CALLS
+        self._figures[:] = _MISSING
 
 
 class ConsensusPolicy(Policy):

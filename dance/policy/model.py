@@ -20,7 +20,6 @@ from dance.codecs.speed import Speed
 from dance.plan import Plan
 from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import call_cost
-from dance.policy.history import AgreedCall
 
 # How much of a phase's time may not depend on its bytes, where only one size has been measured.
 _LATENCY_S = 5e-4
@@ -34,6 +33,21 @@ _COLD = 2.0  # a first call, which faults its pages, counts for up to this facto
 _COLDEST = 4.0  # ... and later ones may be faster by this one
 _BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes that represent a link given by its numbers
 _LEAST = 0.3  # of the parts' time: the least prediction after correction
+
+
+@dataclass(frozen=True, kw_only=True)
+class AgreedCall:
+    """Measurements of one call that all ranks agreed on.
+
+    seconds: at the rank that started last. cost_s: mean of similar calls. wire_s_per_byte: at the slowest
+    rank; None if the call was direct or no rank timed its wire.
+    """
+
+    send: Send
+    codec: Codec
+    seconds: float
+    cost_s: float
+    wire_s_per_byte: float | None
 
 
 class _Transport:

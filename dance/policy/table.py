@@ -8,16 +8,17 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkEstimate
-from dance.base.read_text import read_json
+from dance.base.read_text import located, read_json
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key
@@ -27,6 +28,7 @@ from dance.policy.consensus import ConsensusPolicy
 FORMAT = "dance calibration"
 VERSION = 1
 Array = npt.NDArray[np.float64]
+T = TypeVar("T")
 _AXES = ("numels", "mbps", "deviations")
 _GAIN = 0.04  # least predicted saving for a change of the codec
 
@@ -47,26 +49,11 @@ class Calibration:
     codecs: tuple[Codec, ...]
     seconds: Array
     about: Mapping[str, Any] = field(default_factory=dict)
-    _logs: Array = field(init=False, repr=False)
 
     def __post_init__(self) -> None:
-        for name in _AXES:
-            axis = getattr(self, name)
-            if not axis or list(axis) != sorted(set(axis)) or axis[0] < 0 or not math.isfinite(axis[-1]):
-                raise ValueError(f"calibration: expected rising {name}, got {list(axis)}")
-        if self.numels[0] < 1 or self.mbps[0] <= 0.0 or self.world < 2 or not self.codecs:
-            raise ValueError(
-                "calibration: expected numels and mbps above 0, at least 2 ranks and a codec, "
-                f"got {self.numels}, {self.mbps}, {self.world}, {[str(each) for each in self.codecs]}"
-            )
-        shape = (len(self.numels), len(self.mbps), len(self.deviations), len(self.codecs))
-        seconds = np.asarray(self.seconds, dtype=np.float64)
-        if seconds.shape != shape or not (np.isfinite(seconds) & (seconds > 0.0)).all():
-            raise ValueError(
-                f"calibration: expected positive seconds of shape {shape}, got shape {seconds.shape}"
-            )
-        object.__setattr__(self, "seconds", seconds)
-        object.__setattr__(self, "_logs", np.log(seconds))
+        object.__setattr__(self, "seconds", checked_seconds(self, _AXES, self.codecs))
+        if self.numels[0] < 1 or self.world < 2:
+            raise ValueError(f"expected numels above 0 and at least 2 ranks, got {self.numels}, {self.world}")
 
     def at(self, numel: int, mbps: float, deviation: float) -> Array:
         """Returns the seconds of each codec, interpolated between the nearest entries.
@@ -74,7 +61,7 @@ class Calibration:
         Interpolation is linear in the logarithms of size, rate and seconds, and in the deviation. Beyond the
         ends of an axis it takes the last entry, with seconds scaled by the size or the rate.
         """
-        table, scale = self._logs, 0.0
+        table, scale = np.log(self.seconds), 0.0
         for axis, value in ((self.numels, float(max(numel, 1))), (self.mbps, mbps)):
             inside = min(max(value, axis[0]), axis[-1])
             scale += math.log(value / inside) * (1.0 if axis is self.numels else -1.0)
@@ -84,19 +71,8 @@ class Calibration:
 
     def to_json(self) -> str:
         """Returns the text of the file."""
-        return json.dumps(
-            {
-                "format": FORMAT,
-                "version": VERSION,
-                "about": dict(self.about),
-                "collective": self.collective,
-                "world": self.world,
-                **{name: list(getattr(self, name)) for name in _AXES},
-                "codecs": [str(each) for each in self.codecs],
-                "seconds": self.seconds.tolist(),
-            },
-            indent=1,
-        )
+        values = {name: getattr(self, name) for name in ("collective", "world", *_AXES)}
+        return table_json(FORMAT, self, **values, codecs=[str(each) for each in self.codecs])
 
 
 def interpolate(table: Array, axis: Array, value: float) -> Array:
@@ -110,52 +86,62 @@ def interpolate(table: Array, axis: Array, value: float) -> Array:
     return np.asarray((1.0 - part) * table[high - 1] + part * table[high])
 
 
+def checked_seconds(table: Any, axes: Sequence[str], choices: Sized) -> Array:
+    """Returns ``table.seconds``. Raises ValueError unless they fit its ``axes`` and ``choices``."""
+    for name in axes:
+        axis = [*getattr(table, name)]
+        if not axis or axis != sorted(set(axis)) or axis[0] < 0 or not math.isfinite(axis[-1]):
+            raise ValueError(f"expected rising {name}, got {axis}")
+    if table.mbps[0] <= 0.0 or not len(choices):
+        raise ValueError(f"expected rates above 0 and at least one choice, got {table.mbps}, {choices}")
+    shape = (*(len(getattr(table, name)) for name in axes), len(choices))
+    seconds = np.asarray(table.seconds, dtype=np.float64)
+    if seconds.shape != shape or not (np.isfinite(seconds) & (seconds > 0.0)).all():
+        raise ValueError(f"expected positive seconds of shape {shape}, got shape {seconds.shape}")
+    return seconds
+
+
+def table_json(form: str, table: Any, **values: Any) -> str:
+    """Returns the file of a table of the format ``form``, with ``values`` as further entries."""
+    head = {"format": form, "version": VERSION, "about": dict(table.about)}
+    return json.dumps({**head, **values, "seconds": table.seconds.tolist()}, indent=1)
+
+
+def read_table(path: str | Path, form: str, make: Callable[..., T], command: str, **readers: Any) -> T:
+    """Reads a file of `table_json`. ``readers`` convert further entries; one in a list converts each item."""
+    with located("", f"; no calibration can be read; make one: {command}"):
+        values = read_json(path)
+    readers |= {"about": dict, "mbps": [_number], "deviations": [_number], "seconds": np.float64}
+    with located(f"{path}: ", f"; make a new one: {command}"):
+        if not isinstance(values, dict) or values.pop("format", None) != form:
+            raise ValueError(f"expected an object of format {form!r}")
+        if (version := values.pop("version", None)) != VERSION:
+            raise ValueError(f"expected version {VERSION}, got {version!r}")
+        if odd := values.keys() ^ readers.keys():
+            raise ValueError(f"missing or unknown entries: {', '.join(sorted(odd))}")
+        return make(**{name: _entry(name, values[name], read) for name, read in readers.items()})
+
+
+def _entry(name: str, value: Any, read: Any) -> Any:
+    if isinstance(read, list) and not isinstance(value, list):
+        raise ValueError(f"expected a list of {name}, got {type(value).__name__}")
+    try:
+        return tuple(map(read[0], value)) if isinstance(read, list) else read(value)
+    except (TypeError, ValueError) as error:
+        raise ValueError(f"{name}: {error}") from None
+
+
+def _number(value: Any, *, whole: bool = False) -> float:
+    if type(value) not in (int, float) or (whole and value % 1):
+        raise ValueError(f"expected a {'whole ' * whole}number, got {value!r}")
+    return int(value) if whole else float(value)
+
+
 def read_calibration(path: str | Path) -> Calibration:
     """Reads a file of `dance calibrate`. Raises ValueError for an invalid one."""
-    try:
-        values = read_json(path)
-    except ValueError as error:
-        raise ValueError(f"{error}; no calibration can be read; make one: dance calibrate") from None
-    try:
-        return _parse(values)
-    except ValueError as error:
-        raise ValueError(f"{path}: {error}; make a new one: dance calibrate") from None
-
-
-def _parse(values: Any) -> Calibration:
-    if not isinstance(values, dict) or values.get("format") != FORMAT:
-        got = values.get("format") if isinstance(values, dict) else type(values).__name__
-        raise ValueError(f"expected an object of format {FORMAT!r}, got {got!r}")
-    if values.get("version") != VERSION:
-        raise ValueError(f"expected version {VERSION}, got {values.get('version')!r}")
-    known = {"format", "version", "about", "collective", "world", *_AXES, "codecs", "seconds"}
-    if set(values) != known:
-        raise ValueError(f"missing or unknown entries: {', '.join(sorted(set(values) ^ known))}")
-    if not isinstance(values["about"], dict) or not isinstance(values["collective"], str):
-        raise ValueError("expected an object 'about' and a text 'collective'")
-    for name in (*_AXES, "codecs"):
-        if not isinstance(values[name], list):
-            raise ValueError(f"expected a list of {name}, got {type(values[name]).__name__}")
-    for name in ("world", *_AXES):
-        for number in [values[name]] if name == "world" else values[name]:
-            if isinstance(number, bool) or not isinstance(number, (int, float)):
-                raise ValueError(f"{name}: expected a number, got {number!r}")
-            if name in ("world", "numels") and not float(number).is_integer():
-                raise ValueError(f"{name}: expected a whole number, got {number!r}")
-    try:
-        seconds = np.array(values["seconds"], dtype=np.float64)
-    except (TypeError, ValueError):
-        raise ValueError("expected seconds as nested lists of numbers of one shape") from None
-    return Calibration(
-        collective=values["collective"],
-        world=int(values["world"]),
-        numels=tuple(map(int, values["numels"])),
-        mbps=tuple(map(float, values["mbps"])),
-        deviations=tuple(map(float, values["deviations"])),
-        codecs=tuple(map(to_codec, values["codecs"])),
-        seconds=seconds,
-        about=values["about"],
-    )
+    whole = partial(_number, whole=True)
+    entries = {"collective": str, "world": whole, "numels": [whole], "codecs": [to_codec]}
+    return read_table(path, FORMAT, Calibration, "dance calibrate", **entries)
 
 
 class Table(ConsensusPolicy):

@@ -1,16 +1,6 @@
 """`dance race`: a simulator in which communication strategies train one model over one modelled link.
 
 The strategies are short copies of the methods, "dance" included: `LocalSGD` and the DDP hook do not run here.
-
-| module | holds |
-|---|---|
-| `strategy` | `Strategy`, what decides what is sent, and when |
-| `strategies` | DDP, DiLoCo, PowerSGD and others, a file for each idea |
-| `link` | the modelled network: real packets, a clock, a count of bytes |
-| `workers` `tasks` | the workers as the rows of a matrix; what they learn |
-| `muon` | the default optimizer of all workers |
-| `running` `sweep` | one run; the settings of all strategies |
-| `outcome` `picture` | the table, the curves |
 """
 
 from dance.errors import needed_by

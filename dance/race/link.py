@@ -30,7 +30,7 @@ class Message:
         return self._link.seconds >= self._at_s
 
     def wait(self) -> Tensor:
-        """Returns the result; the workers stand still until it has arrived."""
+        """Returns the result; the workers wait until it has arrived."""
         self._link.seconds = max(self._link.seconds, self._at_s)
         return self._result
 
@@ -48,7 +48,7 @@ class Link:
         self.bytes_sent = 0
         self._mbps, self._latency_s, self._step_s = mbps, latency_ms / 1e3, step_ms / 1e3
         self._free_at_s = 0.0  # when all that was sent has arrived
-        self._hidden_s = 0.0  # of the backward pass, in which gradients travel for nothing
+        self._hidden_s = 0.0  # of the backward pass, in which gradients travel at no cost
         self._encodes = 0  # messages in packets: each has seeds of its own
 
     def compute(self) -> None:
@@ -62,7 +62,7 @@ class Link:
     ) -> Tensor:
         """Returns the mean of the rows as every worker receives it; all wait for it.
 
-        ``residual``, a row for each worker, keeps what the codec lost and is added to the next rows. With
+        ``residual``, a row for each worker, is for error feedback. With
         ``two_hops`` owners of shards make the sums, so that bytes do not grow with the workers, as in
         `dance.local_sgd`.
         """
@@ -71,7 +71,7 @@ class Link:
     def send_mean(
         self, rows: Tensor, codec: str = "none", residual: Tensor | None = None, *, two_hops: bool = False
     ) -> Message:
-        """Sends what `mean` returns, while the workers go on."""
+        """Sends what `mean` returns, without blocking."""
         chosen, count, numel = dance.codec(codec), *rows.shape
         if chosen.name == "none":
             cost = plan("all_reduce", chosen, numel, count)
@@ -113,8 +113,8 @@ class Link:
                 else self._encoded(rows, codec, residual, w, start, stop)
                 for w in range(count)
             ]
-            owed = None if residual is None else residual[owner, start:stop]
-            total = dance.reduce(packets, codec=codec, residual=owed, seed=self._seed(owner, "sum", start))
+            kept = None if residual is None else residual[owner, start:stop]
+            total = dance.reduce(packets, codec=codec, residual=kept, seed=self._seed(owner, "sum", start))
             dance.decode(total, out=mean[start:stop], weight=1 / count)
             if start < stop:
                 size = codec.packet_nbytes(stop - start, "float32")

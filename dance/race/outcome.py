@@ -1,12 +1,14 @@
-"""What a race shows: when each strategy is as good as DDP, and what it kept of DDP's gain."""
+"""The results of a race: a table, and the curves in the terminal and as SVG."""
 
 from __future__ import annotations
 
 import math
-import statistics
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from statistics import fmean, stdev
 
+from dance.base.charts import Curve, chart
+from dance.base.write_text import in_html
 from dance.race.running import Point
 
 _SMOOTHED = 3  # tests in a row, whose mean has to reach the target
@@ -16,6 +18,14 @@ COLUMNS = ("", "as accurate as DDP after", "fewer bytes", "accuracy at the end",
 
 Curves = Mapping[str, Sequence[Sequence[Point]]]
 """The points of every strategy, by its name and for each seed."""
+_BLOCKS = " ▁▂▃▄▅▆▇█"
+_COLOURS = (
+    *("#0066b3", "#cf4b00", "#00855f", "#b0478b", "#a87500", "#2d9cc9"),
+    *("#6a5acd", "#4d5561", "#8c2d04", "#5e9400", "#c2185b", "#222222"),
+    *("#9fa8da", "#e6a100", "#7b1fa2", "#80cbc4"),
+)
+_COLUMN = 330  # height of the names
+Range = tuple[float, float]  # least and greatest
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -41,13 +51,13 @@ class Outcome:
 def target_of(curves: Curves) -> float | None:
     """Returns the accuracy to reach: DDP's at its end, less one point. None without DDP."""
     ends = [points[-1].accuracy for points in curves.get("DDP", ()) if points]
-    return statistics.fmean(ends) - _MARGIN if ends else None
+    return fmean(ends) - _MARGIN if ends else None
 
 
 def seconds_to(points: Sequence[Point], target: float) -> float | None:
     """Returns when the mean of three tests in a row first reaches ``target``, or else the last test."""
     for last in range(_SMOOTHED, len(points) + 1):
-        if statistics.fmean(each.accuracy for each in points[last - _SMOOTHED : last]) >= target:
+        if fmean(each.accuracy for each in points[last - _SMOOTHED : last]) >= target:
             return points[last - 1].seconds
     return points[-1].seconds if points and points[-1].accuracy >= target else None
 
@@ -55,13 +65,9 @@ def seconds_to(points: Sequence[Point], target: float) -> float | None:
 def outcomes(curves: Curves) -> list[Outcome]:
     """Returns a line for each strategy, the fastest first."""
     target = target_of(curves)
-    losses = {
-        name: statistics.fmean(points[-1].loss for points in own) for name, own in curves.items() if own
-    }
+    losses = {name: fmean(points[-1].loss for points in own) for name, own in curves.items() if own}
     gained = losses.get("alone", 0.0) - losses.get("DDP", 0.0) if {"alone", "DDP"} <= losses.keys() else 0.0
-    megabytes = {
-        name: 1e-6 * statistics.fmean(points[-1].bytes_sent for points in own) for name, own in curves.items()
-    }
+    megabytes = {name: 1e-6 * fmean(points[-1].bytes_sent for points in own) for name, own in curves.items()}
     found = []
     for name, own in curves.items():
         reached = [None if target is None else seconds_to(points, target) for points in own]
@@ -70,24 +76,20 @@ def outcomes(curves: Curves) -> list[Outcome]:
         found.append(
             Outcome(
                 name=name,
-                seconds=statistics.fmean(times) if len(times) == len(own) else None,
-                end_seconds=statistics.fmean(end.seconds for end in ends),
+                seconds=fmean(times) if len(times) == len(own) else None,
+                end_seconds=fmean(end.seconds for end in ends),
                 megabytes=megabytes[name],
                 fewer=megabytes["DDP"] / megabytes[name] if megabytes[name] and "DDP" in megabytes else None,
-                accuracy=statistics.fmean(end.accuracy for end in ends),
+                accuracy=fmean(end.accuracy for end in ends),
                 loss=losses[name],
                 gain=(losses["alone"] - losses[name]) / gained if gained > 0 else None,
-                spread=statistics.stdev(end.loss for end in ends) / gained
-                if len(own) > 1 and gained > 0
-                else None,
+                spread=stdev(end.loss for end in ends) / gained if len(own) > 1 and gained > 0 else None,
             )
         )
-    late = float("inf")
-    return sorted(found, key=lambda each: (each.seconds or late, -each.accuracy))
+    return sorted(found, key=lambda each: (each.seconds or math.inf, -each.accuracy))
 
 
 def in_words(seconds: float | None) -> str:
-    """Returns when a strategy reached the target."""
     return "never" if seconds is None else f"{seconds:.1f} s" if seconds < 10 else f"{seconds:.0f} s"
 
 
@@ -118,3 +120,63 @@ def last_line(found: Sequence[Outcome]) -> str:
     times = ddp.seconds / first.seconds
     when = f"{in_words(first.seconds)}, not {in_words(ddp.seconds)}"
     return f"{first.name} is as accurate as DDP {times:.1f} times sooner ({when}){fewer}"
+
+
+def strip(points: Sequence[Point], seconds: Range, accuracy: Range, width: int) -> str:
+    """Returns a run as ``width`` blocks: their height is the accuracy, their place the logarithm of time."""
+    first, last = map(math.log, seconds)
+    text = ""
+    for column in range(width):
+        until = math.exp(first + (last - first) * (column + 1) / width)
+        past = [point.accuracy for point in points if point.seconds <= until * 1.0001]
+        if not past or points[-1].seconds < math.exp(first + (last - first) * column / width):
+            text += " "
+            continue
+        height = (past[-1] - accuracy[0]) / (accuracy[1] - accuracy[0])
+        text += _BLOCKS[max(1, min(8, round(8 * height)))]
+    return text
+
+
+def svg_of(curves: Curves, title: str) -> str:
+    """Returns a chart of the test error over seconds, with the names of the strategies beside it."""
+    drawn = [_curve(name, own) for name, own in curves.items() if own and own[0]]
+    colours = {curve.label: f"s{k}" for k, curve in enumerate(drawn)}
+    palette = [_COLOURS[k % len(_COLOURS)] for k in range(len(drawn))]
+    row = min(22, _COLUMN / max(1, len(drawn)))
+    inner = chart(drawn, colours, x_title="seconds (modelled)", y_title="test error, %")
+    rules = "".join(
+        f".s{k}.line{{stroke:{colour}}}.s{k}.fill{{fill:{colour}}}.s{k}.band{{fill:{colour};opacity:.15}}"
+        for k, colour in enumerate(palette)
+    )
+    names = "".join(
+        f'<rect x="540" y="{50 + row * k:.0f}" width="12" height="12" fill="{palette[k]}"/>'
+        f'<text x="560" y="{61 + row * k:.0f}">{in_html(curve.label)}</text>'
+        for k, curve in enumerate(drawn)
+    )
+    style = (
+        "text{font:13px sans-serif;fill:#333}.grid{stroke:#ddd}.line{fill:none;stroke-width:2}"
+        f".title{{font-weight:bold;font-size:15px}}{rules}"
+    )
+    return (
+        '<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 720 390" width="1080" height="585">'
+        f'<style>{style}</style><rect width="720" height="390" fill="#fff"/>'
+        f'<text class="title" x="58" y="24">{in_html(title)}</text>'
+        f'<svg x="0" y="36" width="520" height="340"{inner.removeprefix("<svg")}{names}</svg>\n'
+    )
+
+
+def _curve(name: str, own: Sequence[Sequence[Point]]) -> Curve:
+    """Returns the mean over seeds at each test; the clock is the same for all of them, up to packet sizes."""
+    rows = [*zip(*own, strict=True)]
+    wrong = [[100 * (1 - point.accuracy) for point in row] for row in rows]
+    # Means of neighbours, as one test of a few hundred images says little.
+    near = [wrong[max(0, k - 1) : k + 2] for k in range(len(wrong))]
+    values = [[max(0.1, fmean(each)) for each in zip(*some, strict=True)] for some in near]
+    return Curve(
+        label=name,
+        x=tuple(row[0].seconds for row in rows),
+        mean=tuple(fmean(each) for each in values),
+        low=tuple(map(min, values)),
+        high=tuple(map(max, values)),
+        seeds=len(own),
+    )

@@ -1,14 +1,13 @@
-"""Strategies at one task: what their models can after every so many seconds and bytes."""
+"""The training loop of the race: accuracy over modelled seconds and bytes."""
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
 
 import torch
-from torch import Tensor
 
 from dance.race.link import Link
 from dance.race.strategy import Strategy
@@ -50,27 +49,30 @@ def train(
     on_point: Callable[[Point], None] = lambda point: None,
     make_link: Callable[..., Link] = Link,
 ) -> list[Point]:
-    """Trains and returns the points, the last at the end.
+    """Trains one strategy. All start from the same weights and see the same batches.
 
-    All strategies begin with the same weights and see the same batches. The rate rises for a twentieth of the
-    steps and then falls to a tenth, along a cosine.
+    The learning rate rises for a twentieth of the steps, then falls to a tenth along a cosine.
+
+    Args:
+        strategy: What the workers send.
+        task: Model and data.
+        network: The modelled machines.
+        steps: Training steps.
+        seed: Seed of weights, partition and batches.
+        by_class: Give each worker a few classes, not a random part.
+        on_point: Called after each of up to 50 evaluations.
+        make_link: Called like `Link`.
+
+    Returns:
+        The evaluations; the last is of the final model.
+
+    Example:
+        >>> points = train(Strategy(), TASKS["digits"](), Network(), steps=20)
     """
     points: list[Point] = []
-
-    def keep(_: Strategy, point: Point) -> None:
+    for _, point in train_all([strategy], task, network, steps, seed, by_class=by_class, make_link=make_link):
         points.append(point)
         on_point(point)
-
-    train_all(
-        [strategy],
-        task,
-        network,
-        steps=steps,
-        seed=seed,
-        by_class=by_class,
-        on_point=keep,
-        make_link=make_link,
-    )
     return points
 
 
@@ -78,80 +80,52 @@ def train_all(
     strategies: Sequence[Strategy],
     task: Task,
     network: Network,
-    *,
     steps: int,
     seed: int,
+    *,
     by_class: bool,
-    on_point: Callable[[Strategy, Point], None],
     make_link: Callable[..., Link] = Link,
     guard: Callable[[Strategy], AbstractContextManager[None]] = lambda strategy: nullcontext(),
-) -> None:
-    """Trains several strategies side by side, each as `train` does, which takes less time.
+) -> Iterator[tuple[Strategy, Point]]:
+    """Yields the evaluations of strategies that train side by side, which is faster than one by one.
 
-    What a strategy does runs within its ``guard``, which may change its errors.
+    The code of a strategy runs within its ``guard``, which may change its errors.
     """
     parts = task.parts(network.workers, by_class=by_class, seed=seed)
+    timing = {"mbps": network.mbps, "latency_ms": network.latency_ms, "step_ms": network.step_ms}
     runs = []
     for strategy in strategies:
         with torch.random.fork_rng(devices=[]):
             torch.manual_seed(seed)
-            workers = Workers(task.model(), network.workers, task.train, parts)
-        link = make_link(
-            network.workers,
-            mbps=network.mbps,
-            latency_ms=network.latency_ms,
-            step_ms=network.step_ms,
-            total=steps,
-        )
+            workers = strategy.workers = Workers(task.model(), network.workers, task.train, parts)
+        link = make_link(network.workers, **timing, total=steps)
         with guard(strategy):
-            runs.append(_Run(strategy, workers, link))
+            with torch.no_grad():
+                strategy.start(workers, link)
+            optimizer = strategy.optimizer(workers.weights)
+        runs.append((strategy, workers, link, optimizer, optimizer.param_groups[0]["lr"]))
     batches = torch.Generator().manual_seed(seed + 1)
     tests = {math.ceil(steps * (k + 1) / _TESTS) for k in range(_TESTS)}
     for step in range(1, steps + 1):
-        drawn = torch.stack(
-            [part[torch.randint(len(part), (task.batch,), generator=batches)] for part in parts]
-        )
-        examples = task.train[0][drawn], task.train[1][drawn]
-        gradients = gradients_of([run.workers for run in runs], *examples)
-        for run, gradient in zip(runs, gradients, strict=True):
-            with guard(run.strategy):
-                run.step(gradient, schedule(step / steps))
-                point = run.test(task) if step in tests else None
-            if point:
-                on_point(run.strategy, point)
-
-
-class _Run:
-    """A strategy with its workers, its link and the optimizer of all workers."""
-
-    def __init__(self, strategy: Strategy, workers: Workers, link: Link) -> None:
-        self.strategy, self.workers, self._link = strategy, workers, link
-        strategy.workers = workers
-        with torch.no_grad():
-            strategy.start(workers, link)
-        self._optimizer = strategy.optimizer(workers.weights)
-        self._rate = self._optimizer.param_groups[0]["lr"]
-
-    @torch.no_grad()
-    def step(self, gradient: Tensor, share: float) -> None:
-        """Takes a step with ``share`` of the rate."""
-        weights = self.workers.weights
-        for group in self._optimizer.param_groups:
-            group["lr"] = self._rate * share
-        weights.grad = gradient
-        self._link.compute()
-        self.strategy.after_backward(weights.grad, self._link)
-        self._optimizer.step()
-        self.strategy.after_step(weights, self._link)
-
-    @torch.no_grad()
-    def test(self, task: Task) -> Point:
-        """Returns what the model can do at this step."""
-        loss, accuracy = self.workers.test(self.strategy.result(self.workers.weights), *task.test)
-        link = self._link
-        return Point(
-            step=link.steps, seconds=link.seconds, bytes_sent=link.bytes_sent, loss=loss, accuracy=accuracy
-        )
+        drawn = torch.stack([own[torch.randint(len(own), (task.batch,), generator=batches)] for own in parts])
+        gradients = gradients_of([run[1] for run in runs], task.train[0][drawn], task.train[1][drawn])
+        for (strategy, workers, link, optimizer, rate), gradient in zip(runs, gradients, strict=True):
+            with guard(strategy), torch.no_grad():
+                for group in optimizer.param_groups:
+                    group["lr"] = rate * schedule(step / steps)
+                workers.weights.grad = gradient
+                link.compute()
+                strategy.after_backward(workers.weights.grad, link)
+                optimizer.step()
+                strategy.after_step(workers.weights, link)
+                if step not in tests:
+                    continue
+                loss, accuracy = workers.test(strategy.result(workers.weights), *task.test)
+            sent = link.bytes_sent
+            yield (
+                strategy,
+                Point(step=step, seconds=link.seconds, bytes_sent=sent, loss=loss, accuracy=accuracy),
+            )
 
 
 def schedule(share: float) -> float:

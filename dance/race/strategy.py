@@ -1,4 +1,4 @@
-"""What a strategy is: the part of training that decides what is sent, and when."""
+"""The base class of strategies, and the optimizers of their workers."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ import torch
 from torch import Tensor
 
 from dance.race.link import Link
-from dance.race.muon import Muon
 from dance.race.workers import Workers
 
 Inner = Literal["muon", "adamw"]
+_MOMENTUM, _DECAY = 0.9, 0.01
+_NEWTON_SCHULZ = 3.4445, -4.7750, 2.0315
 
 
 class Strategy:
-    """Trains workers that send nothing; a strategy overrides what it does otherwise.
+    """Decides what workers send, and when. This base class sends nothing.
 
     Tensors have a row for each worker, and `Link` sends rows. `dance race` gives all strategies the same
     ``inner`` optimizer. ``rate`` is its learning rate: try some, as the built-in strategies were tuned.
@@ -30,8 +31,8 @@ class Strategy:
     """
 
     name: ClassVar[str] = ""  # in tables; by default that of the class
-    slow: ClassVar[bool] = False  # `dance race` leaves it out for digits, unless it is named
-    skewed: ClassVar[bool] = False  # it takes part, unless it is named, only where workers lack classes
+    slow: ClassVar[bool] = False  # races on digits only if named in --only
+    skewed: ClassVar[bool] = False  # races only with --by-class, or if named
     inner: Inner = "adamw"
     rate = 2e-3
     tries: ClassVar[Mapping[str, Sequence[float]]] = {}  # other settings, and what the sweep tries for them
@@ -60,3 +61,37 @@ class Strategy:
     def result(self, weights: Tensor) -> Tensor:
         """Returns the row of parameters that is tested and that a user would keep."""
         return weights[0]
+
+
+class Muon(torch.optim.AdamW):
+    """Muon (Jordan et al. 2024): orthogonalizes the steps of inner matrices; AdamW takes the others."""
+
+    def __init__(self, weights: Tensor, workers: Workers, rate: float) -> None:
+        super().__init__([weights], rate, betas=(0.9, 0.99), weight_decay=_DECAY, fused=True)
+        self._workers, self._weights = workers, weights
+        self._momentum = torch.zeros_like(weights)
+
+    def step(self, closure: None = None) -> None:  # type: ignore[override]
+        assert self._weights.grad is not None
+        self._momentum.mul_(_MOMENTUM).add_(self._weights.grad)
+        steps = self._weights.grad + _MOMENTUM * self._momentum
+        before = self._weights.detach().clone()
+        super().step()
+        rate = self.param_groups[0]["lr"]
+        rows = (self._workers.matrices(each, inner=True) for each in (self._weights.detach(), before, steps))
+        for weights, old, step in zip(*rows, strict=True):
+            length = 0.2 * max(step.shape[1:]) ** 0.5
+            distinct = step[:1] if torch.equal(step[1:], step[:-1]) else step  # as after a mean of gradients
+            weights[:] = (1 - rate * _DECAY) * old - rate * length * orthogonal(distinct)
+
+
+def orthogonal(matrices: Tensor) -> Tensor:
+    """Returns ``matrices`` (of all workers) with the same singular vectors, and singular values near 1."""
+    if matrices.shape[-2] > matrices.shape[-1]:
+        return orthogonal(matrices.mT).mT
+    a, b, c = _NEWTON_SCHULZ
+    x: Tensor = matrices / (matrices.norm(dim=(-2, -1), keepdim=True) + 1e-7)
+    for _ in range(5):
+        square = x @ x.mT
+        x = torch.baddbmm(x, torch.baddbmm(square, square, square, beta=b, alpha=c), x, beta=a)
+    return x

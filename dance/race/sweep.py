@@ -1,4 +1,4 @@
-"""The settings of each strategy, found for all in one way: settings.json keeps them.
+"""Tunes all strategies with one procedure, and keeps their settings in settings.json.
 
     python -m dance.race.sweep [TASK...] [muon|adamw]    some minutes for each task and optimizer
 
@@ -19,6 +19,8 @@ from itertools import product
 from operator import itemgetter
 from pathlib import Path
 from typing import Any, get_args
+
+import torch
 
 from dance.race.running import Network, train
 from dance.race.strategies import OWN_OPTIMIZER, STRATEGIES
@@ -41,17 +43,11 @@ def tuned(kind: type[Strategy], task: str, inner: Inner = "muon") -> Strategy:
     found = known["adamw"].get(task, {}) | known[inner].get(task, {})
     titles = (OWN_OPTIMIZER.get(base, base).title() for base in kind.__mro__ if base in STRATEGIES)
     settings = {"inner": inner} | next((found[title] for title in titles if title in found), {})
-    own = {
-        name
-        for each in kind.__mro__
-        if each not in STRATEGIES and each is not Strategy
-        for name in vars(each)
-    }
+    own = {name for each in kind.__mro__ if each not in (*STRATEGIES, Strategy) for name in vars(each)}
     return with_settings(kind, {name: value for name, value in settings.items() if name not in own})
 
 
 def with_settings(kind: type[Strategy], settings: Settings) -> Strategy:
-    """Returns a strategy with other ``settings`` than those of its class."""
     strategy = kind()
     vars(strategy).update(settings)
     return strategy
@@ -98,9 +94,6 @@ def sweep(task: Task, kind: type[Strategy], inner: Inner) -> None:
 
 
 def main() -> None:
-    """Sweeps the tasks and optimizers that were named, or all."""
-    import torch
-
     torch.set_num_threads(1)
     inners = [each for each in get_args(Inner) if each in sys.argv] or get_args(Inner)
     for name in [each for each in sys.argv[1:] if each not in inners] or TASKS:

@@ -1,4 +1,4 @@
-"""What the workers learn: small tasks with real data, divided over the workers.
+"""The tasks of the race: small models with real data.
 
 digits.npz holds 1,797 images of 8 x 8 pixels: the test part of Optical Recognition of Handwritten Digits
 (E. Alpaydin and C. Kaynak, UCI Machine Learning Repository, CC BY 4.0).
@@ -62,7 +62,6 @@ def _fashion() -> Task:
 
     data = load("fashion-mnist")
     assert data.labels is not None
-    assert data.test_images is not None
     assert data.test_labels is not None
     return Task(
         name="fashion-mnist",

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable
+from copy import deepcopy
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
@@ -454,13 +455,12 @@ def test_an_unforeseen_error_leaves_no_thread_behind() -> None:
     assert run_ranks(_surprise, 4)[0] == ["[2, 3]", "True", "True", "True"]
 
 
-def test_a_group_without_a_cpu_backend_is_refused(tmp_path: Path) -> None:
+def test_a_group_without_a_cpu_backend_gets_one_twin_for_all_copies(tmp_path: Path) -> None:
     dist.init_process_group("cuda:gloo", init_method=f"file://{tmp_path}/store", rank=0, world_size=1)
     try:
-        with pytest.raises(
-            ValueError, match=r"the group has cuda:gloo only; .*init_process_group\('cpu:gloo"
-        ):
-            ProcessGroupExchange()
+        exchange = ProcessGroupExchange()
+        assert "cpu:gloo" in dist.get_backend_config(exchange.group)
+        assert deepcopy(exchange).group is exchange.group
     finally:
         dist.destroy_process_group()
 

@@ -168,7 +168,7 @@ def test_several_sets_in_a_folder_are_named(tmp_path: Path, batches: dict[str, n
     (tmp_path / "cifar-100-python" / "train").unlink()
     (tmp_path / "MNIST" / "raw").mkdir(parents=True)
     (tmp_path / "MNIST" / "raw" / "train-images-idx3-ubyte").touch()
-    with pytest.raises(DanceError, match=r"several data sets, .*raw and .*cifar-10-batches-py"):
+    with pytest.raises(DanceError, match=r"several datasets, .*raw and .*cifar-10-batches-py"):
         data.load(tmp_path)
 
 

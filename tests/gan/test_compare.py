@@ -23,8 +23,9 @@ pytest.importorskip("torchmetrics")
 from processes import HANGS_S, wait_for
 
 from dance import cli
+from dance.base import charts
 from dance.data import load
-from dance.gan.compare import Finished, execute, parse_methods, read_run, svg
+from dance.gan.compare import Finished, execute, parse_methods, read_run
 from dance.gan.compare.command import CompareConfig, labelled, planned_of
 from dance.gan.compare.contents import contents_of
 from dance.gan.compare.curves import MEGABYTES, ROUNDS, WALL, at_most, curves_of, marks_of, points
@@ -415,7 +416,7 @@ def test_classes_stand_below_their_bars_by_name(tmp_path: Path) -> None:
     config = replace(RunConfig(), rounds=1, d_nodes=2, simulate=True, evaluate_images=64, out=str(tmp_path))
     summary = train(config, data=replace(load("digits"), class_names=names)).summary
     assert summary["class_names"] == [*names]
-    text = svg.bars(summary["class_histogram"], "c0", 0.1, summary["class_names"])
+    text = charts.bars(summary["class_histogram"], "c0", 0.1, summary["class_names"])
     below = re.findall(r'<text class="tick" x="([^"]*)"[^>]*>([^<]*)<', text)
     assert [html.unescape(name) for _, name in below] == [name[:3] for name in names]  # 25 pixels each
     assert "<b>" not in text

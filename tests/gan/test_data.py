@@ -8,7 +8,6 @@ import hashlib
 import http.server
 import socket
 import struct
-import sys
 import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -313,7 +312,7 @@ def test_fetch_goes_on_where_it_broke_off(
     tmp_path: Path, served: Served, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # What came in pieces smaller than this is lost with a connection.
-    monkeypatch.setattr(sys.modules["dance.data.fetch"], "_CHUNK", 64)
+    monkeypatch.setattr("dance.data.sources._CHUNK", 64)
     served.publish()
     served.cut = True
     with pytest.raises(DanceError, match="call it again"):

@@ -197,13 +197,13 @@ def test_a_table_of_something_else_is_named(tmp_path: Path) -> None:
         ({"before": GREY, "after": GREY}, r"no key 'images', found before \(20, 12, 10\), after"),
         ({"images": GREY.reshape(20, 120)}, r"images has shape \(20, 120\)"),
         ({"images": np.moveaxis(COLOUR, 0, 3)}, r"images has shape \(12, 10, 3, 20\)"),
-        ({"images": np.zeros((12, 12, 30))}, r"30 pictures along the last axis use numpy.moveaxis"),
+        ({"images": np.zeros((12, 12, 30))}, r"30 images along the last axis use numpy.moveaxis"),
         ({f"a{k}": GREY for k in range(9)}, r"found a0 \(20, 12, 10\), .* and 4 more; save"),
-        ({"images": COLOUR[0]}, r"images has shape \(12, 10, 3\), a single picture"),
+        ({"images": COLOUR[0]}, r"images has shape \(12, 10, 3\), a single image"),
         ({"images": np.where(GREY > 250, np.nan, 0.5)}, r"images, item \d+: values that are not finite"),
         ({"images": GREY[:0]}, "train images are empty"),
         ({"images": GREY, "labels": DIGITS[:3]}, "20 train images but 3 labels"),
-        ({"images": np.array([[GREY[0], None]], object)}, "images holds Python objects.*unlike sizes"),
+        ({"images": np.array([[GREY[0], None]], object)}, "images holds Python objects.*different sizes"),
         ({"images": GREY, "labels": np.array(["a", None] * 10, object)}, "labels holds Python objects"),
     ],
 )
@@ -242,7 +242,7 @@ def test_more_than_memory_holds_is_refused_before_it_is_read(tmp_path: Path) -> 
 def test_other_files_are_named_by_what_they_are(tmp_path: Path) -> None:
     for start, message in (
         (b"\x89HDF\r\n\x1a\n", "an HDF5 file, which is not read; open it in Python"),
-        (b"\x89PNG\r\n\x1a\n", "a single picture, .*folder"),
+        (b"\x89PNG\r\n\x1a\n", "a single image, .*folder"),
         (b"hello, world", "a file that begins b'hello"),
     ):
         (tmp_path / "a.npz").write_bytes(start)

@@ -105,7 +105,7 @@ def corrupt(folder: Path) -> str:
     picture(folder / "a.png", size=(64, 64))
     path = folder / "b.png"
     path.write_bytes((folder / "a.png").read_bytes()[:-200])
-    return r"b\.png: not a readable image.*repair it or take it away"
+    return r"b\.png: not a readable image.*repair or remove it"
 
 
 def no_image_at_all(folder: Path) -> str:

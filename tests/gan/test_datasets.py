@@ -233,7 +233,7 @@ class Endless(IterableDataset[Any]):
         (Broken(PICTURES), "item 2: KeyError: 'lost.png'"),
         (Endless(), r"Endless has no items by number.*islice"),
         ((picture for picture in PICTURES), r"generator has no items by number.*islice"),
-        (DataLoader(Own(PICTURES)), r"give its data set, loader.dataset"),
+        (DataLoader(Own(PICTURES)), r"give its dataset, loader.dataset"),
         ("photos", r"'photos' is a path; use it as RunConfig"),
     ],
 )

@@ -13,7 +13,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
 from dance.policy import Auto, Fixed, Outcome, PerLayer, Policy, Send
-from dance.policy.history import CallHistory
+from dance.policy.consensus import CallHistory
 
 
 @pytest.fixture(autouse=True, scope="module")

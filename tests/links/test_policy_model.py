@@ -8,8 +8,8 @@ from dance import codec
 from dance.codecs.speed import Speed
 from dance.plan import plan
 from dance.policy import Outcome, Send
-from dance.policy.history import AgreedCall, CallHistory
-from dance.policy.model import GroupModel
+from dance.policy.consensus import CallHistory
+from dance.policy.model import AgreedCall, GroupModel
 
 NONE, BF16, INT8 = (codec(text) for text in ("none", "bf16", "int8"))
 NUMEL = 1 << 20

@@ -80,14 +80,14 @@ def test_the_file_gives_the_calibration_back(tmp_path: Path) -> None:
         (lambda v: v.update(extra=1), "missing or unknown entries: extra"),
         (lambda v: v.update(mbps=[10.0, 5.0, 1.0]), "expected rising mbps"),
         (lambda v: v.update(mbps=["10", 20.0, 30.0]), "expected a number, got '10'"),
-        (lambda v: v.update(numels=[0, 4]), "expected numels and mbps above 0"),
-        (lambda v: v.update(world=True), "expected a number, got True"),
+        (lambda v: v.update(numels=[0, 4]), "expected numels above 0"),
+        (lambda v: v.update(world=True), "expected a whole number, got True"),
         (lambda v: v.update(codecs=["zip"] * 3), "unknown codec 'zip'"),
         (lambda v: v.update(codecs="none"), "expected a list of codecs, got str"),
         (lambda v: v["seconds"].pop(), "positive seconds of shape"),
         (lambda v: v["seconds"][0][0][0].__setitem__(0, -1.0), "positive seconds of shape"),
-        (lambda v: v["seconds"][0][0][0].append(1.0), "nested lists of numbers"),
-        (lambda v: v.update(about=1), "an object 'about'"),
+        (lambda v: v["seconds"][0][0][0].append(1.0), "seconds: .*sequence"),
+        (lambda v: v.update(about=1), "about: "),
     ],
 )
 def test_damaged_files_are_refused(tmp_path: Path, change: Any, message: str) -> None:

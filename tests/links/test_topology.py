@@ -106,7 +106,7 @@ def test_names() -> None:
     ("make", "message"),
     [
         (lambda: topology.ring(0), "ring: expected at least 1 node, got 0"),
-        (lambda: topology.named("circle", 4), "unknown topology 'circle'; there is ring, torus"),
+        (lambda: topology.named("circle", 4), "unknown topology 'circle'; choose from ring, torus"),
         (lambda: topology.named("ring:3", 4), "unknown topology 'ring:3'"),
         (lambda: topology.named("erdos_renyi:often", 4), "expected erdos_renyi:PROBABILITY, got 'often'"),
         (lambda: topology.one_peer_exponential(6), "power of two, got 6 nodes; use directed=True"),

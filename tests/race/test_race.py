@@ -24,10 +24,9 @@ from dance.local_sgd import LocalSGD
 from dance.race import TASKS, Network, Point, Strategy, Workers, train
 from dance.race import strategies as known
 from dance.race.link import Link
-from dance.race.muon import Muon
-from dance.race.outcome import Outcome, cells, outcomes, seconds_to
-from dance.race.picture import svg_of
+from dance.race.outcome import Outcome, cells, outcomes, seconds_to, svg_of
 from dance.race.strategies import STRATEGIES
+from dance.race.strategy import Muon
 from dance.race.sweep import tuned, with_settings
 
 NUMEL = 5000
@@ -303,4 +302,5 @@ def test_the_documents_have_the_measured_tables(race: Path) -> None:
     """docs/images/race*.json are what the commands of the page wrote."""
     results = [Outcome(**each) for each in json.loads(race.read_text())["results"]]
     lines = [f"| {' | '.join(cells(each))} |" for each in results]
-    assert "\n".join(lines) in (DOCS / "slow_links.md").read_text()
+    pages = DOCS / "slow_links.md", DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
+    assert any("\n".join(lines) in page.read_text() for page in pages)

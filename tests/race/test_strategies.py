@@ -21,7 +21,7 @@ import dance
 from dance.local_sgd import LocalSGD
 from dance.race import Link, Strategy, Workers
 from dance.race import strategies as known
-from dance.race.muon import Muon
+from dance.race.strategy import Muon
 from dance.race.sweep import tuned, with_settings
 
 ROUNDS = 5

@@ -85,26 +85,21 @@ class ProcessGroupExchange:
             raise ValueError(f"exchange: expected timeout_s above 0, got {timeout_s}")
         if dist.get_rank(group) < 0:
             raise ValueError("exchange: this process is no member of the group; make one in members only")
-        self._group = group if "cpu:" in dist.get_backend_config(group) else _gloo_twin(group)
         self._given_timeout_s = timeout_s
         self._members = members
         self._deadline_s = math.inf  # of this phase
-        self.num_nodes = dist.get_world_size(group)
-        self.nodes = (dist.get_rank(group),)
-        self.lost: frozenset[int] = frozenset()
-        self._ranks = {node: dist.get_global_rank(self.group, node) for node in range(self.num_nodes)}
         self.counts = Traffic()
         self._links = Meters()
-        self._timeout_s = group_timeout_s(self.group) if timeout_s is None else timeout_s
-        self._sequence = _SEQUENCES.setdefault(self.group, {})
-        self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
-        self._broken: str | None = None
         self.payload_s = 0.0
         """The longest time that a payload of the last phase took to come, after its header."""
         self.meanwhile: Callable[[], None] | None = None
         """Called once, in the next phase, while its messages travel."""
-        self._waiters = self._new_waiters(self.group)
         self._start_s = time.monotonic()
+        world = dist.get_world_size(group)
+        self._use(
+            group if "cpu:" in dist.get_backend_config(group) else _gloo_twin(group), range(world), world
+        )
+        self._timeout_s = group_timeout_s(self.group) if timeout_s is None else timeout_s
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
@@ -112,25 +107,23 @@ class ProcessGroupExchange:
         return partial(ProcessGroupExchange, timeout_s=self._given_timeout_s), ()
 
     def continue_in(self, group: dist.ProcessGroup, nodes: Sequence[int], num_nodes: int) -> None:
-        """Goes on over another group, whose ranks are ``nodes`` of ``num_nodes``; all others count as lost.
+        """Continues over a group whose ranks are ``nodes`` of ``num_nodes``; counts and meters stay."""
+        former = self._waiters
+        self._use(group, nodes, num_nodes)
+        former.close()
 
-        Counts and meters stay.
-        """
+    def _use(self, group: dist.ProcessGroup | None, nodes: Sequence[int], num_nodes: int) -> None:
         self._group = group
         self.num_nodes = num_nodes
         self.nodes = (nodes[dist.get_rank(group)],)
         self.lost = frozenset(range(num_nodes)) - {*nodes}
-        self._ranks = {node: dist.get_global_rank(group, rank) for rank, node in enumerate(nodes)}
-        self._sequence = _SEQUENCES.setdefault(group, {})
-        self._buffers = {}  # a thread may still wait for the rest of a message in one of them
-        self._broken = None
-        self._waiters.close()
-        self._waiters = self._new_waiters(group)
-
-    def _new_waiters(self, group: dist.ProcessGroup) -> Waiters:
-        waiters = Waiters(group)
-        finalize(self, waiters.close).atexit = False
-        return waiters
+        self._ranks = {node: dist.get_global_rank(self.group, rank) for rank, node in enumerate(nodes)}
+        self._sequence = _SEQUENCES.setdefault(self.group, {})
+        # New ones, because a thread may still wait for the rest of a message in the former.
+        self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
+        self._broken: str | None = None
+        self._waiters: Waiters = Waiters(self.group)
+        finalize(self, self._waiters.close).atexit = False
 
     @property
     def group(self) -> dist.ProcessGroup:
@@ -154,6 +147,8 @@ class ProcessGroupExchange:
         self._finish(incoming, sends)
         self._check_usable()
         for each in incoming:
+            if isinstance(each.error, FrameError):
+                raise FrameError(f"{each.expect}: {each.error}") from each.error
             if each.error is not None:
                 raise each.error
         return [each.message for each in incoming if each.message is not None]
@@ -168,7 +163,7 @@ class ProcessGroupExchange:
         received = []
         for source in peers:
             buffer = torch.zeros(1, dtype=torch.uint8, device="cpu")
-            received.append((source, buffer, self._irecv(buffer, source, self._tag(source, own))))
+            received.append((source, buffer, self._post(dist.irecv, buffer, source, self._tag(source, own))))
         for source, buffer, work in received:
             self._wait(work, f"{CONTROL} from node {source} to node {own}")
             self._check_usable()
@@ -184,8 +179,6 @@ class ProcessGroupExchange:
 
     def compute(self, node: int, seconds: float, share: float = 0.0) -> None:
         """Does nothing: `elapsed_s` is real time."""
-
-    # ---------------------------------------------------------------------------------------------- sending
 
     def _parts(self, message: Message) -> tuple[torch.Tensor, torch.Tensor]:
         packet = message.packet
@@ -203,9 +196,9 @@ class ProcessGroupExchange:
         for k in _canonical_order(outbox):
             message, (header, payload) = outbox[k], parts[k]
             tag = self._tag(message.source, message.target)
-            works = [self._isend(header, message.target, tag)]
+            works = [self._post(dist.isend, header, message.target, tag)]
             if payload.numel():
-                works.append(self._isend(payload, message.target, tag + 1))
+                works.append(self._post(dist.isend, payload, message.target, tag + 1))
             raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
             num_bytes = header.numel() + payload.numel()
             self.counts.sent(message.source, message.kind, num_bytes, raw_bytes)
@@ -214,12 +207,10 @@ class ProcessGroupExchange:
 
     def _send_flag(self, source: int, target: int, flag: bool) -> None:
         buffer = torch.tensor([flag], dtype=torch.uint8, device="cpu")
-        work = self._isend(buffer, target, self._tag(source, target))
+        work = self._post(dist.isend, buffer, target, self._tag(source, target))
         self.counts.sent(source, CONTROL, 1, 1)
         self._wait(work, f"{CONTROL} from node {source} to node {target}")
         self._check_usable()
-
-    # -------------------------------------------------------------------------------------------- receiving
 
     def _post_receives(self, expected: Sequence[Expected]) -> list[_Incoming]:
         incoming: dict[int, _Incoming] = {}
@@ -233,7 +224,7 @@ class ProcessGroupExchange:
                 self._buffers[slot] = (room, room[:0])
             header = self._buffers[slot][0]
             tag = self._tag(expect.source, expect.target)
-            work = self._irecv(header, expect.source, tag)
+            work = self._post(dist.irecv, header, expect.source, tag)
             incoming[k] = _Incoming(expect=expect, tag=tag, slot=slot, header=header, work=work)
         return [incoming[k] for k in range(len(expected))]
 
@@ -285,11 +276,7 @@ class ProcessGroupExchange:
         if not self._wait(each.work, f"header of {expect}"):
             return None
         each.num_bytes = each.raw_bytes = HEADER_NBYTES
-        try:
-            header = parse_header(each.header)
-        except FrameError as error:
-            # The length of the payload is unknown, so it is never received; its tag is not used again.
-            raise FrameError(f"{expect}: {error}") from error
+        header = parse_header(each.header)  # if it raises, the payload is never received; no tag is reused
         refused: Exception | None = None
         try:
             expect.check(header)
@@ -300,7 +287,7 @@ class ProcessGroupExchange:
         payload = self._payload_buffer(each.slot, header.payload_nbytes)
         if header.payload_nbytes:
             start_s = time.monotonic()
-            work = self._irecv(payload, expect.source, each.tag + 1)
+            work = self._post(dist.irecv, payload, expect.source, each.tag + 1)
             if not self._wait(work, f"payload of {expect}"):
                 return None
             each.payload_s = time.monotonic() - start_s
@@ -309,10 +296,7 @@ class ProcessGroupExchange:
             each.raw_bytes = raw_nbytes(header.numel, header.dtype)
         if refused is not None:
             raise refused
-        try:
-            packet = Packet.from_parts(header, payload, expect=(expect.codec, expect.shape, expect.dtype))
-        except FrameError as error:
-            raise FrameError(f"{expect}: {error}") from error
+        packet = Packet.from_parts(header, payload, expect=(expect.codec, expect.shape, expect.dtype))
         return Message(source=expect.source, target=expect.target, kind=expect.kind, packet=packet)
 
     def _payload_buffer(self, slot: tuple[int, str, int], num_bytes: int) -> torch.Tensor:
@@ -322,23 +306,15 @@ class ProcessGroupExchange:
             self._buffers[slot] = (header, payload)
         return payload[:num_bytes]
 
-    # --------------------------------------------------------------------------------- torch.distributed
-
     def _tag(self, source: int, target: int) -> int:
         """Returns the tag of the next header of this pair, which both ends count; its payload has tag + 1."""
         number = self._sequence.get((source, target), 0)
         self._sequence[source, target] = number + 1
         return _FIRST_TAG + 2 * number % _TAGS
 
-    def _isend(self, buffer: torch.Tensor, target: int, tag: int) -> Any:
-        return self._post(lambda: dist.isend(buffer, self._ranks[target], group=self._group, tag=tag), target)
-
-    def _irecv(self, buffer: torch.Tensor, source: int, tag: int) -> Any:
-        return self._post(lambda: dist.irecv(buffer, self._ranks[source], group=self._group, tag=tag), source)
-
-    def _post(self, operation: Callable[[], Any], peer: int) -> Any:
+    def _post(self, operation: Callable[..., Any], buffer: torch.Tensor, peer: int, tag: int) -> Any:
         try:
-            return operation()
+            return operation(buffer, self._ranks[peer], group=self._group, tag=tag)
         except RuntimeError as error:
             self._break(f"node {peer}", error)
             raise self._failure() from error

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
 from typing import Any
 
 from dance.bandwidth import Links
@@ -77,10 +78,8 @@ class SimulatedExchange:
                 "a process group would wait until its timeout"
             )
         for message in outbox:
-            packet = message.packet
-            self.counts.sent(
-                message.source, message.kind, packet.nbytes, raw_nbytes(packet.numel, packet.dtype)
-            )
+            raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
+            self.counts.sent(message.source, message.kind, message.packet.nbytes, raw_bytes)
         self._move([(message.source, message.target, message.packet.nbytes) for message in outbox])
         received, error = [], None
         for message, expect in pairs:
@@ -97,9 +96,7 @@ class SimulatedExchange:
                 if not expect.drains(num_bytes - HEADER_NBYTES):
                     num_bytes = raw_bytes = HEADER_NBYTES
             self.counts.received(expect.target, expect.kind, num_bytes, raw_bytes)
-            received.append(
-                Message(source=expect.source, target=expect.target, kind=expect.kind, packet=packet)
-            )
+            received.append(replace(message, packet=packet))
         if error is not None:
             raise error
         return received

@@ -3,20 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping
-from dataclasses import dataclass, fields
+from dataclasses import astuple, dataclass, fields
 from functools import lru_cache
 from typing import Any
 
 from dance.bandwidth import LinkMeter
 from dance.codecs import Uncompressed
 
-_UNCOMPRESSED = Uncompressed()
-
 
 @lru_cache(maxsize=256)
 def raw_nbytes(numel: int, dtype: str) -> int:
     """Returns the bytes of an uncompressed message of ``numel`` elements, header included."""
-    return _UNCOMPRESSED.packet_nbytes(numel, dtype)
+    return Uncompressed().packet_nbytes(numel, dtype)
 
 
 @dataclass(kw_only=True)
@@ -79,20 +77,13 @@ class Traffic:
         count.received_messages += 1
 
     def state_dict(self) -> dict[str, Any]:
-        names = [entry.name for entry in fields(Count)]
-        return {
-            "columns": ["node", "kind", *names],
-            "rows": [
-                [node, kind, *(getattr(count, name) for name in names)]
-                for (node, kind), count in self.items()
-            ],
-        }
+        rows = [[*key, *astuple(count)] for key, count in self.items()]
+        return {"columns": ["node", "kind", *vars(Count())], "rows": rows}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        columns = state["columns"]
         self._counts.clear()
         for row in state["rows"]:
-            entry = dict(zip(columns, row, strict=True))
+            entry = dict(zip(state["columns"], row, strict=True))
             node, kind = int(entry.pop("node")), str(entry.pop("kind"))
             self._counts[node, kind] = Count(**{name: int(value) for name, value in entry.items()})
 
@@ -109,10 +100,9 @@ class Meters(dict[tuple[int, int], LinkMeter]):
         self._backlog = backlog
 
     def observe(self, source: int, target: int, num_bytes: int, seconds: float) -> None:
-        meter = self.get((source, target))
-        if meter is None:
-            meter = self[source, target] = LinkMeter(backlog=self._backlog)
-        meter.observe(num_bytes, seconds)
+        if (source, target) not in self:
+            self[source, target] = LinkMeter(backlog=self._backlog)
+        self[source, target].observe(num_bytes, seconds)
 
     def state_dict(self, node: int) -> list[dict[str, Any]]:
         """Returns the meters of the links to ``node``."""
@@ -125,6 +115,5 @@ class Meters(dict[tuple[int, int], LinkMeter]):
     def load_state_dict(self, state: Iterable[Mapping[str, Any]]) -> None:
         """Loads the meters in ``state``; those of other links do not change."""
         for entry in state:
-            meter = LinkMeter(backlog=self._backlog)
-            self[int(entry["source"]), int(entry["target"])] = meter
+            meter = self[int(entry["source"]), int(entry["target"])] = LinkMeter(backlog=self._backlog)
             meter.load_state_dict(entry["meter"])

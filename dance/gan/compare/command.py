@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from dance.base.files import claimed
-from dance.base.write_text import in_terminal, print_whole, visible
+from dance.base.write_text import in_terminal, print_rows, visible
 from dance.errors import DanceError
 from dance.gan.compare import report
 from dance.gan.compare.contents import Contents, contents_of
@@ -20,14 +20,14 @@ from dance.gan.compare.running import execute
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.output.progress import mute, say
 
-DESCRIPTION = """Train several methods over several seeds under one budget and write a report to look at:
-report.html (one file, no network), report.md and compare.json, in --out. A method is an algorithm, perhaps
-with settings of its own and a name; every other flag is common to all. Runs that are done are kept: after
-Ctrl-C, or with further methods or seeds, the same command goes on where it stopped.
+DESCRIPTION = """Train several methods over several seeds under one budget, and write report.html
+(self-contained), report.md and compare.json to --out. A method is an algorithm with optional settings and a
+label; all other flags are shared. Finished runs are kept, so the same command resumes after Ctrl-C or with
+more methods or seeds.
 
-The budget is --rounds, or --megabytes a D-Node may send and receive, or --virtual-seconds of a simulation on
---links: with one of the last two, rounds are limited only if you give them too, or where nothing is sent
-between them.
+The budget is --rounds, --megabytes sent and received per D-Node, or --virtual-seconds of a simulation on
+--links. With the last two, rounds are limited only if you pass --rounds or the method sends nothing between
+rounds.
 
 examples:
   dance compare --simulate --rounds 1500
@@ -38,7 +38,7 @@ examples:
   dance compare runs/a runs/b              # runs of `dance train` side by side; nothing is trained"""
 
 FOLDERS = """Put finished runs side by side: report.html, report.md and compare.json in --out. Runs that
-differ in nothing but their seed are one method.
+differ only in their seed are one method.
 
 example:
   dance compare runs/a runs/b"""
@@ -50,7 +50,7 @@ _GIVEN = RunConfig()
 @dataclass(frozen=True, kw_only=True)
 class FoldersConfig:
     folders: tuple[str, ...]
-    """Folders of runs (what was --out of `dance train`)."""
+    """Output folders of `dance train`."""
     out: str = "runs/compare"
     """Folder of the report."""
 
@@ -61,12 +61,12 @@ class CompareConfig:
         *("experts", "experts:experts.plan=none,label=each alone"),
         *("ac-gan", "md-gan", "fl-gan", "standalone"),
     )
-    """Algorithms, perhaps with settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file
+    """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file
     (--algorithms is the earlier name)."""
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds to run every method with."""
     jobs: int = 1
-    """Runs at a time, each in a process of its own."""
+    """Parallel runs, each in its own process."""
     run: RunConfig = field(default_factory=RunConfig)
     """The settings of every run."""
 
@@ -117,11 +117,11 @@ def planned_of(config: CompareConfig) -> list[PlannedRun]:
     """Returns the runs of a config. Raises ValueError for what cannot be compared."""
     common = config.run
     if common.algorithm != _GIVEN.algorithm:
-        raise ValueError(f"compare: --algorithm {common.algorithm} has no use here; name all in --methods")
+        raise ValueError(f"compare: --algorithm {common.algorithm} does not apply; use --methods")
     if common.seed != _GIVEN.seed:
-        raise ValueError(f"compare: --seed {common.seed} has no use here; name all in --seeds")
+        raise ValueError(f"compare: --seed {common.seed} does not apply; use --seeds")
     if common.resume is not None:
-        raise ValueError("compare: --resume goes on with one run; use dance train --resume FOLDER")
+        raise ValueError("compare: --resume continues a single run; use dance train --resume FOLDER")
     if under_torchrun() and not common.simulate:
         raise ValueError("compare: its runs need different numbers of processes; call it without torchrun")
     limited = common.megabytes is not None or common.virtual_seconds is not None
@@ -153,17 +153,14 @@ def compare_folders(config: FoldersConfig) -> None:
 
 def print_table(contents: Contents, out: Path) -> None:
     """Prints the results, and where the report is."""
-    from rich import box
-    from rich.table import Table
-
-    table = Table(title=in_terminal(contents.lead), title_justify="left", box=box.SIMPLE_HEAD)
-    table.add_column("method", no_wrap=True)
-    for column in contents.results.columns:
-        table.add_column(column, justify="right", no_wrap=True)
-    for label, cells in contents.results.rows.items():
-        table.add_row(in_terminal(label), *(in_terminal(text, "bold" * best) for text, best in cells))
-    print_whole(table)
-    print(visible(f"report: {out / 'report.html'} (look at it), {out / 'report.md'}"))
+    print(visible(contents.lead))
+    results = contents.results
+    rows = [
+        [name, *(in_terminal(text, "bold" * best) for text, best in own)]
+        for name, own in results.rows.items()
+    ]
+    print_rows(["method", *results.columns], rows)
+    print(visible(f"report: {out / 'report.html'}, {out / 'report.md'}"))
 
 
 def labelled(runs: Sequence[Finished]) -> list[Finished]:

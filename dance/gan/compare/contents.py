@@ -1,18 +1,21 @@
-"""The contents of a comparison's report: its tables, the settings and the machine, for every form of it."""
+"""The tables, settings and machine that all forms of a comparison's report show."""
 
 from __future__ import annotations
 
 import json
 import math
-import os
 import platform
+import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import Any
 
+import dance
+from dance.base.threads import usable_cores
 from dance.data.images import counted
 from dance.gan.compare.curves import MEGABYTES, ROUNDS, VIRTUAL, WALL, Axis, at_most, marks_of
 from dance.gan.compare.folder import Finished, by_label
@@ -51,7 +54,6 @@ class Contents:
 
 
 def contents_of(runs: Sequence[Finished], command: str) -> Contents:
-    """Returns the contents for these runs, of which there must be one at least."""
     methods = by_label(runs)
     seeds = sorted({run.seed for run in runs})
     # Folders of `dance train` may differ in what a comparison has in common.
@@ -88,20 +90,15 @@ def contents_of(runs: Sequence[Finished], command: str) -> Contents:
 
 
 def machine() -> dict[str, str]:
-    """Returns the machine that computed this: CPU, cores it may use, versions."""
+    """Returns the CPU, the usable cores and the versions."""
     import torch
 
-    import dance
-
-    try:
-        lines = Path("/proc/cpuinfo").read_text().splitlines()
-    except OSError:
-        lines = []
-    cpu = next((line.split(":", 1)[1].strip() for line in lines if line.startswith("model name")), "")
-    cores = len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count()
+    cpu = None
+    with suppress(OSError):
+        cpu = re.search(r"^model name\s*: *(.+)", Path("/proc/cpuinfo").read_text(), re.MULTILINE)
     return {
-        "CPU": cpu or platform.processor() or platform.machine(),
-        "cores": str(cores),
+        "CPU": cpu[1].strip() if cpu else platform.processor() or platform.machine(),
+        "cores": str(usable_cores()),
         "dance": dance.__version__,
         "torch": str(torch.__version__),
         "Python": platform.python_version(),
@@ -109,17 +106,14 @@ def machine() -> dict[str, str]:
 
 
 def _at_bytes(runs: Sequence[Finished]) -> ResultTable:
-    """Returns the FID of each method for the same numbers of MB per D-Node."""
-    columns = [
-        Column(
-            name=megabytes(mark * 1e6),
-            figure=lambda run, mark=mark: at_most(run.lines, "fid", MEGABYTES, mark),  # type: ignore[misc]
-            form=short,
-            least=True,
-        )
-        for mark in marks_of(runs, MEGABYTES)
-    ]
-    table = table_of(runs, columns)
+
+    def column(mark: float) -> Column:
+        def fid(run: Finished) -> float | None:
+            return at_most(run.lines, "fid", MEGABYTES, mark)
+
+        return Column(name=megabytes(mark * 1e6), figure=fid, form=short, least=True)
+
+    table = table_of(runs, [*map(column, marks_of(runs, MEGABYTES))])
     rows = {label: cells for label, cells in table.rows.items() if any(text != "-" for text, _ in cells)}
     return replace(table, rows=rows)
 
@@ -198,7 +192,6 @@ class ResultTable:
 
 
 def results_of(runs: Sequence[Finished]) -> ResultTable:
-    """Returns the table of all figures that these runs have."""
     virtual = any(run.has_clock for run in runs)
     columns = (
         Column(name="FID ↓", figure=_summary("fid"), form=short, least=True),

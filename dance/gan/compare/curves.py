@@ -10,6 +10,7 @@ from typing import Any
 
 import numpy as np
 
+from dance.base.charts import Curve
 from dance.gan.compare.folder import Finished, by_label
 
 # A point that costs a little more than a mark still counts for it: rounds and averages come whole.
@@ -30,18 +31,6 @@ ROUNDS = Axis(key="round", title="rounds", short="rounds")
 MEGABYTES = Axis(key="bytes_per_node", title="MB per D-Node, sent and received", short="bytes", scale=1e-6)
 VIRTUAL = Axis(key="virtual_s", title="seconds on the links (virtual clock)", short="seconds")
 WALL = Axis(key="wall_s", title="seconds of training on this machine", short="seconds")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Curve:
-    """One method: the same number of points in each list."""
-
-    label: str
-    x: tuple[float, ...]
-    mean: tuple[float, ...]
-    low: tuple[float, ...]
-    high: tuple[float, ...]
-    seeds: int
 
 
 def points(lines: Iterable[Mapping[str, Any]], metric: str, axis: Axis) -> list[tuple[float, float]]:

@@ -1,4 +1,4 @@
-"""A run as its folder has it: its state (done, to be resumed, diverged, not begun), settings and figures."""
+"""Reads the state, settings and metrics of a run from its folder."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from dance.base.files import write_atomic, writing
+from dance.base.files import make_folder, write_atomic
 from dance.base.write_text import in_shell
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
@@ -88,7 +88,7 @@ def read_run(folder: Path, label: str | None = None) -> Finished:
     lines = read_metrics(folder / "metrics.jsonl")
     if not (summary or diverged or lines):
         raise DanceError(
-            f"compare: the run in {folder} has no result; go on: dance train --resume {in_shell(folder)}"
+            f"compare: the run in {folder} has no result; resume it: dance train --resume {in_shell(folder)}"
         )
     return Finished(
         label=label or config.algorithm,
@@ -111,8 +111,7 @@ def by_label(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
 
 def mark_diverged(folder: Path, error: str) -> None:
     """Remembers that the run diverged: with equal settings it would do so the next time."""
-    with writing(folder):
-        folder.mkdir(parents=True, exist_ok=True)
+    make_folder(folder)
     write_atomic(folder / DIVERGED_FILE, (json.dumps({"error": error}) + "\n").encode())
 
 

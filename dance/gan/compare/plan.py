@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dance.base.read_text import read_json, read_toml
+from dance.base.read_text import located, read_json, read_toml
 from dance.base.write_text import digest, file_name
 from dance.gan.config import ALGORITHMS, RunConfig
 from dance.gan.config.named_settings import flat, kinds_by_name, unknown, value_of
@@ -190,10 +190,8 @@ def _method(algorithm: str, changes: Mapping[str, Any], place: str) -> Method:
 def _tables(path: Path) -> list[Any]:
     if not path.exists():
         raise ValueError(f"compare: {path} does not exist; it would hold a list of methods")
-    try:
+    with located("compare: "):
         values = read_json(path, _LARGEST) if path.suffix.lower() == ".json" else read_toml(path)
-    except ValueError as error:
-        raise ValueError(f"compare: {error}") from None
     tables = values.get("methods") if isinstance(values, Mapping) else values
     if not isinstance(tables, list):
         raise ValueError(f"compare: {path}: expected a list `methods`, got {type(tables).__name__}")

@@ -1,4 +1,4 @@
-"""The execution of a plan: one run after another here, or several at a time in processes; their progress."""
+"""Executes the runs of a comparison, one by one here or several in subprocesses, and shows their progress."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from dance.base.files import writing
+from dance.base.files import make_folder, writing
 from dance.base.launch import DIVERGED, INTERRUPTED, command, noted_signals
 from dance.base.write_text import in_terminal, visible
 from dance.errors import DanceError, NonFiniteError
@@ -43,7 +43,7 @@ def execute(
     jobs: int = 1,
     after: Callable[[PlannedRun, bool], None] = lambda _, fresh: None,
 ) -> Ended:
-    """Does all runs that are not done; each goes on from its last checkpoint where it has one.
+    """Does all runs that are not done; each resumes from its last checkpoint.
 
     after: called for every run that has ended, with True unless it was done before. A run that ends in NaN
     has ended; one that fails for another reason does not stop the others, and is tried again the next time.
@@ -53,16 +53,13 @@ def execute(
         raise ValueError(f"compare: --jobs: expected at least 1, got {jobs}")
     waiting = []
     for one in runs:
-        state = state_of(one.folder, one.config)
-        if state in ("done", "diverged"):
+        if state_of(one.folder, one.config) in ("done", "diverged"):
             after(one, False)
         else:
             waiting.append(one)
     if len(waiting) < len(runs):
         print(f"{len(runs) - len(waiting)} of {len(runs)} runs are done already", flush=True)
-    if not waiting:
-        return Ended()
-    return _one_by_one(waiting, after) if jobs == 1 else _several(waiting, jobs, after)
+    return _several(waiting, jobs, after) if waiting and jobs > 1 else _one_by_one(waiting, after)
 
 
 def do(config: RunConfig) -> State:
@@ -95,7 +92,7 @@ def _one_by_one(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, bool], 
         try:
             state = do(one.config)
         except KeyboardInterrupt:
-            return Ended(interrupted=True, failures=failures)
+            state = "begun"
         except DanceError as error:
             failures[one.name] = str(error)
             print(f"failed: {visible(error, lines=True)}", flush=True)
@@ -117,10 +114,8 @@ def _several(runs: Sequence[PlannedRun], jobs: int, after: Callable[[PlannedRun,
         for _, process in under_way:
             process.send_signal(number)
 
-    with contextlib.ExitStack() as stack:
-        signals = stack.enter_context(noted_signals())
-        stack.callback(lambda: send(signal.SIGINT))  # no process is left behind, whatever ends this
-        bars = stack.enter_context(RunBars(runs, jobs))
+    with noted_signals() as signals, contextlib.ExitStack() as stack, RunBars(runs, jobs) as bars:
+        stack.callback(send, signal.SIGINT)  # no process is left behind, whatever ends this
         passed_on = 0
         while under_way or (waiting and not signals):
             while waiting and len(under_way) < jobs and not signals:
@@ -131,12 +126,10 @@ def _several(runs: Sequence[PlannedRun], jobs: int, after: Callable[[PlannedRun,
             if len(signals) > passed_on:  # runs have sessions of their own, which a terminal does not signal
                 passed_on = len(signals)
                 send(signals[-1])
-            for pair in list(under_way):
-                one, process = pair
-                code = process.poll()
-                if code is None:
+            for one, process in list(under_way):
+                if (code := process.poll()) is None:
                     continue
-                under_way.remove(pair)
+                under_way.remove((one, process))
                 bars.ended(one, code)
                 if code in (0, DIVERGED):
                     after(one, True)
@@ -147,8 +140,7 @@ def _several(runs: Sequence[PlannedRun], jobs: int, after: Callable[[PlannedRun,
 
 
 def _start(one: PlannedRun) -> subprocess.Popen[bytes]:
-    with writing(one.folder):
-        one.folder.mkdir(parents=True, exist_ok=True)
+    make_folder(one.folder)
     # A process of its own, not a thread: torch's threads and Ctrl-C belong to a process.
     threads = {"OMP_NUM_THREADS": str(one.config.threads)}
     with (
@@ -212,7 +204,7 @@ class Estimate:
         return max(sum(seconds) / self._jobs, max(seconds, default=0.0))
 
     def left(self) -> str:
-        """Returns "; 7 min left", or nothing before it is known: about as exact as such a guess is."""
+        """Returns "; 7 min left", or nothing before it is known."""
         seconds = self.left_s()
         if seconds is None:
             return ""
@@ -240,15 +232,15 @@ class RunBars:
         self._bars = Progress(name, BarColumn(bar_width=24), MofNCompleteColumn(), text, console=console)
         self._all = self._bars.add_task("all runs", total=self._total, text="")
         self._tasks: dict[Path, Any] = {}
-        self._stack = contextlib.ExitStack()
 
     def __enter__(self) -> RunBars:
         if self._live:
-            self._stack.enter_context(self._bars)
+            self._bars.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._stack.close()
+        if self._live:
+            self._bars.stop()
 
     def begun(self, one: PlannedRun) -> None:
         self._estimate.begin(one)
@@ -260,16 +252,12 @@ class RunBars:
             self._estimate.end(one)
         self._done += 1
         self._bars.remove_task(self._tasks.pop(one.folder))
-        words = {0: "done", DIVERGED: "diverged: NaN or infinity", INTERRUPTED: "stopped; goes on next time"}
+        words = {0: "done", DIVERGED: "diverged: NaN or infinity", INTERRUPTED: "stopped; resumes next time"}
         state, left = words.get(code, "failed"), self._estimate.left()
         text = f"{visible(one.name)}: {state}  ({self._done} of {self._total}{left})"
-        if self._live:
-            self._bars.console.print(in_terminal(text))
-        else:
-            print(text, flush=True)
+        self._bars.console.print(in_terminal(text))
 
     def update(self) -> None:
-        """Reads how far the runs are."""
         if not self._live:
             return
         for folder, task in self._tasks.items():
@@ -280,6 +268,5 @@ class RunBars:
 
 
 def _last_line(folder: Path) -> Mapping[str, Any]:
-    """Returns the last line of a run's metrics.jsonl."""
     lines = read_metrics(folder / "metrics.jsonl")
     return lines[-1] if lines else {}

@@ -1,4 +1,4 @@
-"""Charts as SVG, by hand: their colours are the page's, so one picture serves light and dark."""
+"""Charts as SVG. Their colours are CSS classes, so one drawing serves light and dark pages."""
 
 from __future__ import annotations
 
@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from dance.base.write_text import in_html
-from dance.gan.compare.curves import Curve
 
 _WIDTH, _HEIGHT = 520, 340
 _LEFT, _RIGHT, _TOP, _BOTTOM = 58, 504, 14, 284  # the area of a chart inside its axes
@@ -15,6 +14,18 @@ _LEFT, _RIGHT, _TOP, _BOTTOM = 58, 504, 14, 284  # the area of a chart inside it
 _LOG_RATIO = 8.0
 _LEAST_SHARE = 2e-3
 _LETTER = 7.0  # pixels of a name below an axis, at most
+
+
+@dataclass(frozen=True, kw_only=True)
+class Curve:
+    """A line over ``x`` with a band from ``low`` to ``high``, which is drawn for several ``seeds``."""
+
+    label: str
+    x: tuple[float, ...]
+    mean: tuple[float, ...]
+    low: tuple[float, ...]
+    high: tuple[float, ...]
+    seeds: int
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -27,7 +38,6 @@ class Scale:
     log: bool
 
     def at(self, value: float) -> float:
-        """Returns the pixel of a value."""
         if self.log:
             share = math.log(max(value, self.low) / self.low) / math.log(self.high / self.low)
         else:
@@ -161,7 +171,6 @@ def _line(kind: str, x: tuple[float, float], y: tuple[float, float]) -> str:
 
 
 def _box(colour: str, place: tuple[float, float, float, float], title: str) -> str:
-    """Returns a filled rectangle at (left, top, width, height) with a text that appears on it."""
     left, top, width, height = place
     return (
         f'<rect class="{colour} fill" x="{left:.1f}" y="{top:.1f}" width="{width:.1f}" height="{height:.1f}">'

@@ -1,6 +1,7 @@
-"""Files of arrays, as NumPy, torch, safetensors and pickle write them, and tables of pixels, read in blocks.
+"""Array files (NumPy, torch, safetensors, pickle, tables of pixels) as datasets, read in blocks.
 
-A table has one picture per line (label, pixel0, pixel1, ...), as Kaggle and OpenML have MNIST.
+The names of arrays tell images, labels and the test split apart. A table has one image per line (label,
+pixel0, pixel1, ...), as MNIST has at Kaggle and OpenML.
 """
 
 from __future__ import annotations
@@ -9,18 +10,21 @@ import gzip
 import io
 import math
 import pickle
+import re
 import zipfile
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from pathlib import Path
-from typing import Any, BinaryIO
+from typing import Any
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dance.base.read_text import blocks_of_lines
-from dance.data.array_names import label_key
+from dance.data.images import ImageData
 from dance.data.pickled import load_pickled
-from dance.data.pixels import StoredArray, stored
+from dance.data.picture import Fit
+from dance.data.pixels import StoredArray, pictures_in, stored
 from dance.data.reading import reading
 from dance.errors import DanceError
 
@@ -28,9 +32,9 @@ _ENDINGS = (".npz", ".npy", ".pt", ".pth", ".safetensors", ".pkl", ".pickle")
 _TABLES = (".csv", ".tsv", ".txt")
 # The parts, images and labels of a set, each in a file of its own, are fewer files.
 _MOST_FILES = 20
-# A list of more arrays, all of one shape, is one of pictures.
+# A list of more arrays, all of one shape, is one of images.
 _FEW = 4
-# The smallest picture in a table has this many pixels.
+# The smallest image in a table has this many pixels.
 _LEAST_PIXELS = 64
 _MOST_UNPACKED = 2 * 10**9
 _NPY, _GZIP = b"\x93NUMPY", b"\x1f\x8b"
@@ -43,9 +47,17 @@ _OTHERS = {
     b"ARROW1": "an Arrow file",
     b"Rar!": "a RAR archive",
     b"7z\xbc\xaf": "a 7z archive",
-    **dict.fromkeys((b"\x89PNG", b"\xff\xd8\xff", b"GIF8"), "a single picture"),
-    **dict.fromkeys((b"II*\0", b"MM\0*"), "a picture, or several pages"),
+    **dict.fromkeys((b"\x89PNG", b"\xff\xd8\xff", b"GIF8"), "a single image"),
+    **dict.fromkeys((b"II*\0", b"MM\0*"), "an image, or several pages"),
 }
+_PART = re.compile("train(?:ing)?|test(?:ing)?|valid(?:ation)?|val|dev")
+# What the rest of an array's name ends with; short names are all of it.
+_IMAGES = re.compile("(?:.*(?:images?|imgs?|pictures?|data|pixels|pixelvalues|features|inputs|samples))|x?")
+_LABELS = re.compile("(?:.*(?:labels?|targets?|class(?:es)?))|y")
+_CLASS_NAMES = re.compile(".*names|classes")
+_UNNAMED = re.compile(r"arr_\d+")
+# Number of arrays that an error names.
+_NAMED = 5
 
 
 def open_arrays(path: Path) -> dict[str, StoredArray]:
@@ -60,7 +72,7 @@ def open_arrays(path: Path) -> dict[str, StoredArray]:
     files = sorted(file for file in path.iterdir() if file.is_file() and _has_arrays(file))
     if len(files) > _MOST_FILES:
         raise DanceError(
-            f"{path}: {len(files):,} files such as {files[0].name}; arrays of one picture each are not "
+            f"{path}: {len(files):,} files such as {files[0].name}; arrays of one image each are not "
             "read, join them: numpy.save('images.npy', numpy.stack([numpy.load(file) for file in files]))"
         )
     found: dict[str, StoredArray] = {}
@@ -72,7 +84,7 @@ def open_arrays(path: Path) -> dict[str, StoredArray]:
 
 
 def _has_arrays(file: Path) -> bool:
-    """Returns whether a file in a folder is one of arrays, by its ending; a table must be one of pixels."""
+    """Returns whether a file holds arrays, by its extension; a table must be one of pixels."""
     if file.name.startswith("."):
         return False
     if file.suffix.lower() != ".csv":
@@ -124,8 +136,8 @@ def _refusal(path: Path, what: str) -> str:
         "open it in Python and save the images with numpy.savez(file, images=..., labels=...), or "
         "pass them as run(config, data=...)"
     )
-    if "picture" in what or "archive" in what:
-        remedy = "give the folder that it is in" if "picture" in what else "unpack it and give its folder"
+    if "image" in what or "archive" in what:
+        remedy = "give the folder that it is in" if "image" in what else "unpack it and give its folder"
     return f"{path}: {what}, which is not read; {remedy}"
 
 
@@ -159,11 +171,10 @@ def _packed(path: Path, member: str) -> StoredArray:
     return StoredArray(where=f"{path}: {member[:-4]}", shape=shape, dtype=dtype, blocks=blocks)
 
 
-def _header(file: BinaryIO | Any) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
+def _header(file: Any) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
     version = np.lib.format.read_magic(file)
     read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-    shape, fortran, dtype = read(file)
-    return shape, fortran, dtype
+    return read(file)
 
 
 def _load_torch(path: Path) -> Any:
@@ -188,7 +199,7 @@ def named(where: str, value: Any, name: str = "") -> dict[str, StoredArray]:
     ):
         shapes = {getattr(v, "shape", ()) for v in value}
         if isinstance(value, list) and len(value) > _FEW and len(shapes) == 1 and len(shapes.pop()) in (2, 3):
-            value = [np.stack([np.asarray(v) for v in value])]  # of single pictures
+            value = [np.stack([np.asarray(v) for v in value])]  # of single images
         found = [array for v in value for array in named(where, v).values()]
         return {f"{name}arr_{k}": array for k, array in enumerate(found)}
     array = stored(f"{where}: {name.strip()}" if name else where, value)
@@ -218,7 +229,7 @@ def _of_table(path: Path) -> dict[str, StoredArray]:
     except ValueError as error:
         reason = str(error).removeprefix(f"{path}: ")
         raise DanceError(
-            f"{path}: no table of pixels ({reason}); a line must be a label and the pixels of a picture"
+            f"{path}: no table of pixels ({reason}); a line must be a label and the pixels of an image"
         ) from error
     width = table.shape[1]
     key = label_key(names)
@@ -237,3 +248,90 @@ def _is_number(text: str) -> bool:
     except ValueError:
         return False
     return True
+
+
+def from_arrays(name: str, where: str, arrays: Mapping[str, StoredArray], fit: Fit) -> ImageData:
+    """Returns the dataset in arrays with names like images, labels, x_train or test_images, or without.
+
+    Raises DanceError naming the arrays that are there where none or several of them could be the images.
+    """
+    parts = _by_name(arrays) or _by_order(where, arrays)
+    pictures = pictures_in([arrays[images] for images, _ in parts], where, fit)
+    taken = {key for part in parts for key in part}
+    texts = [key for key, array in arrays.items() if len(array.shape) == 1 and array.dtype.kind in "US"]
+    class_names = next(
+        (key for key in texts if key not in taken and _CLASS_NAMES.fullmatch(letters(key))), None
+    )
+    return pictures.data(
+        name,
+        [None if labels is None else _values(arrays[labels]) for _, labels in parts],
+        class_names=[] if class_names is None else _values(arrays[class_names]).tolist(),
+        left_out=[
+            f"array {key} {array.shape}"
+            for key, array in arrays.items()
+            if array.shape and key not in taken | {class_names}
+        ],
+    )
+
+
+def _values(array: StoredArray) -> NDArray[Any]:
+    if array.dtype.kind == "O":
+        raise DanceError(f"{array.where} holds Python objects; save labels as numbers or with .astype(str)")
+    values = array.whole()
+    return np.char.decode(values, "utf-8", "replace") if values.dtype.kind == "S" else values
+
+
+def _by_name(arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
+    """Returns (images, labels) of the train and the optional test split; empty if no name says images."""
+    found: dict[tuple[str, str], str] = {}
+    for key in sorted(arrays, key=len, reverse=True):  # of several the shortest name counts
+        part = part_of(key) or "train"
+        rest, dimensions = _PART.sub("", letters(key)), len(arrays[key].shape)
+        if _IMAGES.fullmatch(rest) and dimensions > 1:
+            found[part, "images"] = key
+        elif _LABELS.fullmatch(rest) and dimensions > 0:
+            found[part, "labels"] = key
+    parts = [part for part in ("train", "test", "val") if (part, "images") in found][:2]
+    return [(found[part, "images"], found.get((part, "labels"))) for part in parts]
+
+
+def _by_order(where: str, arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
+    """As `_by_name`, of arrays without names (train, validation, test), or of the only one with images."""
+    deep = [key for key in arrays if len(arrays[key].shape) > 2]
+    images = deep or [key for key in arrays if len(arrays[key].shape) == 2]
+    unnamed = all(_UNNAMED.fullmatch(key) for key in arrays)
+    if not images or (len(images) > 1 and not unnamed) or len(images) > 3:
+        shapes = ", ".join(f"{key} {array.shape}" for key, array in islice(arrays.items(), _NAMED))
+        shapes += f" and {len(arrays) - _NAMED:,} more" if len(arrays) > _NAMED else ""
+        raise DanceError(
+            f"{where}: no key 'images', found {shapes or 'no arrays'}; save it with "
+            "numpy.savez(file, images=..., labels=...)"
+        )
+    free = [key for key in arrays if key not in images and (unnamed or _LABELS.fullmatch(letters(key)))]
+    pairs: list[tuple[str, str | None]] = []
+    for key in images:
+        labels = next((other for other in free if arrays[other].shape[0] == arrays[key].shape[0]), None)
+        free = [other for other in free if other != labels]
+        pairs.append((key, labels))
+    return [pairs[0], *pairs[1:][-1:]]
+
+
+def part_of(key: str) -> str | None:
+    """Returns the part that a name says: train, test or val."""
+    match = _PART.search(letters(key))
+    return None if match is None else {"tr": "train", "te": "test"}.get(match[0][:2], "val")
+
+
+def image_key(keys: Iterable[str]) -> str | None:
+    """Returns the shortest name that says image."""
+    found = (key for key in keys if letters(key) and _IMAGES.fullmatch(letters(key)))
+    return min(found, key=len, default=None)
+
+
+def label_key(keys: Iterable[str]) -> str | None:
+    """Returns the shortest name that says label: of fine and coarse ones the fine."""
+    return min((key for key in keys if _LABELS.fullmatch(letters(key))), key=len, default=None)
+
+
+def letters(key: str) -> str:
+    return re.sub("[^a-z]", "", key.lower())
