@@ -4,9 +4,6 @@ from __future__ import annotations
 
 import json
 import signal
-import subprocess
-import sys
-import time
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -115,28 +112,16 @@ def test_help(capsys: pytest.CaptureFixture[str]) -> None:
     assert "calibrate" in capsys.readouterr().out
 
 
-def test_ctrl_c_leaves_an_earlier_file_as_it_was(tmp_path: Path) -> None:
+def test_ctrl_c_leaves_an_earlier_file_as_it_was(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
     path = tmp_path / "table.json"
     path.write_text("before")
-    arguments = ["calibrate", "--out", str(path), "--numel", "4Mi", "--codec", *["topk:ratio=0.01", "qsgd"]]
-    rates = ["--mbps", *(str(k) for k in range(1, 2000))]
-    process = subprocess.Popen(
-        [sys.executable, "-u", "-m", "dance", *arguments, *rates],
-        cwd=tmp_path,  # not the source tree, whose dance/ may have no extension
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    time.sleep(1.5)
-    for _ in range(50):
-        if process.poll() is None:
-            process.send_signal(signal.SIGINT)
-            break
-    _, errors = process.communicate(timeout=120)
-    assert process.returncode in (130, -signal.SIGINT)  # the latter: before the command began
-    if process.returncode == 130:
-        assert "stopped by Ctrl-C" in errors
-        assert "Traceback" not in errors
+    monkeypatch.setattr("dance.cli.calibrate.trace_of", lambda *_: signal.raise_signal(signal.SIGINT))
+    assert cli.main(["calibrate", "--out", str(path), "--numel", "1000", "--codec", "int8"]) == 130
+    errors = capsys.readouterr().err
+    assert "stopped by Ctrl-C" in errors
+    assert "Traceback" not in errors
     assert path.read_text() == "before"
     assert [each.name for each in tmp_path.iterdir()] == ["table.json"]
 

@@ -156,7 +156,7 @@ def print_table(contents: Contents, out: Path) -> None:
     print(visible(contents.lead))
     results = contents.results
     rows = [
-        [name, *(in_terminal(text, "bold" * best) for text, best in own)]
+        [in_terminal(name), *(in_terminal(text, "bold" * best) for text, best in own)]
         for name, own in results.rows.items()
     ]
     print_rows(["method", *results.columns], rows)
