@@ -52,8 +52,8 @@ class _Row:
         return [chunk for chunk in self.chunks if chunk.spans[rank][0] < chunk.spans[rank][1]]
 
 
-def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool) -> list[_Row]:
-    """Cuts buffers into rows, in the same way at all ranks; ``two_hops``: that of `dance.plan.plan`."""
+def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub: bool) -> list[_Row]:
+    """Cuts buffers into rows, in the same way at all ranks; the options are those of `AllReduce`."""
     rows: list[_Row] = []
     free_nbytes = 0  # in the messages of the last row
     for sharded in (True, False):
@@ -67,6 +67,8 @@ def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool) -> lis
             if sharded and adds_again(buffer.codec, world):
                 buffer.codec = for_two_hops(buffer.codec, world)
             parts = shards(numel, world) if sharded else [(0, numel)] * world
+            if sharded and at_hub:
+                parts = [(0, numel), *[(numel, numel)] * (world - 1)]
             for chunk in _chunks_of(buffer, parts):
                 num_bytes = buffer.codec.packet_nbytes(chunk.spans[0][1] - chunk.spans[0][0], dtype)
                 fits = rows and rows[-1].sharded is sharded and num_bytes <= free_nbytes
@@ -102,7 +104,8 @@ class AllReduce:
 
     ``two_hops``: owners add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and encode the
     sum again, so that what a rank sends does not grow with their number. ``window_nbytes``: size of a window;
-    None for a single one. Windows change no bit of the result.
+    None for a single one. Windows change no bit of the result. ``at_hub``: rank 0 owns the only shard, for
+    networks in which all traffic crosses its link anyway.
 
     With ``output`` it is a reduce-scatter of the only buffer: the sum of part r ends in the output of rank r,
     and residuals of its own part are added there.
@@ -116,6 +119,7 @@ class AllReduce:
         *,
         two_hops: bool = False,
         window_nbytes: int | None = None,
+        at_hub: bool = False,
     ) -> None:
         self._call = call
         self._buffers = buffers
@@ -123,7 +127,7 @@ class AllReduce:
         self._rank, self._world = call.rank, call.world
         self._peers = call.peers
         if output is None:
-            self._rows = _rows_of(buffers, self._world, two_hops)
+            self._rows = _rows_of(buffers, self._world, two_hops, at_hub)
         else:
             parts = [(rank * output.numel(), (rank + 1) * output.numel()) for rank in range(self._world)]
             self._rows = [_Row(True, [chunk]) for chunk in _chunks_of(buffers[0], parts)]
