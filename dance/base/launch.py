@@ -68,47 +68,17 @@ def launch(
         store = TCPStore(
             "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach()
         )
-    variables = {
-        **SHORT_LOOKUPS,
-        # Processes of one machine share its cores; by default each would start a thread per core.
-        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(threads)),
-        "WORLD_SIZE": str(num_processes),
-        "LOCAL_WORLD_SIZE": str(num_processes),
-        "MASTER_ADDR": "127.0.0.1",
-        "MASTER_PORT": str(store.port),
-        "GLOO_SOCKET_IFNAME": "lo",  # no port is opened to the network
-        "TORCHELASTIC_USE_AGENT_STORE": "True",  # the store is here: no port has to be guessed
-        "TORCHELASTIC_RESTART_COUNT": "0",
-        # If this process is killed, torch would print every node's C++ stack.
-        "TORCH_CPP_LOG_LEVEL": os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR"),
-    }
-    processes: list[subprocess.Popen[bytes]] = []
-    left = dict.fromkeys(range(num_processes), restarts)
+    common = {**os.environ, **variables(store.port, num_processes, num_processes, threads)}
 
     def start(rank: int) -> subprocess.Popen[bytes]:
-        ranks = {"RANK": str(rank), "LOCAL_RANK": str(rank)}
         return subprocess.Popen(
             command(module, arguments),
-            env={**os.environ, **variables, **ranks, **(environment or {})},
+            env={**common, "RANK": str(rank), "LOCAL_RANK": str(rank), **(environment or {})},
             pass_fds=files,
             start_new_session=True,  # a terminal's Ctrl-C comes once, through this process
         )
 
-    def watch() -> None:
-        poll()
-        for rank, process in enumerate(processes):
-            code = process.poll() or 0
-            if code < 0 and -code not in STOPPING and left[rank] and not came:
-                left[rank] -= 1
-                processes[rank] = start(rank)
-
-    with noted_signals() as came:
-        try:
-            processes.extend(map(start, range(num_processes)))
-            _follow(processes, came, watch)
-            codes = {rank: process.poll() or 0 for rank, process in enumerate(processes)}
-        finally:
-            _end(processes)
+    codes, came = supervise(start, num_processes, poll, restarts)
     # Processes that were stopped, or only lost a peer, did not cause the failure.
     innocent = (0, INTERRUPTED, -signal.SIGTERM, LOST)
     failed = {rank: code for rank, code in codes.items() if code not in innocent}
@@ -126,6 +96,48 @@ def launch(
     if code == -signal.SIGKILL:
         text = "was killed, perhaps out of memory; take fewer --d-nodes, a smaller network or --simulate"
     raise DanceError(f"node {rank} of {num_processes} {text}")
+
+
+def variables(port: int, world: int, local_world: int, threads: int = 1) -> dict[str, str]:
+    """Returns torchrun's variables, except the ranks, for processes whose store is at a local port."""
+    return {
+        **SHORT_LOOKUPS,
+        # Processes of one machine share its cores; by default each would start a thread per core.
+        "OMP_NUM_THREADS": os.environ.get("OMP_NUM_THREADS", str(threads)),
+        "WORLD_SIZE": str(world),
+        "LOCAL_WORLD_SIZE": str(local_world),
+        "MASTER_ADDR": "127.0.0.1",
+        "MASTER_PORT": str(port),
+        "GLOO_SOCKET_IFNAME": "lo",  # no port is opened to the network
+        "TORCHELASTIC_USE_AGENT_STORE": "True",  # the store is here: no port has to be guessed
+        "TORCHELASTIC_RESTART_COUNT": "0",
+        # If this process is killed, torch would print every node's C++ stack.
+        "TORCH_CPP_LOG_LEVEL": os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR"),
+    }
+
+
+def supervise(
+    start: Callable[[int], subprocess.Popen[bytes]], count: int, poll: Callable[[], None], restarts: int
+) -> tuple[dict[int, int], list[int]]:
+    """Starts `count` processes as `launch` describes; returns their exit codes and the signals that came."""
+    processes: list[subprocess.Popen[bytes]] = []
+    left = dict.fromkeys(range(count), restarts)
+
+    def watch() -> None:
+        poll()
+        for rank, process in enumerate(processes):
+            code = process.poll() or 0
+            if code < 0 and -code not in STOPPING and left[rank] and not came:
+                left[rank] -= 1
+                processes[rank] = start(rank)
+
+    with noted_signals() as came:
+        try:
+            processes.extend(map(start, range(count)))
+            _follow(processes, came, watch)
+            return {rank: process.poll() or 0 for rank, process in enumerate(processes)}, came
+        finally:
+            _end(processes)
 
 
 @contextmanager

@@ -6,18 +6,24 @@ import json
 import os
 import re
 from contextlib import suppress
+from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
 
 FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
 INVITATION = "DANCE_INVITATION"  # environment variable: the file of this site
-PLAN = "plan.json"
+PLAN, SOCKET = "plan.json", "tunnel"
 _NODES = re.compile(r"\b(?:[Nn]odes \[?\d+(?:, \d+)*\]?|[Nn]ode \d+\b)|(?<![/\w])node-\d+\b(?!/)")
 
 
 def is_invited() -> bool:
     """Returns whether traffic between sites passes through a hub, which has rank 0."""
     return FOLDER in os.environ
+
+
+def address_of(network: int, rank: int) -> str:
+    """Returns the loopback address of a rank, which is the same on all machines."""
+    return str(IPv4Address(127 << 24 | ((network << 8) + 1 + rank) % (1 << 24)))
 
 
 def named(text: str) -> str:

@@ -13,8 +13,9 @@ from typing import Any, Literal
 
 from dance.base.launch import INTERRUPTED as _INTERRUPTED
 from dance.base.launch import interruptible
+from dance.base.site_names import named
 from dance.base.write_text import print_anything, visible
-from dance.cli import gans, measuring
+from dance.cli import gans, measuring, sites
 from dance.cli.parsing import joined, parse
 from dance.errors import DanceError, remedy
 
@@ -71,7 +72,7 @@ def _fail(text: str, code: int) -> int:
         raise  # only called while an exception is handled
     node = "" if _rank() is None else f" node {_rank()}:"
     with suppress(OSError):  # the terminal may have been closed
-        print(f"dance:{node} {visible(text, lines=True)}", file=sys.stderr)
+        print(visible(named(f"dance:{node} {text}"), lines=True), file=sys.stderr)
     return code
 
 
@@ -213,6 +214,8 @@ examples:
         "calibrate gan": calibrate_gan.CalibrateGanConfig,
         "train": gans.TrainConfig,
         "sample": gans.SampleConfig,
+        "invite": sites.InviteConfig,
+        "join": sites.JoinConfig,
         "by-hand": NoConfig,
         **{f"by-hand {word}": kind for word, (_, _, kind) in by_hand.COMMANDS.items()},
         "compare": command.CompareConfig,
@@ -253,6 +256,8 @@ COMMANDS = {
     ),
     "train": Command(summary="train a GAN over several nodes", run=gans.train),
     "sample": Command(summary="draw images from the generator of a run", run=gans.sample),
+    "invite": Command(summary="write invitations for a hub and sites behind NAT", run=sites.invite),
+    "join": Command(summary="run a torch.distributed program with an invitation", run=sites.join),
     "by-hand": Command(summary="train by files that people send, without open ports", run=_by_hand),
     "compare": Command(summary="train with several algorithms, one table at the end", run=gans.compare),
     "race": Command(summary="simulate training strategies over a slow link", run=_race),

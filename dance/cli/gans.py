@@ -5,16 +5,18 @@ from __future__ import annotations
 import difflib
 import os
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
 from pathlib import Path
 from typing import Any
 
 from dance.base.launch import INTERRUPTED
+from dance.base.site_names import is_invited
+from dance.base.site_names import named as with_sites
 from dance.base.write_text import in_shell, visible
 from dance.cli.parsing import joined, parse
-from dance.gan.config import RunConfig
+from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.named_settings import config_file, named_in
 
 
@@ -23,6 +25,9 @@ class TrainConfig:
     config: str | None = None
     """Settings in a file: TOML, or config.json of a run, which begins another one like it. Flags beside it
     win."""
+    invitation: str | None = None
+    """File from `dance invite`: train across sites through the hub's one open port. The hub gives the
+    settings; a site gives --data (docs/sites.md)."""
     run: RunConfig = field(default_factory=RunConfig)
 
 
@@ -46,9 +51,12 @@ examples:
         path = Path(file).expanduser()
         default = TrainConfig(config=file, run=config_file(path))
         named |= named_in(path)
-    config = parse(TrainConfig, "dance train", description, arguments, default).run
+    parsed = parse(TrainConfig, "dance train", description, arguments, default)
+    config = parsed.run
     if default is not None:  # a flag changes the codecs that it names, and keeps the file's others
         config = replace(config, codecs={**default.run.codecs, **config.codecs})
+    if parsed.invitation is not None:
+        return _train_invited(Path(parsed.invitation), config, named)
     from dance.gan.output.progress import mute
     from dance.gan.runner.engine import run
 
@@ -61,6 +69,15 @@ examples:
         if result.rounds:
             _print_how_to_go_on(result.folder)
     return INTERRUPTED if result.interrupted else 0
+
+
+def _train_invited(file: Path, config: RunConfig, named: Collection[str]) -> int:
+    if under_torchrun():
+        raise ValueError("--invitation starts its own processes; run it without torchrun")
+    from dance.gan.runner.invited import job_of
+    from dance.sites import invitation, running
+
+    return running.run(file, job_of(config, named, invitation.read(file)), wait_s=config.timeout)
 
 
 def _value_of(flag: str, arguments: Sequence[str]) -> str | None:
@@ -109,7 +126,7 @@ def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> N
     for node, done in summary.get("outdated_experts", {}).items():
         gaps[node] = f"its generator is that of round {done}"
     for node, what in gaps.items():
-        print(f"  lost      node {node}: {what}")
+        print(with_sites(f"  lost      node {node}: {what}"))
     if "switched" in summary:  # ac-gan's adaptive layout
         if summary["switched"] is not None:
             layout = f"model parallel since round {summary['switched']}"
@@ -130,8 +147,12 @@ def _fid_text(summary: Mapping[str, Any]) -> str:
 
 
 def _print_how_to_go_on(folder: Path) -> None:
-    command = "dance train" if os.environ.get("RANK") is None else "the same command, at every machine, with"
-    print(visible(f"  go on     {command} --resume {in_shell(folder)}"))
+    text = f"--resume {in_shell(folder)}"
+    if is_invited():
+        text = f"the same command with {text}" if os.environ["RANK"] == "0" else "the same command"
+    else:
+        text = f"every machine's command with {text}" if under_torchrun() else f"dance train {text}"
+    print(visible(f"  resume    {text}"))
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -28,7 +28,7 @@ from dance.gan.config.settings import (
 )
 from dance.gan.config.specs import SPECS
 
-COMMANDS = ["info", "bench", "train", "compare", "data list", "data fetch"]
+COMMANDS = ["info", "bench", "train", "invite", "join", "compare", "data list", "data fetch"]
 
 
 def dance_process(arguments: Sequence[str], **environment: str) -> subprocess.CompletedProcess[str]:
@@ -93,7 +93,7 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     }
     first, *_, last = flags
     assert (first, last) == ("most used", "for experiments")
-    assert {name.replace("-", "_") for name in flags[first]} == {*MOST_USED}
+    assert {name.replace("-", "_") for name in flags[first]} == {*MOST_USED, "invitation"}
     assert len(MOST_USED) == 10
     nested = {"acgan": AcganConfig, "mdgan": MdganConfig, "flgan": FlganConfig, "gossipgan": GossipganConfig}
     nested["experts"] = ExpertsConfig
@@ -103,7 +103,7 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     earlier = {name for spec in SPECS.values() for name in spec.earlier_codecs.values()}
     earlier |= {"mdgan.d_optimizer", "flgan.d_optimizer", "gossipgan.d_optimizer"}
     shown = [name.replace("-", "_") for names in flags.values() for name in names]
-    assert sorted(shown) == sorted({*fields - earlier, "config"})
+    assert sorted(shown) == sorted({*fields - earlier, "config", "invitation"})
 
 
 def test_info(capsys: pytest.CaptureFixture[str]) -> None:

@@ -17,6 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
+from dance.base.site_names import is_invited, withdrawn
 from dance.distributed.members import generation, groups
 from dance.distributed.members.beats import Beats, Process, read_ready, write_ready
 from dance.distributed.members.connection import Meeting, Notes
@@ -33,6 +34,10 @@ _FAILED_S = 0.5  # between tries to reach the store
 _GRACE_S = 1.0  # after the end of a process, for those who need nothing more of it
 _WAITING_S = 1.0  # for which members wait for a node that asked to join and is not ready at once
 _EXPECTED = 2.0  # timeouts for which the nodes of a run wait for each other at a store that was started again
+_NO_ROUTE = (
+    ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "
+    "or use `dance invite`, which needs one"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -131,7 +136,8 @@ class Members:
         from dance.distributed.members import host  # which runs as a program, too
 
         rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        return cls(host.join(rank), rank, range(max(world, rank + 1)), timeout_s=timeout_s, joins=joins)
+        nodes = {*range(max(world, rank + 1))} - withdrawn() | {rank}
+        return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
 
     def alive(self) -> tuple[int, ...]:
         """Returns the nodes that live, this one among them, whether they take part or wait to join."""
@@ -457,12 +463,11 @@ class Members:
             )
         except RuntimeError as error:
             _LOG.warning(
-                "node %d did not connect to all of nodes %s (%s); one was lost meanwhile, or a firewall or "
-                "NAT lies between them: nodes must reach each other on all TCP ports, and GLOO_SOCKET_IFNAME "
-                "names the interface",
+                "node %d did not connect to all of nodes %s (%s); one was lost meanwhile%s",
                 self.node,
                 ", ".join(str(node) for node in now.nodes if node != self.node),
                 str(error).partition("\n")[0],
+                "" if is_invited() else _NO_ROUTE,
             )
             if watch is not None:
                 watch.close()

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 from torch._C._distributed_c10d import TCPStore
 
+from dance.base.site_names import withdrawn
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.members.connection import listens
@@ -58,6 +59,7 @@ class Crew:
     def __init__(self, config: RunConfig, *, again: bool = False) -> None:
         self.timeout_s = config.timeout
         self.node, self.num_nodes = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+        self._expected = {*range(self.num_nodes)} - withdrawn() | {self.node}
         self._own_models = config.spec.own_models
         self._d_ids = {*range(self.num_nodes - config.d_nodes, self.num_nodes)}
         self._hosts = self.node == HUB and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True)
@@ -65,7 +67,7 @@ class Crew:
             store = self._store()
         try:
             timeout = timedelta(seconds=config.timeout)
-            self.members = Members(store, self.node, range(self.num_nodes), group_timeout=timeout)
+            self.members = Members(store, self.node, self._expected, group_timeout=timeout)
         except RuntimeError as error:
             raise RestartError(f"node {HUB} is lost: {str(error).splitlines()[0]}") from error
         self.notes = self.members.notes()
@@ -111,9 +113,9 @@ class Crew:
         """Waits until all nodes have come, or until those who train let this one join."""
         with self._said_late():
             while True:
-                roster = self.recovery.enter(least=self.num_nodes)
+                roster = self.recovery.enter(least=len(self._expected))
                 self.late = self.lacks(roster) is None
-                if self.late or (not roster.statuses and len(roster.nodes) == self.num_nodes):
+                if self.late or (not roster.statuses and self._expected <= {*roster.nodes}):
                     break
         self.run = int(self._note("run") or 0) if self.late else roster.group.generation
         self.again, self._asked = self.again or bool(self._note("trained")), 0
@@ -176,7 +178,8 @@ class Crew:
     def everyone(self, values: Tensor) -> Tensor:
         """Returns the vectors of all nodes, a row each: a question before the first round.
 
-        A late node gets the rows of those who train. Raises PeerError if another node has ended.
+        A late node gets the rows of those who train, and a withdrawn one has that of the last node.
+        Raises PeerError if another node has ended.
         """
         key, self._asked = f"said/{self.run}/{self._asked}", self._asked + 1
         if self.late:
@@ -186,8 +189,10 @@ class Crew:
                     "the same command as the others"
                 )
             return torch.tensor(json.loads(text), dtype=values.dtype)
+        group = self.recovery.roster.group
+        ranks = [group.nodes.index(node) if node in group.nodes else -1 for node in range(self.num_nodes)]
         try:
-            rows = gather_over(self.recovery.roster.group.process_group, values.device)(values)
+            rows = gather_over(group.process_group, values.device)(values)[ranks]
         except RuntimeError as error:
             raise PeerError("another node ended before the first round; its own terminal says why") from error
         if self.node == HUB:

@@ -3,24 +3,29 @@
 As Bonawitz et al. 2017 describe: each two nodes agree on a key (X25519, HKDF), and one adds what the other
 subtracts (the stream of ChaCha20). Keys are made for one run and never stored.
 
-Keys are not authenticated: whoever replaces them on their way, the hub or the network, can take the masks off
-and sees each node's smaller noise. Sites notice that by comparing `fingerprint`. There are no shares of
-keys for nodes that drop out: a run without one of them ends, for a second sum of the others would reveal, by
-its difference to the first, what the lost node had sent.
+Whoever replaces keys on their way, the hub or the network, can take the masks off and sees each node's
+smaller noise. Under invitations each key is signed by its site; otherwise sites must compare `fingerprint`.
+There are no shares of keys for nodes that drop out: a run without one of them ends, for a second sum of the
+others would reveal, by its difference to the first, what the lost node had sent.
 """
 
 from __future__ import annotations
 
 import hashlib
+import os
 from collections.abc import Sequence
+from pathlib import Path
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from dance.base.site_names import INVITATION, is_invited
 from dance.errors import DanceError, UnavailableError
 
-KEY_NBYTES = 32
+_X25519_NBYTES, _SIGNATURE_NBYTES = 32, 64
+KEY_NBYTES = _X25519_NBYTES + _SIGNATURE_NBYTES * is_invited()
+_PURPOSE = b"dance: key of secure sums "
 # Numbers are added up modulo 2^24, which float32 holds exactly.
 BITS = 24
 _MODULUS = 1 << BITS
@@ -39,10 +44,13 @@ class Masks:
             ) from error
         self._key = X25519PrivateKey.generate()
         self._shared: list[tuple[int, bytes]] = []  # signs and keys, of every other node
+        self.public = self._key.public_key().public_bytes_raw()
+        self._invitation = None
+        if is_invited():
+            from dance.sites.invitation import read
 
-    @property
-    def public(self) -> bytes:
-        return self._key.public_key().public_bytes_raw()
+            self._invitation = read(Path(os.environ[INVITATION]))
+            self.public += self._invitation.sign(_PURPOSE + self.public)
 
     def agree(self, keys: Sequence[bytes]) -> None:
         """Takes the public keys of all nodes, this one's among them, in the order that all nodes see."""
@@ -53,12 +61,20 @@ class Masks:
         unfit = DanceError("moments: the hub did not pass on the keys of all nodes; start the run again")
         if len(set(keys)) != len(keys) or self.public not in keys:
             raise unfit
+        if self._invitation is not None:
+            signed = ((_PURPOSE + key[:_X25519_NBYTES], key[_X25519_NBYTES:]) for key in keys)
+            signers = {self._invitation.signer(*each) for each in signed}
+            if None in signers or len(signers) < len(keys):
+                raise DanceError(
+                    "moments: a key was replaced, or belongs to a site that was invited after "
+                    f"{self._invitation.name}; for --secure-sums invite all sites with one command"
+                )
         own = keys.index(self.public)
         self._shared = []
         for other, key in enumerate(keys):
             if other != own:
                 try:
-                    secret = self._key.exchange(X25519PublicKey.from_public_bytes(key))
+                    secret = self._key.exchange(X25519PublicKey.from_public_bytes(key[:_X25519_NBYTES]))
                 except ValueError:  # a point of small order, which gives a secret that everybody knows
                     raise unfit from None
                 about = b"dance moments" + b"".join(keys)

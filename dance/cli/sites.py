@@ -1,0 +1,108 @@
+"""The commands for sites behind NAT and firewalls: `dance invite` and `dance join`."""
+
+from __future__ import annotations
+
+import argparse
+from dataclasses import dataclass
+from pathlib import Path
+
+from dance.base.write_text import in_shell, visible
+from dance.cli.parsing import print_help
+
+
+@dataclass(frozen=True, kw_only=True)
+class InviteConfig:
+    hub: str
+    """HOST:PORT at which sites reach a new hub, or the invitation of an existing hub, to add or withdraw
+    sites."""
+    names: tuple[str, ...]
+    """Names of the sites to invite."""
+    withdraw: tuple[str, ...] = ()
+    """Sites whose invitations end; a running hub disconnects them."""
+    ranks: tuple[str, ...] = ()
+    """Processes per site under `dance join`: a number for all, or NAME=NUMBER, such as hub=2; 1 if not
+    given."""
+    listen: str | None = None
+    """[HOST]:PORT on which the hub listens, if a router forwards the port; None: PORT on all addresses."""
+    out: str | None = None
+    """Folder for the invitations; None: the current one, or that of the hub's invitation."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class JoinConfig:
+    invitation: str
+    """Invitation of the hub or of this site."""
+    program: str
+    """A Python script, or -m MODULE, followed by its arguments."""
+
+
+def invite(arguments: list[str]) -> int:
+    description = """Write an invitation for the hub and one for each site. An invitation holds a private key:
+send each site its own over a channel that you trust. Only the hub needs an open port (docs/sites.md).
+
+examples:
+  dance invite hub.example.org:29500 clinic-a clinic-b
+  dance invite hub.invitation clinic-c               # adds a site, also during a run
+  dance invite hub.invitation --withdraw clinic-a"""
+    if {"-h", "--help"} & {*arguments}:
+        print_help(InviteConfig, "dance invite", description)
+    parser = argparse.ArgumentParser("dance invite", add_help=False)
+    parser.add_argument("hub")
+    parser.add_argument("names", nargs="*")
+    for flag in ("--withdraw", "--ranks"):
+        parser.add_argument(flag, nargs="+", action="extend", default=[])
+    for flag in ("--listen", "--out"):
+        parser.add_argument(flag)
+    config = InviteConfig(**vars(parser.parse_intermixed_args(arguments)))
+    from dance.sites import invitation
+
+    path, names = Path(config.hub), config.names
+    is_new = not path.is_file() and path.suffix != invitation.SUFFIX
+    if not names and (is_new or not config.withdraw):
+        raise ValueError(f"no site is named; for example: dance invite {config.hub} clinic-a clinic-b")
+    ranks = _ranks(config, [invitation.HUB, *names] if is_new else [*names])
+    if is_new and config.withdraw:
+        raise ValueError("--withdraw: give the hub's invitation in place of its address")
+    if is_new:
+        files = invitation.create(Path(config.out or "."), config.hub, names, ranks, config.listen)
+    elif config.listen is not None:
+        raise ValueError("--listen is for a new hub; give its address in place of its invitation")
+    else:
+        folder = Path(config.out or path.parent)
+        files = invitation.change(path, invitation.read(path), names, ranks, config.withdraw, folder)
+    for name in config.withdraw:
+        print(visible(f"withdrew the invitation of {name}"))
+    for name, file in files.items():
+        use = "keep it on the hub" if name == invitation.HUB else f"send it to {name}, then delete it here"
+        print(visible(f"{in_shell(file)}: {use}"))
+    return 0
+
+
+def _ranks(config: InviteConfig, names: list[str]) -> dict[str, int]:
+    ranks: dict[str, int] = {}
+    for text in config.ranks:
+        name, equals, number = text.rpartition("=")
+        if not number.isdecimal() or (equals and name not in names):
+            raise ValueError(f"--ranks: expected NUMBER or NAME=NUMBER for {', '.join(names)}; got {text!r}")
+        ranks = ranks | {name: int(number)} if equals else dict.fromkeys(names, int(number)) | ranks
+    return ranks
+
+
+def join(arguments: list[str]) -> int:
+    description = """Run a torch.distributed program on the hub or at a site, in place of torchrun. It starts
+once all invited sites are connected. Its gloo groups are encrypted, and pass through the hub's one open port.
+
+examples:
+  dance join hub.invitation train.py --epochs 3
+  dance join clinic-a.invitation -m my_package.train"""
+    if {"-h", "--help"} & {*arguments[:2]}:  # later ones belong to the program
+        print_help(JoinConfig, "dance join", description)
+    file, *program = arguments or [""]
+    if program in ([], ["-m"]):
+        raise ValueError("expected an invitation and a program, such as: dance join hub.invitation train.py")
+    if program[0] != "-m" and not Path(program[0]).exists():
+        raise ValueError(f"{program[0]}: no such script; give a Python file, or -m MODULE")
+    from dance.sites.plan import Job
+    from dance.sites.running import run
+
+    return run(Path(file), Job(program))

@@ -1,0 +1,260 @@
+"""The hub: an SSH server that admits invited sites, sends them the plan, and relays between them."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import socket
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import asyncssh
+
+from dance.errors import DanceError
+from dance.sites import invitation as invitations
+from dance.sites.invitation import HUB, Invitation, host_and_port
+from dance.sites.plan import Job, Plan
+from dance.sites.tunnel import (
+    CALLBACK,
+    CHANNEL,
+    CONTROL,
+    DATA,
+    FAILURES,
+    PLANS,
+    SSH,
+    STORE,
+    End,
+    Pipe,
+    keep_open,
+    say,
+)
+
+_LOOK_S = 0.25  # between looks at the hub's invitation
+_LOGIN_S = 20.0
+_ANSWER_S = 3.0  # for an earlier connection of a site that connects again
+_MOST_STRANGERS = 20  # addresses that are reported
+
+
+class Hub(End):
+    """The end with the open port. ``path`` is its invitation, which `dance invite` may change meanwhile."""
+
+    def __init__(self, invitation: Invitation, job: Job, folder: Path, path: Path) -> None:
+        super().__init__(invitation, job, folder)
+        self.doors: dict[tuple[str, str], Door] = {}  # by site and lane
+        self.strangers: set[str] = set()
+        self.store_socket = socket.create_server(("127.0.0.1", 0))
+        self.store_port = self.store_socket.getsockname()[1]
+        self._path = path
+        self._fixed = job.earlier  # the ranks that keep their numbers
+        self._under_way = False
+        self._listeners: dict[Door, asyncssh.SSHWriter[bytes]] = {}  # of the plan
+
+    async def open(self) -> None:
+        await super().open()
+        self._replan()
+        host, port = host_and_port(self.invitation.listen)
+        key = asyncssh.import_private_key(self.invitation.private_key)
+        try:
+            self._server = await asyncssh.create_server(
+                partial(Door, self), host, port, server_host_keys=[key], login_timeout=_LOGIN_S, **SSH
+            )
+        except OSError as error:
+            raise DanceError(
+                f"the hub cannot listen on port {port}: {error.strerror or error}; is it running already?"
+            ) from None
+        self.spawn(self._follow_invitation())
+
+    async def close(self) -> None:
+        self._server.close()
+        for door in [*self.doors.values()]:
+            door.connection.close()
+        await super().close()
+
+    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+        door = self.doors.get((self.site_of(rank), DATA))
+        if door is None:
+            raise ConnectionRefusedError
+        return await door.connection.create_connection(factory, CALLBACK, 1, rank, port, **CHANNEL)
+
+    def site_of(self, rank: str) -> str:
+        return {str(number): name for number, name in enumerate(self.plan.ranks)}.get(rank, "")
+
+    def is_needed(self) -> bool:
+        return bool(self.pipes or self.doors)
+
+    def absent(self) -> list[str]:
+        """Returns the sites that the start waits for."""
+        plan = self.plan
+        return [n for n in dict.fromkeys(plan.ranks) if n not in (HUB, *plan.withdrawn, *self._present())]
+
+    async def attend(
+        self, door: Door, reader: asyncssh.SSHReader[bytes], writer: asyncssh.SSHWriter[bytes]
+    ) -> None:
+        """Admits a site, unless its invitation is in use, and from then on sends it each new plan."""
+        with suppress(DanceError, *FAILURES):
+            running = Plan.parse(await reader.readline())
+            earlier = self.doors.get((door.name, CONTROL))
+            if earlier is None or not await earlier.answers():
+                self.enter(door)
+                self._adopt(running)
+                writer.write(b"\n")
+                await reader.readline()  # its other connection is ready
+                if self.doors.get((door.name, CONTROL)) is door:
+                    say(f"{door.name} is connected")
+                    self._listeners[door] = writer
+                    self._replan(also=writer)
+                    return
+        writer.close()
+
+    def enter(self, door: Door) -> None:
+        """Makes ``door`` the connection of its site and lane."""
+        if (earlier := self.doors.get((door.name, door.lane))) is not None:
+            self.leave(earlier)
+        if not door.connection.is_closed():
+            self.doors[door.name, door.lane] = door
+
+    def leave(self, door: Door) -> None:
+        """Closes both connections of a site if ``door`` is one of them."""
+        if self.doors.get((door.name, door.lane)) is door:
+            for lane in (CONTROL, DATA):
+                if (each := self.doors.pop((door.name, lane), None)) is not None:
+                    self._listeners.pop(each, None)
+                    each.connection.abort()
+
+    def _present(self) -> list[str]:
+        return [door.name for door in [*self._listeners]]
+
+    def _adopt(self, running: Plan) -> None:
+        """Continues the run of a site that has outlived an earlier process of the hub, if it is the same."""
+        if running.started and not self._under_way and running.settings == self.job.settings(running.ranks):
+            own = [HUB] * self.job.num_ranks(HUB, self.invitation.ranks[HUB])
+            if [*running.ranks[: len(own)]] == own and HUB not in running.ranks[len(own) :]:
+                self._fixed, self._under_way = running.ranks, True
+
+    def _ranks(self, names: Sequence[str]) -> list[str]:
+        return [name for name in names for _ in range(self.job.num_ranks(name, self.invitation.ranks[name]))]
+
+    def _replan(self, also: asyncssh.SSHWriter[bytes] | None = None) -> None:
+        """Derives the plan from who is invited and present; sends it to all if it is new, and to ``also``."""
+        invited, present = [*self.invitation.keys], self._present()
+        added = [name for name in present if name not in self._fixed and self.job.grows]
+        ranks = [*self._fixed, *self._ranks(added if self._fixed else invited)]
+        gone = [name for name in dict.fromkeys(ranks) if name not in invited]
+        if present and {*ranks} <= {HUB, *gone, *present}:
+            self._under_way = True
+        if self._under_way:
+            self._fixed = ranks
+        settings, running = self.job.settings(ranks), self.running
+        # With other settings all ranks stop, and start again once those of the hub have ended.
+        started = self._under_way and (running is None or running.settings == settings)
+        plan = Plan(ranks=ranks, withdrawn=gone, settings=settings, resumes=self.job.resumes, started=started)
+        writers = [*self._listeners.values()] if plan != self.plan else [also] if also else []
+        if plan != self.plan:
+            self.publish(plan)
+        for writer in writers:
+            with suppress(*FAILURES):
+                writer.write(plan.line())
+
+    async def _follow_invitation(self) -> None:
+        seen = None
+        while True:
+            with suppress(OSError, ValueError):  # moved or damaged: the last one holds
+                if (now := ((found := os.stat(self._path)).st_ino, found.st_mtime_ns)) != seen:
+                    seen = now
+                    self._take(invitations.read(self._path))
+            self._replan()
+            await asyncio.sleep(_LOOK_S)
+
+    def _take(self, new: Invitation) -> None:
+        if new.private_key != self.invitation.private_key:
+            return
+        for name, key in self.invitation.keys.items():
+            if new.keys.get(name) != key:
+                say(f"the invitation of {name} is withdrawn")
+                for door in [each for each in self.doors.values() if each.name == name]:
+                    self.leave(door)
+        self.invitation = new
+
+
+class Door(asyncssh.SSHServer, asyncssh.SSHListener):
+    """One SSH connection at the hub. What it does not grant here, such as a shell or files, is refused."""
+
+    def __init__(self, hub: Hub) -> None:
+        super().__init__()
+        self._hub, self._key = hub, ""
+        self.name = self.lane = ""
+
+    def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
+        self.connection = conn
+        keep_open(conn)
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._hub.leave(self)
+
+    def public_key_auth_supported(self) -> bool:
+        return True
+
+    def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
+        own = self._hub.invitation.keys.get(self._claimed(username)[0])
+        if own is not None and key == asyncssh.import_public_key(own):
+            return True
+        address, strangers = self.connection.get_extra_info("peername")[0], self._hub.strangers
+        if address not in strangers and len(strangers) < _MOST_STRANGERS:
+            strangers.add(address)
+            say(f"refused a wrong or withdrawn invitation from {address}")
+        return False
+
+    def auth_completed(self) -> None:
+        self.name, self.lane = self._claimed(self.connection.get_extra_info("username"))
+        self._key = self._hub.invitation.keys.get(self.name, "")
+
+    def server_requested(self, listen_host: str, listen_port: int) -> Any:
+        """Accepts a site's connection for data. Nothing listens for it: the hub opens the channels."""
+        hub = self._hub
+        is_due = (self.name, CONTROL) in hub.doors and (self.name, DATA) not in hub.doors
+        if not (is_due and self._is_valid() and (self.lane, listen_host, listen_port) == (DATA, CALLBACK, 1)):
+            return False
+        hub.enter(self)
+        return self
+
+    def connection_requested(self, dest_host: str, dest_port: int, orig_host: str, orig_port: int) -> Any:
+        hub = self._hub
+        if (self.lane, dest_host) == (CONTROL, PLANS) and self._is_valid():
+            return partial(hub.attend, self)
+        if hub.doors.get((self.name, self.lane)) is not self or self.name not in hub.plan.ranks:
+            return False
+        if dest_host == STORE:
+            pipe = hub.to_socket("127.0.0.1", hub.store_port)
+        elif hub.site_of(dest_host) in (HUB, ""):
+            pipe = hub.inward(dest_host, dest_port)
+        else:
+            pipe = Pipe(hub, partial(hub.reach, dest_host, dest_port))
+        return self.connection.create_tcp_channel(**CHANNEL), pipe
+
+    async def answers(self) -> bool:
+        """Returns whether the site is still there: it then refuses this channel."""
+        try:
+            await asyncio.wait_for(self.connection.open_connection(PLANS, 1), _ANSWER_S)
+        except asyncio.TimeoutError:
+            return False
+        except FAILURES:
+            pass
+        return not self.connection.is_closed()
+
+    def close(self) -> None:
+        """Part of being a listener."""
+
+    async def wait_closed(self) -> None:
+        """Part of being a listener."""
+
+    def _is_valid(self) -> bool:
+        return self._hub.invitation.keys.get(self.name) == self._key
+
+    def _claimed(self, username: str) -> tuple[str, str]:
+        """Returns the site and lane of a user name (`dance.sites.site.user_name`); "" for no site."""
+        lane, _, text = username.partition("-")
+        sites = {name.encode().hex(): name for name in self._hub.invitation.keys if name != HUB}
+        return sites.get(text, "") if lane in (CONTROL, DATA) else "", lane

@@ -1,0 +1,92 @@
+"""What each rank runs: `python -m dance.sites.inside NETWORK SCRIPT|-m MODULE ...`, with gloo tunnelled.
+
+torch has no option for the address of gloo, so the constructor of its groups is wrapped in this process.
+"""
+
+from __future__ import annotations
+
+import json
+import logging
+import os
+import runpy
+import signal
+import socket
+import sys
+import threading
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import Any
+
+import torch.distributed as dist
+
+from dance.base.site_names import FOLDER, SOCKET, address_of, named
+from dance.distributed.members.interface import tcp_sockets
+from dance.errors import DanceError
+
+_LOCK = threading.Lock()
+_TIMEOUT = timedelta(minutes=30)  # torch's default
+
+
+def tunnel_gloo(network: int, own: int) -> None:
+    """Makes each gloo group listen on the address of rank ``own``, and mirror its peers' ports first."""
+    gloo: Any = dist.ProcessGroupGloo
+    plain, address = gloo.__init__, address_of(network, own)
+
+    def tunnelled(self: Any, store: Any, rank: int, size: int, timeout: Any = _TIMEOUT) -> None:
+        options = gloo._Options() if isinstance(timeout, timedelta) else timeout
+        if options is not timeout:
+            options._timeout = timeout
+        with _LOCK:
+            before = _listening(address)
+            options._devices = [gloo.create_device(hostname=address)]
+            (port,) = _listening(address) - before
+        with socket.socket(socket.AF_UNIX) as tunnel:
+            tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
+            _tell(tunnel, [own, port])
+            store.set(f"port/{rank}", f"{own} {port}")
+            keys = [f"port/{other}" for other in range(size) if other != rank]
+            if keys:
+                store.wait(keys, options._timeout)
+            _tell(tunnel, [[*map(int, each.split())] for each in (store.multi_get(keys) if keys else ())])
+            plain(self, store, rank, size, options)
+
+    gloo.__init__ = tunnelled
+
+
+def _listening(address: str) -> set[int]:
+    listeners = (each for each in tcp_sockets() if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
+    return {port for host, port, *_ in (each.getsockname() for each in listeners) if host == address}
+
+
+def _tell(tunnel: socket.socket, ports: object) -> None:
+    tunnel.sendall(json.dumps(ports).encode() + b"\n")
+    if not tunnel.recv(1):
+        raise RuntimeError("the tunnel to the hub cannot forward the ports of this group")
+
+
+def _name_sites(record: logging.LogRecord) -> bool:
+    record.msg, record.args = named(record.getMessage()), None
+    return True
+
+
+def main(network: str, program: Sequence[str]) -> None:
+    tunnel_gloo(int(network), int(os.environ["RANK"]))
+    for name in ("members", "recovery", "elastic", "gossip", "gan"):
+        logging.getLogger(f"dance.{name}").addFilter(_name_sites)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    is_module = program[0] == "-m"
+    sys.argv = [*program[is_module:]]
+    try:
+        if is_module:
+            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        else:
+            sys.path[0] = str(Path(program[0]).resolve().parent)
+            runpy.run_path(program[0], run_name="__main__")
+    except DanceError as error:
+        error.args = (named(str(error)),)
+        raise
+
+
+if __name__ == "__main__":
+    main(sys.argv[1], sys.argv[2:])

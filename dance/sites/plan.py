@@ -1,0 +1,81 @@
+"""The plan that the hub sends to all sites, and the job that turns it into processes."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+from dance.errors import DanceError
+
+
+@dataclass(frozen=True, kw_only=True)
+class Plan:
+    """A run as the hub sees it. It is data: nothing in it is imported, opened or executed."""
+
+    ranks: Sequence[str] = ()
+    """The site of each rank. Once a run has started, ranks are only added."""
+    withdrawn: Sequence[str] = ()
+    settings: Mapping[str, Any] = field(default_factory=dict)
+    resumes: bool = False
+    started: bool = False
+
+    def ranks_of(self, name: str) -> list[int]:
+        return [rank for rank, each in enumerate(self.ranks) if each == name]
+
+    def continues(self, before: Plan, name: str) -> bool:
+        """Returns whether the processes that the site ``name`` has started for ``before`` can go on."""
+        return self.ranks_of(name) == before.ranks_of(name) and self.settings == before.settings
+
+    def line(self) -> bytes:
+        return json.dumps(asdict(self)).encode() + b"\n"
+
+    @classmethod
+    def parse(cls, line: bytes) -> Plan:
+        """Returns the plan of a `line`. Raises DanceError for anything else."""
+        try:
+            plan = cls(**json.loads(line))
+            names = [*plan.ranks, *plan.withdrawn]
+            if isinstance(plan.settings, dict) and all(isinstance(name, str) for name in names):
+                return plan
+        except (TypeError, ValueError):
+            pass
+        raise DanceError("the plan of the run is unreadable; install the same version of dance at all sites")
+
+
+class Job:
+    """The program of `dance join`; `dance train` has a subclass.
+
+    Args:
+        program: Arguments of Python: a script or ``-m module``, and its own.
+    """
+
+    restarts = 0
+    """How often a rank is started again that the system has killed."""
+    grows = True
+    """Whether sites may be added after the start."""
+    resumes = False
+    earlier: Sequence[str] = ()
+    """`Plan.ranks` of the run that is resumed."""
+
+    def __init__(self, program: Sequence[str] = ()) -> None:
+        self._program = program
+
+    def num_ranks(self, name: str, invited: int) -> int:
+        """Returns the number of processes of a site whose invitation has ``invited`` ranks."""
+        return invited
+
+    def settings(self, ranks: Sequence[str]) -> Mapping[str, Any]:
+        """Returns, at the hub, what all sites must know."""
+        return {}
+
+    def check(self, plan: Plan) -> None:
+        """Raises ValueError or DanceError if this site cannot, or must not, take part."""
+        if plan.settings:
+            raise ValueError("the hub runs `dance train`; take part with `dance train --invitation FILE`")
+
+    def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
+        """Returns the arguments of Python for this site's ranks; ``folder`` is private and temporary."""
+        return self._program

@@ -1,0 +1,153 @@
+"""Runs the ranks of one site behind its end of the tunnel, which has a thread of its own."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import subprocess
+import tempfile
+import threading
+import time
+from collections.abc import Iterator
+from contextlib import contextmanager
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+from dance.base import launch, site_names
+from dance.errors import DanceError
+from dance.sites import invitation as invitations
+from dance.sites.hub import Hub
+from dance.sites.plan import Job, Plan
+from dance.sites.site import Site
+from dance.sites.tunnel import End, say
+
+_POLL_S = 0.05
+_SILENT_S = 2.0  # before the hub says whom it waits for
+# For which an end stays open after its ranks have ended: a send returns once the tunnel has the bytes.
+_DRAIN_S, _DRAIN_FAILED_S = 600.0, 5.0
+
+
+class _NewPlanError(Exception):
+    """The ranks of this site must be started again."""
+
+
+def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
+    """Takes part in a run with the invitation in ``path``; returns the exit code of this site's ranks.
+
+    Args:
+        path: The invitation of the hub or of a site.
+        job: What the ranks run.
+        wait_s: How long a site waits for the hub.
+
+    Raises:
+        ValueError: ``path`` holds no invitation, or the job refuses the hub's settings.
+        DanceError: The invitation is refused or in use, or the hub has not come.
+    """
+    invitation = invitations.read(path)
+    if warning := invitations.protect(path):
+        say(f"warning: {warning}")
+    with tempfile.TemporaryDirectory(prefix="dance-") as name:
+        common = invitation, job, Path(name)
+        end = Hub(*common, path) if invitation.is_hub else Site(*common, wait_s)
+        with _opened(end):
+            store = _store(end) if isinstance(end, Hub) else None  # noqa: F841  # serves while it is kept
+            code = None
+            while code is None:
+                code = _run_ranks(end, _started(end), path)
+            until_s = time.monotonic() + (_DRAIN_FAILED_S if code else _DRAIN_S)
+            while end.is_needed() and time.monotonic() < until_s:
+                time.sleep(_POLL_S)
+            return code
+
+
+@contextmanager
+def _opened(end: End) -> Iterator[None]:
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, name="dance-tunnel", daemon=True).start()
+    try:
+        asyncio.run_coroutine_threadsafe(end.open(), loop).result()
+        try:
+            yield
+        finally:
+            asyncio.run_coroutine_threadsafe(end.close(), loop).result()
+    finally:
+        loop.call_soon_threadsafe(loop.stop)
+
+
+def _store(hub: Hub) -> Any:
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
+
+    number = hub.store_socket.detach()
+    return TCPStore("127.0.0.1", hub.store_port, None, True, wait_for_workers=False, master_listen_fd=number)
+
+
+def _started(end: End) -> Plan:
+    """Waits until the hub starts the run, and returns the plan."""
+    checked, said, since_s = Plan(), list[str](), time.monotonic()
+    while True:
+        plan = _plan_of(end)
+        if plan != checked:
+            _check(end, checked := plan)
+            if plan.started:
+                return plan
+        if isinstance(end, Hub) and time.monotonic() - since_s > _SILENT_S and end.absent() != said:
+            said, since_s = end.absent(), time.monotonic()
+            if said:
+                say(f"waiting at {end.invitation.address} for {', '.join(said)}")
+        time.sleep(_POLL_S)
+
+
+def _plan_of(end: End) -> Plan:
+    if end.error is not None:
+        raise end.error
+    return end.plan
+
+
+def _check(end: End, plan: Plan) -> None:
+    end.job.check(plan)
+    name = end.invitation.name
+    if not (ranks := plan.ranks_of(name)):
+        raise DanceError(f"the hub's run has started, and cannot take more sites; {name} can join the next")
+    if len(ranks) != (own := end.job.num_ranks(name, end.invitation.ranks[name])):
+        raise DanceError(f"the hub's run has {len(ranks)} ranks for {name}, its invitation {own}")
+
+
+def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
+    """Returns the exit code of the first rank that fails, or 0; None if they were stopped for a new plan."""
+    name = end.invitation.name
+    ranks, sites = plan.ranks_of(name), [*dict.fromkeys(plan.ranks)]
+    variables = {
+        **launch.variables(end.store_port, len(plan.ranks), len(ranks)),
+        "GROUP_RANK": str(sites.index(name)),
+        "GROUP_WORLD_SIZE": str(len(sites)),
+        "NCCL_SOCKET_IFNAME": "lo",  # NCCL would bypass the tunnel, so it stays within a site
+        "TORCH_GLOO_LAZY_INIT": "0",
+        site_names.FOLDER: str(end.folder),
+        site_names.INVITATION: str(path.resolve()),
+    }
+    if len(ranks) == 1 and "OMP_NUM_THREADS" not in os.environ:
+        del variables["OMP_NUM_THREADS"]
+    program = end.job.begin(plan, end.folder)
+    command = launch.command("dance.sites.inside", [str(end.invitation.network), *program])
+
+    def start(local: int) -> subprocess.Popen[bytes]:
+        own = {**os.environ, **variables, "RANK": str(ranks[local]), "LOCAL_RANK": str(local)}
+        return subprocess.Popen(command, env=own, start_new_session=True)
+
+    end.running = plan
+    try:
+        codes, _ = launch.supervise(start, len(ranks), partial(_follow, end, plan), end.job.restarts)
+    except _NewPlanError:
+        say("the hub has changed the run's sites or settings; starting again")
+        end.running = None
+        return None
+    code = next(filter(None, codes.values()), 0)
+    if code < 0 and -code not in launch.STOPPING:
+        raise DanceError(f"a process of {name} was killed by signal {-code}, perhaps out of memory")
+    return launch.INTERRUPTED if code < 0 else code
+
+
+def _follow(end: End, plan: Plan) -> None:
+    if not _plan_of(end).continues(plan, end.invitation.name):
+        raise _NewPlanError

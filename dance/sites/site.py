@@ -1,0 +1,146 @@
+"""A site: an SSH client that only calls out, and calls again whenever it has lost the hub."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import time
+from collections.abc import Callable
+from contextlib import suppress
+from pathlib import Path
+
+import asyncssh
+
+from dance.errors import DanceError
+from dance.sites.invitation import HUB, Invitation, host_and_port
+from dance.sites.plan import Job, Plan
+from dance.sites.tunnel import (
+    CALLBACK,
+    CHANNEL,
+    CONTROL,
+    DATA,
+    FAILURES,
+    PLANS,
+    SSH,
+    STORE,
+    End,
+    Pipe,
+    keep_open,
+    say,
+)
+
+_CONNECT_S, _AGAIN_S = 15.0, 0.5
+
+
+def user_name(name: str, lane: str) -> str:
+    """Returns the SSH user name of a site's connection; SSH would normalise a name given as text."""
+    return f"{lane}-{name.encode().hex()}"
+
+
+async def connect(invitation: Invitation, lane: str) -> asyncssh.SSHClientConnection:
+    """Returns a connection to the hub on which both ends have proved their keys."""
+    connection = await asyncssh.connect(
+        *host_and_port(invitation.address),
+        username=user_name(invitation.name, lane),
+        client_keys=[asyncssh.import_private_key(invitation.private_key)],
+        known_hosts=([asyncssh.import_public_key(invitation.keys[HUB])], [], []),
+        preferred_auth="publickey",
+        agent_path=None,
+        connect_timeout=_CONNECT_S,
+        **SSH,
+    )
+    keep_open(connection)
+    return connection
+
+
+class Site(End):
+    """The end behind NAT or a firewall. It gives up after ``wait_s`` without a hub."""
+
+    def __init__(self, invitation: Invitation, job: Job, folder: Path, wait_s: float) -> None:
+        super().__init__(invitation, job, folder)
+        self._wait_s = wait_s
+        self._lanes: dict[str, asyncssh.SSHClientConnection] = {}
+        self._up = asyncio.Event()
+        self._heard_s, self._said = time.monotonic(), ""
+
+    async def open(self) -> None:
+        await super().open()
+        # Stays open without a hub: a client that retries a closed loopback port may connect to itself.
+        loop = asyncio.get_running_loop()
+        self._store = await loop.create_server(lambda: Pipe(self, self._to_store), "127.0.0.1", 0)
+        self.store_port = self._store.sockets[0].getsockname()[1]
+        self.spawn(self._stay())
+
+    async def close(self) -> None:
+        self._store.close()
+        await super().close()
+
+    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+        if not self._up.is_set():
+            raise ConnectionRefusedError
+        return await self._lanes[DATA].create_connection(factory, rank, port, **CHANNEL)
+
+    def is_needed(self) -> bool:
+        return self._up.is_set() and super().is_needed()
+
+    async def _to_store(self, factory: Callable[[], Pipe]) -> object:
+        await asyncio.wait_for(self._up.wait(), _CONNECT_S)
+        return await self._lanes[CONTROL].create_connection(factory, STORE, 1)
+
+    async def _stay(self) -> None:
+        name, address = self.invitation.name, self.invitation.address
+        while True:
+            try:
+                await self._attend()
+                continue
+            except asyncssh.PermissionDenied:
+                raise DanceError(
+                    f"the hub at {address} refuses the invitation of {name}: it was withdrawn or replaced; "
+                    "ask for a new one"
+                ) from None
+            except asyncssh.HostKeyNotVerifiable:
+                raise DanceError(
+                    f"the server at {address} is not the hub that has invited {name}; check which "
+                    "invitation the hub was started with"
+                ) from None
+            except FAILURES as error:
+                number = getattr(error, "errno", None) or 0
+                reason = os.strerror(number) if number > 0 else str(error) or "no answer"
+            finally:
+                self._up.clear()
+                for connection in self._lanes.values():
+                    connection.abort()
+            text = f"the hub at {address}: {reason}; is it running, and its port open in the firewall?"
+            if time.monotonic() - self._heard_s > self._wait_s:
+                raise DanceError(f"gave up after {self._wait_s:g} s on {text}")
+            if not self._said:
+                say(f"{self.invitation.name} waits for {text}")
+                self._said = text
+            await asyncio.sleep(_AGAIN_S)
+
+    async def _attend(self) -> None:
+        """Connects, and follows the hub's plans until a connection ends."""
+        self._lanes[CONTROL] = control = await connect(self.invitation, CONTROL)
+        reader, writer = await control.open_connection(PLANS, 1)
+        writer.write((self.running or Plan()).line())
+        if not await reader.readline():
+            if control.is_closed():
+                raise ConnectionResetError("the connection was closed")
+            raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
+        self._lanes[DATA] = data = await connect(self.invitation, DATA)
+        await data.create_server(self.inward, CALLBACK, 1, **CHANNEL)
+        writer.write(b"\n")
+        self.spawn(_end_together(data, control))
+        with suppress(*FAILURES):
+            while (line := await reader.readline()).endswith(b"\n"):
+                self.publish(Plan.parse(line))
+                if self._said or not (self._up.is_set() or self.running):
+                    say(f"{self.invitation.name} is connected to the hub at {self.invitation.address}")
+                self._said = ""
+                self._up.set()
+        self._heard_s = time.monotonic()
+
+
+async def _end_together(first: asyncssh.SSHClientConnection, second: asyncssh.SSHClientConnection) -> None:
+    await first.wait_closed()
+    second.abort()

@@ -1,0 +1,222 @@
+"""What the hub and a site share: TCP connections of gloo and the store, forwarded over SSH channels.
+
+Each rank has a loopback address of its own, on which gloo listens. While a group is formed, a rank tells its
+`End` its own port, which others may then reach, and the ports of the others, which the `End` mirrors on this
+machine. So gloo finds every peer at the address that the peer has published.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import json
+import socket
+import sys
+from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import asyncssh
+
+from dance.base.site_names import PLAN, SOCKET, address_of
+from dance.base.write_text import visible
+from dance.sites.invitation import Invitation
+from dance.sites.plan import Job, Plan
+
+# Each site has two SSH connections, so that heartbeats never queue behind models.
+CONTROL, DATA = "control", "data"
+# What a channel leads to, in place of a host. On DATA it is the number of a rank.
+STORE, PLANS, CALLBACK = "store", "plans", "callback"
+# The default window of 2 MB limits a round trip of 100 ms to 10 MB/s.
+CHANNEL: dict[str, Any] = {"window": 1 << 23, "max_pktsize": 1 << 17}
+# Nothing of the user's own SSH setup is used.
+SSH: dict[str, Any] = {
+    "config": None,
+    "gss_host": None,
+    "x509_trusted_certs": None,
+    "encryption_algs": ["aes128-gcm@openssh.com"],
+    "compression_algs": None,
+    "agent_forwarding": False,
+}
+FAILURES = (OSError, asyncssh.Error, asyncssh.ChannelListenError, asyncio.TimeoutError)
+_MIRRORED_S = 30.0  # after a group is formed: gloo counts a connection as made before it is accepted
+_PROBE_S, _DEAD_S = 3, 20
+
+Connect = Callable[[Callable[[], "Pipe"]], Awaitable[object]]
+
+
+def say(text: str) -> None:
+    with suppress(OSError):  # the terminal may have been closed
+        print(visible(text), file=sys.stderr, flush=True)
+
+
+def keep_open(connection: asyncssh.SSHClientConnection | asyncssh.SSHServerConnection) -> None:
+    """Turns on TCP keepalive, whose probes, unlike those of SSH, never wait behind data."""
+    options = {socket.TCP_KEEPIDLE: _PROBE_S, socket.TCP_KEEPINTVL: _PROBE_S}
+    for option, value in {**options, socket.TCP_USER_TIMEOUT: 1000 * _DEAD_S}.items():
+        connection.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
+    """One side of a forwarded connection: a socket or an SSH channel. ``connect`` opens the other side.
+
+    A channel closes only after the far end has taken all its data, so a site can wait for that and then exit.
+    """
+
+    def __init__(self, end: End, connect: Connect | None = None, other: Pipe | None = None) -> None:
+        self._end, self._connect = end, connect
+        self._other = other or Pipe(end, other=self)
+        self._transport: Any = None
+        self._early: list[Callable[[], object]] = []  # calls before there is a transport
+
+    def connection_made(self, transport: Any) -> None:
+        self._transport = transport
+        self._end.pipes.add(self)
+        while self._early:
+            self._early.pop(0)()
+        if self._connect is not None:
+            self._end.spawn(self._open_other(self._connect))
+
+    def data_received(self, data: bytes, datatype: Any = None) -> None:
+        self._other._do(self._other._write, data)
+
+    def eof_received(self) -> bool:
+        self._other._do(self._other._finish)
+        if self._other._is_gone():
+            self._transport.close()
+        return not self._is_socket()
+
+    def connection_lost(self, exc: Exception | None) -> None:
+        self._end.pipes.discard(self)
+        other = self._other
+        other._do(other._finish if self._is_socket() else lambda: other._transport.close())
+
+    def pause_writing(self) -> None:
+        self._other._do(lambda: self._other._transport.pause_reading())
+
+    def resume_writing(self) -> None:
+        self._other._do(lambda: self._other._transport.resume_reading())
+
+    async def _open_other(self, connect: Connect) -> None:
+        try:
+            await connect(lambda: self._other)
+        except FAILURES:
+            self._transport.close()
+
+    def _is_socket(self) -> bool:
+        return isinstance(self._transport, asyncio.BaseTransport)
+
+    def _is_gone(self) -> bool:
+        return self._transport is not None and self not in self._end.pipes
+
+    def _do(self, action: Callable[..., object], *arguments: object) -> None:
+        if self._transport is None:
+            self._early.append(partial(action, *arguments))
+        elif not self._is_gone():
+            action(*arguments)
+
+    def _write(self, data: bytes) -> None:
+        if not self._transport.is_closing():
+            self._transport.write(data)
+
+    def _finish(self) -> None:
+        """Passes on that no more data comes; neither gloo nor the store uses half-closed connections."""
+        if self._is_socket():
+            self._transport.close()
+            self._other._transport.close()
+        else:
+            self._transport.write_eof()
+            if self._other._is_gone():  # discard what still comes
+                self._transport.resume_reading()
+
+
+class End:
+    """The tunnel on one machine. Its coroutines share one event loop; any thread may read its attributes."""
+
+    def __init__(self, invitation: Invitation, job: Job, folder: Path) -> None:
+        self.invitation, self.job, self.folder = invitation, job, folder
+        self.plan = Plan()
+        self.running: Plan | None = None
+        """The plan for which this site's ranks were started, while they run."""
+        self.error: Exception | None = None
+        self.store_port = 0
+        self.pipes: set[Pipe] = set()
+        self._offered: set[tuple[str, int]] = set()  # ranks and ports that other sites may reach
+        self._tasks: set[asyncio.Task[None]] = set()
+
+    async def open(self) -> None:
+        await asyncio.start_unix_server(
+            lambda *streams: self.spawn(self._serve(*streams)), self.folder / SOCKET
+        )
+
+    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+        """Connects to the port of a rank at another site."""
+        raise NotImplementedError
+
+    def is_needed(self) -> bool:
+        """Returns whether closing this end would take anything away from other sites."""
+        return bool(self.pipes)
+
+    async def close(self) -> None:
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.gather(*self._tasks, return_exceptions=True)
+
+    def spawn(self, work: Coroutine[Any, Any, None]) -> None:
+        """Runs ``work`` in the background; its failure ends the run at this site."""
+
+        def ended(task: asyncio.Task[None]) -> None:
+            self._tasks.discard(task)
+            if not task.cancelled() and isinstance(error := task.exception(), Exception):
+                self.error = self.error or error
+
+        task = asyncio.create_task(work)
+        self._tasks.add(task)
+        task.add_done_callback(ended)
+
+    def publish(self, plan: Plan) -> None:
+        """Makes ``plan`` the present one, also for the ranks (`dance.base.site_names`)."""
+        temporary = self.folder / f"{PLAN}.new"
+        temporary.write_bytes(plan.line())
+        temporary.replace(self.folder / PLAN)
+        self.plan = plan
+
+    def inward(self, rank: str, port: int) -> Pipe:
+        """Returns a pipe to a port that a rank of this site has offered. No other port can be reached."""
+        if (rank, port) not in self._offered:
+            raise asyncssh.ChannelOpenError(asyncssh.OPEN_ADMINISTRATIVELY_PROHIBITED, "no port of this run")
+        return self.to_socket(address_of(self.invitation.network, int(rank)), port)
+
+    def to_socket(self, host: str, port: int) -> Pipe:
+        return Pipe(self, partial(asyncio.get_running_loop().create_connection, host=host, port=port))
+
+    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Serves a rank that forms a group: its first line has its own port, the second those of others."""
+        own, mirrors = None, list[asyncio.Server]()
+        try:
+            with suppress(OSError, ValueError):  # the rank was killed, or has given up
+                rank, port = json.loads(await reader.readline())
+                self._offered.add(own := (str(rank), port))
+                writer.write(b"\n")
+                for rank, port in json.loads(await reader.readline()):
+                    mirrors += await self._mirror(rank, port)
+                writer.write(b"\n")
+                await reader.read()
+            self._offered -= {own}
+            writer.close()
+            await asyncio.sleep(_MIRRORED_S)
+        finally:
+            for mirror in mirrors:
+                mirror.close()
+
+    async def _mirror(self, rank: int, port: int) -> list[asyncio.Server]:
+        pipe = partial(Pipe, self, partial(self.reach, str(rank), port))
+        try:
+            host = address_of(self.invitation.network, rank)
+            return [await asyncio.get_running_loop().create_server(pipe, host, port)]
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:  # else the rank, or a mirror of it, is on this machine
+                raise
+            return []

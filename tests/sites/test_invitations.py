@@ -1,0 +1,225 @@
+"""Invitation files, the names of sites, the hub's settings at a site, and signed keys of secure sums."""
+
+from __future__ import annotations
+
+import json
+import stat
+from dataclasses import fields
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+
+pytest.importorskip("asyncssh")
+
+from dance.base import site_names
+from dance.cli import main
+from dance.errors import DanceError
+from dance.gan.algorithms.moments.masks import Masks, revealed
+from dance.gan.config import RunConfig
+from dance.gan.runner.invited import SHARED, HubJob, SiteJob, job_of
+from dance.sites import invitation
+from dance.sites.plan import Plan
+
+ADDRESS = "127.0.0.1:29500"
+
+
+@pytest.fixture(autouse=True)
+def _in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+
+
+def test_any_name_gets_a_private_file_of_its_own_in_the_folder(tmp_path: Path) -> None:
+    names = ["clinic-a", "Clinic A", "../up", "Hub", "Zürich/2", "$(x); [red]", "con", "a=b"]
+    assert main(["invite", ADDRESS, *names, "--out", "keys", "--ranks", "a=b=3", "2"]) == 0
+    files = [path for path in tmp_path.rglob("*") if path.is_file()]
+    assert {path.parent.name for path in files} == {"keys"}
+    assert {stat.S_IMODE(path.stat().st_mode) for path in files} == {0o600}
+    found = {each.name: each for each in map(invitation.read, files)}
+    assert sorted(found) == sorted(["hub", *names])
+    assert len({each.private_key for each in found.values()}) == len(found)
+    assert found["hub"].ranks == {**dict.fromkeys(found, 2), "a=b": 3}
+
+
+@pytest.mark.parametrize(
+    ("arguments", "said"),
+    [
+        (["example.org", "c"], "HOST:PORT"),
+        ([":29500", "c", "--out", "new"], "no host"),
+        ([ADDRESS, "c"], "exists"),
+        (["hub.invitation"], "no site is named"),
+        (["hub.invitation", "a"], "taken"),
+        (["hub.invitation", "hub"], "taken"),
+        (["hub.invitation", "c", "c"], "taken"),
+        (["hub.invitation", "c", "line\nbreak"], "visible characters"),
+        (["hub.invitation", "c", "--ranks", "0"], "--ranks"),
+        (["hub.invitation", "c", "--ranks", "d=2"], "--ranks"),
+        (["hub.invitation", "--withdraw", "c"], "not invited"),
+        (["a.invitation", "c"], "only the hub's"),
+        (["lost.invitation", "c"], "no such invitation"),
+    ],
+)
+def test_a_wrong_command_changes_no_file(
+    arguments: list[str], said: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    main(["invite", ADDRESS, "a", "b"])
+    before = {path: path.read_bytes() for path in tmp_path.iterdir()}
+    assert main(["invite", *arguments]) == 2
+    assert said in capsys.readouterr().err
+    assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
+
+
+def test_a_copy_by_mail_opens_and_becomes_private_and_a_cut_one_is_named() -> None:
+    main(["invite", ADDRESS, "a"])
+    text, copy = Path("a.invitation").read_text(), Path("copy")
+    for encoding in ("utf-8-sig", "utf-16"):
+        copy.write_bytes(text.replace("\n", "\r\n").encode(encoding))
+        assert invitation.read(copy) == invitation.read(Path("a.invitation"))
+    copy.chmod(0o644)
+    assert invitation.protect(copy) is None
+    assert stat.S_IMODE(copy.stat().st_mode) == 0o600
+    for damaged in (text[:200], "[]", "", text.replace("OPENSSH", "OPEN")):
+        copy.write_text(damaged)
+        with pytest.raises(ValueError, match="copy is damaged"):
+            invitation.read(copy)
+
+
+def test_messages_name_the_sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    text = "node 2 is lost; nodes 0, 1 and node 7; node-1 600, photos/node-1"
+    assert site_names.named(text) == text
+    (tmp_path / site_names.PLAN).write_bytes(
+        Plan(ranks=["hub", r"a\1", "node 1"], withdrawn=["node 1"]).line()
+    )
+    monkeypatch.setenv(site_names.FOLDER, str(tmp_path))
+    expected = r"node 2 (node 1) is lost; nodes 0, 1 (hub, a\1) and node 7; a\1 600, photos/node-1"
+    assert site_names.named(text) == expected
+    assert site_names.withdrawn() == {2}
+
+
+# ---- settings ----------------------------------------------------------------------------------------------
+
+
+def hub_plan(**settings: Any) -> Plan:
+    files = invitation.create(Path(f"keys-{len([*Path().iterdir()])}"), ADDRESS, ["a", "b", "c"], {})
+    job, ranks = (
+        HubJob(RunConfig(**settings), settings, invitation.read(files["hub"])),
+        ["hub", "a", "b", "c"],
+    )
+    return Plan.parse(Plan(ranks=ranks, settings=job.settings(ranks)).line())
+
+
+def site(**settings: Any) -> SiteJob:
+    return SiteJob(RunConfig(data="photos", **settings), {"data", *settings})
+
+
+def test_every_setting_is_shared_or_known_to_stay_local() -> None:
+    local = {"data", "partition", "out", "resume", "table", "tensorboard", "public_test"}
+    local |= {"threads", "device", "timeout"}
+    simulated = {"simulate", "links", "compute", "stragglers", "lose", "stack"}
+    simulated |= {"virtual_seconds", "evaluate_megabytes"}
+    assert {each.name for each in fields(RunConfig)} - {*SHARED} == local | simulated
+
+
+def test_a_site_takes_the_settings_and_keeps_its_paths() -> None:
+    plan = hub_plan(rounds=7, codecs={"model": "int2"}, out="hubs", image_size=16, image_range=(0.0, 9.0))
+    assert "hubs" not in json.dumps(plan.settings)
+    config = site(out="own", image_size=8).config_for(plan)
+    assert (config.algorithm, config.rounds, config.d_nodes) == ("experts", 7, 3)
+    assert (config.codecs, config.image_range, config.experts.previews) == ({"model": "int2"}, (0, 9), True)
+    assert (config.data, config.out, config.image_size, config.partition) == ("photos", "own", 8, "folders")
+
+
+@pytest.mark.parametrize(
+    "sent",
+    [
+        *(
+            {name: "elsewhere"}
+            for name in ("data", "out", "resume", "table", "links", "partition", "unknown")
+        ),
+        *(
+            {name: "module:function"}
+            for name in ("model", "generator", "discriminator", "rounds", "algorithm")
+        ),
+        {"public_test": True},
+        {"experts": {"plan": "none"}},
+        {"epsilon": float("nan")},
+    ],
+    ids=str,
+)
+def test_a_site_refuses_paths_code_and_other_types(sent: dict[str, Any]) -> None:
+    with pytest.raises(ValueError, match=next(iter(sent))):
+        site().config_for(Plan(settings={"rounds": 1, **sent}))
+
+
+def test_code_runs_only_where_the_site_names_it_too() -> None:
+    plan = Plan(settings={"generator": "module:function"})
+    assert site(generator="module:function").config_for(plan).generator == "module:function"
+
+
+@pytest.mark.parametrize(
+    ("hubs", "own", "refused"),
+    [
+        ({"epsilon": 0.5}, {"epsilon": 1.0}, None),
+        ({"epsilon": 8.0}, {}, None),
+        ({"epsilon": 1.0, "secure_sums": True}, {"epsilon": 1.0, "secure_sums": True}, None),
+        ({}, {"epsilon": 1.0}, "adds no noise"),
+        ({"epsilon": 2.0}, {"epsilon": 1.0}, "--epsilon"),
+        ({"epsilon": 2.0}, {"algorithm": "moments"}, "--epsilon"),
+        ({"epsilon": 1.0, "delta": 1e-3}, {"epsilon": 1.0}, "--delta"),
+        ({"epsilon": 1.0, "secure_sums": True}, {"epsilon": 1.0}, "--secure-sums"),
+        ({"epsilon": 1.0}, {"epsilon": 1.0, "secure_sums": True}, "--secure-sums"),
+        ({"rounds": 9}, {"rounds": 5}, "--rounds"),
+    ],
+    ids=str,
+)
+def test_a_sites_flags_are_conditions(hubs: dict[str, Any], own: dict[str, Any], refused: str | None) -> None:
+    plan = hub_plan(**hubs)
+    if refused is None:
+        assert site(**own).config_for(plan).epsilon == hubs["epsilon"]
+    else:
+        with pytest.raises(ValueError, match=refused):
+            site(**own).config_for(plan)
+
+
+def test_the_hub_cannot_make_a_site_spend_epsilon_twice(tmp_path: Path) -> None:
+    plan, job = hub_plan(epsilon=1.0), site(epsilon=1.0)
+    job.begin(plan, tmp_path)
+    assert job.restarts == 0
+    with pytest.raises(DanceError, match="again"):
+        job.check(plan)
+
+
+@pytest.mark.parametrize(
+    ("folders", "nodes"), [(["test"], 1), (["test", "node-1"], 1), (["test", "cats"], 2)]
+)
+def test_a_hub_with_images_trains_on_them(folders: list[str], nodes: int) -> None:
+    for name in folders:
+        Path("photos", name).mkdir(parents=True)
+    hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
+    assert job_of(RunConfig(data="photos"), {"data"}, hub).num_ranks("hub", 1) == nodes
+
+
+# ---- secure sums -------------------------------------------------------------------------------------------
+
+
+def test_only_keys_that_different_invited_sites_have_signed_are_accepted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    files = invitation.create(Path(), ADDRESS, ["a", "b", "c"], {})
+    files["stranger"] = invitation.create(Path("other"), ADDRESS, ["c"], {})["c"]
+    monkeypatch.setenv(site_names.FOLDER, ".")
+
+    def masks_of(name: str) -> Masks:
+        monkeypatch.setenv(site_names.INVITATION, str(files[name]))
+        return Masks()
+
+    a, b, c = masks = [masks_of(name) for name in "abc"]
+    for each in masks:
+        each.agree([a.public, b.public, c.public])
+    hidden = [each.hidden(torch.tensor([float(k), -5.0]), 0) for k, each in enumerate(masks)]
+    assert revealed(hidden).tolist() == [3.0, -15.0]
+    swapped = masks_of("hub").public[:32] + c.public[32:]
+    for third in (swapped, masks_of("stranger").public, masks_of("b").public):
+        with pytest.raises(DanceError, match="a key was replaced"):
+            a.agree([a.public, b.public, third])
