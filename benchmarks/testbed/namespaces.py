@@ -29,6 +29,11 @@ _QUEUE_S = 0.2
 _LEAST_QUEUE_BYTES = 262_144
 _MOST_NODES = 200
 _TOOLS = {"ip": "iproute2", "tc": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
+_HUB_RULES = """table ip hub { chain in { type filter hook input priority 0; policy drop;
+    iifname lo accept; ct state established accept; tcp dport %d accept; }; }"""
+_NAT_RULES = """table ip nat { chain out { type nat hook postrouting priority 100; oifname eth0 masquerade; }
+    chain pass { type filter hook forward priority 0; policy drop;
+    ct state established accept; iifname lan ct state new tcp dport %d accept; }; }"""
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -195,6 +200,45 @@ class Testbed:
             holder.stdin.close()
         for holder in holders:
             holder.wait()
+
+
+class NatTestbed(Testbed):
+    """A testbed whose node 0 has one open port, while each other node is behind a NAT router of its own.
+
+    The routers forward nothing but connections to that port. It needs nftables.
+    """
+
+    _behind: Sequence[subprocess.Popen[bytes]] = ()  # the namespaces behind the routers
+
+    def __enter__(self) -> NatTestbed:
+        super().__enter__()
+        try:
+            _run(self.at_router(0, ["nft", "-f", "-"]), _HUB_RULES % self.port)
+            for node in range(1, self.num_nodes):
+                self._behind = [*self._behind, holder := _hold_namespace()]
+                outside = f"""ip link add lan type veth peer name {DEVICE} netns {holder.pid}
+                    ip address add 192.168.0.1/24 dev lan; ip link set lan up
+                    echo 1 > /proc/sys/net/ipv4/ip_forward; nft -f -"""
+                _run(self.at_router(node, ["sh", "-ec", outside]), _NAT_RULES % self.port)
+                inside = f"""ip link set lo up; ip address add 192.168.0.2/24 dev {DEVICE}
+                    ip link set {DEVICE} up
+                    ip route add 10.77.0.0/24 via 192.168.0.1 {" ".join(_congestion_control())}"""
+                _run(self.command(node, ["sh", "-ec", inside]))
+        except BaseException:
+            self._remove()
+            raise
+        return self
+
+    def command(self, node: int, command: Sequence[str]) -> list[str]:
+        return self._inside(self._behind[node - 1] if node else self._holders[0], command)
+
+    def at_router(self, node: int, command: Sequence[str]) -> list[str]:
+        """Returns ``command`` so that it runs on the router of ``node``."""
+        return super().command(node, command)
+
+    def _remove(self) -> None:
+        self._holders, self._behind = [*self._holders, *self._behind], ()
+        super()._remove()
 
 
 def _shape_of(rate_mbps: float) -> str:
