@@ -77,6 +77,7 @@ def _train_invited(file: Path, config: RunConfig, named: Collection[str]) -> int
     from dance.gan.runner.invited import job_of
     from dance.sites import invitation, running
 
+    running.before_torch()
     return running.run(file, job_of(config, named, invitation.read(file)), wait_s=config.timeout)
 
 

@@ -75,7 +75,14 @@ def _opened(end: End) -> Iterator[None]:
         loop.call_soon_threadsafe(loop.stop)
 
 
+def before_torch() -> None:
+    """Keeps the hub's store from waiting for the DNS, and from warning of it. torch reads this on import."""
+    os.environ.update(launch.SHORT_LOOKUPS)
+    os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
+
+
 def _store(hub: Hub) -> Any:
+    before_torch()
     from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
 
     number = hub.store_socket.detach()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import getpass
 import os
 import time
 from collections.abc import Callable
@@ -39,6 +40,10 @@ def user_name(name: str, lane: str) -> str:
 
 async def connect(invitation: Invitation, lane: str) -> asyncssh.SSHClientConnection:
     """Returns a connection to the hub on which both ends have proved their keys."""
+    try:
+        getpass.getuser()
+    except (KeyError, OSError):  # asyncssh asks for it; users of containers often have no name
+        os.environ["LOGNAME"] = str(os.getuid())
     connection = await asyncssh.connect(
         *host_and_port(invitation.address),
         username=user_name(invitation.name, lane),
