@@ -61,6 +61,7 @@ class _Attempt:
     """One call of `Members.regroup`, which a thread carries out."""
 
     least: int
+    late_s: float
     start_s: float = field(default_factory=time.monotonic)
     missing: str = ""
     group: Group | None = None
@@ -165,16 +166,22 @@ class Members:
         return tuple(sorted(self._beats.processes[number].node for number in self._asking()))
 
     def regroup(
-        self, *, least: int = 1, timeout_s: float = 60.0, unless: Callable[[], bool] | None = None
+        self,
+        *,
+        least: int = 1,
+        timeout_s: float = 60.0,
+        unless: Callable[[], bool] | None = None,
+        late_s: float = math.inf,
     ) -> Group:
         """Agrees with all living nodes on who goes on, and returns their new group.
 
         All of them call it; operations of the former group end with an error at those that do not know yet.
         Raises PeerError if that takes longer than ``timeout_s``, if fewer than ``least`` nodes are left, or
-        once ``unless`` returns True, which is asked every second.
+        once ``unless`` returns True, which is asked every second. Living nodes that have not called it after
+        ``late_s`` are left out, if one with the model has; they join again when they call it.
         """
         self.end_group()
-        attempt = _Attempt(least=least)
+        attempt = _Attempt(least=least, late_s=late_s)
         thread = threading.Thread(target=self._agree, args=(attempt,), name="dance-members", daemon=True)
         thread.start()
         until_s = time.monotonic() + timeout_s  # the store may never answer
@@ -417,7 +424,9 @@ class Members:
         refused = {int(node): f"{why}" for node, why in reasons.items()}
         ready = {node: number for node, number in ready.items() if node not in refused}
         if absent := sorted(needed - ready.keys() - refused.keys()):
-            return f"nodes {absent} have not come"
+            if time.monotonic() - attempt.start_s < attempt.late_s or self.joins or not now.starts:
+                return f"nodes {absent} have not come"
+            refused |= dict.fromkeys(absent, f"it is alive, but has been busy for {attempt.late_s:g} s")
         if len(ready) < attempt.least:
             return f"only nodes {sorted(ready)} are left, and at least {attempt.least} must be"
         former = now.starts or dict.fromkeys(self._nodes, 0)
