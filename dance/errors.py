@@ -58,6 +58,7 @@ PACKAGES = {
     "PIL": ("pillow", "gan"),
     "matplotlib": ("matplotlib", "gan"),
     "pooch": ("pooch", "gan"),
+    "jinja2": ("jinja2", "gan"),
     "asyncssh": ("asyncssh", "sites"),
     "filelock": ("filelock", "gan"),
     "transformers": ("transformers", "transformers"),
