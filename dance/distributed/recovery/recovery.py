@@ -17,6 +17,7 @@ from dance.errors import PeerError
 
 _LOG = logging.getLogger("dance.recovery")
 _ANSWERS_S = 5.0  # for a backup store
+_LATE = 0.75  # of the wait for a new group; the rest is for connecting without the late nodes
 _T = TypeVar("_T")
 
 
@@ -73,7 +74,8 @@ class Recovery:
         settings: JSON values that must be equal at all nodes. A node that differs gets a ValueError, and the
             others go on.
         least: The number of nodes below which the others wait for more.
-        wait_s: How long they wait for a new group.
+        wait_s: How long they wait for a new group. After three quarters of it they go on without nodes that
+            are alive but busy; those join again later.
         tries: Failures in a row, without progress and with no node lost, after which the error is raised.
         spares: Backup stores. With them nodes go on only while more than half of the group is left, because
             the others may have met elsewhere.
@@ -194,7 +196,9 @@ class Recovery:
                 former.end_group()
                 left = [node for node in self.roster.nodes if node not in gone]
                 self.members = Members(self._spares.next(gone, _ANSWERS_S), former.node, left)
-        group = self.members.regroup(least=least, timeout_s=self._wait_s, unless=self._checked)
+        group = self.members.regroup(
+            least=least, timeout_s=self._wait_s, unless=self._checked, late_s=_LATE * self._wait_s
+        )
         if self.members is not former:  # a store that is gone takes long to time out
             threading.Thread(target=former.close, daemon=True).start()
         self._lost |= {node: why for node, why in group.left_out.items() if why}
