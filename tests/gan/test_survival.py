@@ -1,4 +1,4 @@
-"""Real processes of a run that are killed: the others train on, and who is started again joins them."""
+"""Faults of `dance train` commands. test_recovery.py has those at random moments."""
 
 from __future__ import annotations
 
@@ -107,7 +107,7 @@ def _saved_after(folder: Path, done: int) -> tuple[int, list[dict[str, Tensor]]]
                 return checkpoint.round_of(path), [checkpoint.load(path, node).tensors for node in range(3)]
 
 
-def test_killed_nodes_are_missed_and_come_back(tmp_path: Path) -> None:
+def test_a_run_resumes_without_its_hub_or_all_its_d_nodes(tmp_path: Path) -> None:
     """After the return of node 0, to the same bits as in a run that nobody disturbs."""
     folder = tmp_path / "run"
     with _train("--rounds", "100000", "--out", str(folder)) as process:
@@ -120,9 +120,10 @@ def test_killed_nodes_are_missed_and_come_back(tmp_path: Path) -> None:
         # The others may have saved the newest round of node 0, or have lost it before.
         assert checkpoint.round_of(common) <= begun <= checkpoint.round_of(newest)
         done, ours = _saved_after(folder, begun)
-        os.kill(_node_of(process.pid, 2), signal.SIGKILL)
-        _heard(process, r"node 2 is lost after round \d+: its process has ended")
-        _heard(process, r"node 2 joins after round \d+")
+        for pid in [_node_of(process.pid, node) for node in (1, 2)]:
+            os.kill(pid, signal.SIGKILL)
+        _heard(process, "all D-Nodes were lost")
+        _heard(process, r"resuming .* after round \d+, until")
         _stopped(process)
     settings = json.loads((folder / "config.json").read_text())
     settings |= {"simulate": True, "rounds": done, "out": str(tmp_path / "calm")}
@@ -132,17 +133,6 @@ def test_killed_nodes_are_missed_and_come_back(tmp_path: Path) -> None:
         theirs = checkpoint.load(calm, node).tensors
         assert ours[node].keys() == theirs.keys()
         assert all(torch.equal(ours[node][name], theirs[name]) for name in theirs)
-
-
-def test_a_run_without_d_nodes_goes_on_from_its_checkpoint(tmp_path: Path) -> None:
-    """None is left from which they could take a model."""
-    with _train("--rounds", "100000", "--out", str(tmp_path)) as process:
-        wait_for(lambda: checkpoint.latest(tmp_path) is not None, process)
-        for node in [_node_of(process.pid, node) for node in (1, 2)]:
-            os.kill(node, signal.SIGKILL)
-        _heard(process, "all D-Nodes were lost")
-        _heard(process, r"resuming .* after round \d+, until")
-        _stopped(process)
 
 
 def test_a_spoilt_model_is_replaced_by_that_of_a_peer(
