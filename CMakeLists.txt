@@ -27,7 +27,8 @@ add_library(
   csrc/cpu/sparse.cpp
   csrc/cpu/targets.cpp
   csrc/header/crc32c.cpp
-  csrc/header/header.cpp)
+  csrc/header/header.cpp
+  csrc/patches/arrays.cpp)
 target_include_directories(dance_core PUBLIC csrc .)  # the root, for "cuda/..."
 target_compile_options(dance_core PUBLIC $<$<COMPILE_LANGUAGE:CXX>:${DANCE_MATH_FLAGS} -Wall -Wextra>)
 set_target_properties(dance_core PROPERTIES POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden
@@ -41,7 +42,8 @@ pybind11_add_module(
   csrc/bindings/bind_calls.cpp
   csrc/bindings/bind_codec.cpp
   csrc/bindings/bind_header.cpp
-  csrc/bindings/bind_info.cpp)
+  csrc/bindings/bind_info.cpp
+  csrc/bindings/bind_patches.cpp)
 target_compile_definitions(_core PRIVATE DANCE_VERSION="${SKBUILD_PROJECT_VERSION}")
 set_target_properties(_core PROPERTIES CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
 target_link_options(_core PRIVATE -Wl,--exclude-libs,ALL $<$<CONFIG:Release>:-s>)

@@ -1,8 +1,19 @@
-# The CPU targets: csrc/cpu/*kernels.cpp compiled once for each. The only place with -m flags.
+# The CPU targets: csrc/*/*kernels.cpp compiled once for each. The only place with -m flags.
 
 # No contraction into fused multiply-add, for equal bits everywhere; -fno-trapping-math changes no value and lets gcc
 # vectorise selects.
 set(DANCE_MATH_FLAGS -ffp-contract=off -fno-trapping-math -fno-math-errno)
+
+function(dance_add_cpu_objects module name target flags)
+  list(TRANSFORM ARGN PREPEND ${PROJECT_SOURCE_DIR}/csrc/)
+  add_library(${name} OBJECT ${ARGN})
+  target_include_directories(${name} PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
+  target_compile_definitions(${name} PRIVATE DANCE_TARGET=${target})
+  # -O3 is what vectorises; no exceptions, so that no shared library code is pulled in per target.
+  target_compile_options(${name} PRIVATE -O3 ${DANCE_MATH_FLAGS} -fno-exceptions -fno-rtti ${flags})
+  set_target_properties(${name} PROPERTIES POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
+  target_sources(${module} PRIVATE $<TARGET_OBJECTS:${name}>)
+endfunction()
 
 function(dance_add_cpu_targets module)
   set(targets baseline)
@@ -10,6 +21,9 @@ function(dance_add_cpu_targets module)
     list(APPEND targets avx2 avx512)
     set(flags_avx2 -mavx2 -mf16c)
     set(flags_avx512 -mavx512f -mavx512bw -mavx512dq -mavx512vl -mf16c -mprefer-vector-width=512)
+    # What the lossless kernels need besides; csrc/patches/arrays.cpp asks the CPU for it.
+    set(bits_avx2 -mbmi -mbmi2 -mlzcnt -mpopcnt)
+    set(bits_avx512 ${bits_avx2} -mavx512vbmi -mavx512vbmi2 -mavx512vpopcntdq)
     target_compile_definitions(${module} PRIVATE DANCE_HAS_AVX2 DANCE_HAS_AVX512)
   elseif(CMAKE_SYSTEM_PROCESSOR MATCHES "aarch64|arm64")
     list(APPEND targets neon)
@@ -17,14 +31,9 @@ function(dance_add_cpu_targets module)
   endif()
   set(DANCE_CPU_TARGETS ${targets} PARENT_SCOPE)
   foreach(target IN LISTS targets)
-    add_library(dance_cpu_${target} OBJECT ${PROJECT_SOURCE_DIR}/csrc/cpu/kernels.cpp
-                                          ${PROJECT_SOURCE_DIR}/csrc/cpu/select_kernels.cpp)
-    target_include_directories(dance_cpu_${target} PRIVATE ${PROJECT_SOURCE_DIR}/csrc)
-    target_compile_definitions(dance_cpu_${target} PRIVATE DANCE_TARGET=${target})
-    # -O3 is what vectorises; no exceptions, so that no shared library code is pulled in per target.
-    target_compile_options(dance_cpu_${target} PRIVATE -O3 ${DANCE_MATH_FLAGS} -fno-exceptions -fno-rtti ${flags_${target}})
-    set_target_properties(dance_cpu_${target} PROPERTIES POSITION_INDEPENDENT_CODE ON CXX_VISIBILITY_PRESET hidden
-                                                         VISIBILITY_INLINES_HIDDEN ON)
-    target_sources(${module} PRIVATE $<TARGET_OBJECTS:dance_cpu_${target}>)
+    dance_add_cpu_objects(${module} dance_cpu_${target} ${target} "${flags_${target}}" cpu/kernels.cpp cpu/select_kernels.cpp)
+    if(NOT target STREQUAL neon)
+      dance_add_cpu_objects(${module} dance_patches_${target} ${target} "${flags_${target}};${bits_${target}}" patches/kernels.cpp)
+    endif()
   endforeach()
 endfunction()

@@ -30,5 +30,6 @@ void bind_calls(pybind11::module_& module);
 void bind_codec(pybind11::module_& module);
 void bind_header(pybind11::module_& module);
 void bind_info(pybind11::module_& module);
+void bind_patches(pybind11::module_& module);
 
 }  // namespace dance

@@ -7,6 +7,7 @@
 #include "base/error.h"
 #include "codecs/list.h"
 #include "header/crc32c.h"
+#include "patches/format.h"
 
 namespace dance {
 namespace {
@@ -29,6 +30,20 @@ Integer get(const uint8_t* data, std::size_t offset) {
 }
 
 [[noreturn]] void refuse(const std::string& what) { throw FrameError(what); }
+
+// The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no parameter.
+constexpr uint8_t kLosslessId = 32;
+
+void check_lossless(const Header& header, const uint8_t* data) {
+  for (std::size_t at = kBlock; at < kSeed; ++at) {
+    if (data[at] != 0) refuse("lossless: has no parameters, so byte " + std::to_string(at) + " of the header must be 0");
+  }
+  if (header.numel > kMaxNumel || header.payload_size < (header.numel + patches::kChunk - 1) / patches::kChunk ||
+      header.payload_size > patches::payload_bound(header.numel, dtype_nbytes(header.dtype))) {
+    refuse("lossless: " + std::to_string(header.numel) + " elements cannot have a payload of " +
+           std::to_string(header.payload_size) + " bytes");
+  }
+}
 
 }  // namespace
 
@@ -64,7 +79,7 @@ Header parse_header(const uint8_t* data, std::size_t size) {
            std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
-  if (!is_codec(header.codec.id)) refuse("codec " + std::to_string(header.codec.id) + " is unknown to this build");
+  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId) refuse("codec " + std::to_string(header.codec.id) + " is unknown to this build");
   if (data[kDtype] >= kNumDtypes) refuse("dtype " + std::to_string(data[kDtype]) + " is unknown");
   if (data[kFlags] != 0) refuse("flags " + std::to_string(data[kFlags]) + " are unknown to version 1");
   header.dtype = static_cast<Dtype>(data[kDtype]);
@@ -81,6 +96,10 @@ Header parse_header(const uint8_t* data, std::size_t size) {
   header.round = get<uint32_t>(data, kRound);
   header.sender = get<uint32_t>(data, kSender);
   header.payload_crc = get<uint32_t>(data, kPayloadCrc);
+  if (header.codec.id == kLosslessId) {
+    check_lossless(header, data);
+    return header;
+  }
   uint64_t implied = 0;
   try {
     implied = payload_nbytes(header.codec, header.dtype, header.numel);  // checks the parameters, too
@@ -98,7 +117,7 @@ void check_payload(const Header& header, const uint8_t* payload, std::size_t siz
     refuse("the header announces a payload of " + std::to_string(header.payload_size) + " bytes, got " +
            std::to_string(size));
   if (crc32c(payload, size) != header.payload_crc) refuse("the payload's checksum does not match its bytes");
-  check_received(header.codec, header.dtype, payload, size, header.numel);
+  if (header.codec.id != kLosslessId) check_received(header.codec, header.dtype, payload, size, header.numel);
 }
 
 }  // namespace dance

@@ -30,7 +30,8 @@ void write_header(const Header& header, uint8_t out[kHeaderSize]);
 // what you expect, or with a limit, before making room for the payload.
 Header parse_header(const uint8_t* data, std::size_t size);
 
-// Throws FrameError unless `payload`, aligned to 4 bytes, is what the header announced and encode could have made.
+// Throws FrameError unless `payload`, aligned to 4 bytes, is what the header announced and encode could have made. The
+// content of a lossless payload is left to patches::check.
 void check_payload(const Header& header, const uint8_t* payload, std::size_t size);
 
 }  // namespace dance

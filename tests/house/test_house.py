@@ -24,10 +24,11 @@ ROOMS = {
     "base": set(),
     "codecs": {"base"},
     "cpu": {"base", "codecs", "codec_api"},
-    "cuda": {"base", "codecs", "codec_api"},
+    "patches": {"base", "cpu"},
+    "cuda": {"base", "codecs", "codec_api", "patches"},
     "codec_api": {"base", "codecs", "cpu", "cuda"},
-    "header": {"base", "codecs", "codec_api"},
-    "bindings": {"base", "cpu", "cuda", "header", "codec_api"},
+    "header": {"base", "codecs", "codec_api", "patches"},
+    "bindings": {"base", "cpu", "cuda", "header", "codec_api", "patches"},
 }
 SOURCES = [path for top in ("csrc", "cuda") for path in sorted((ROOT / top).rglob("*")) if path.is_file()]
 
@@ -68,11 +69,12 @@ def test_includes_point_one_way(path: Path) -> None:
 
 def test_what_is_compiled_per_target_includes_no_containers_and_no_other_room() -> None:
     todo = {ROOT / "csrc" / "cpu" / name for name in ("kernels.cpp", "select_kernels.cpp")}
+    todo.add(ROOT / "csrc" / "patches" / "kernels.cpp")
     seen: set[Path] = set()
     while todo:
         path = todo.pop()
         seen.add(path)
-        assert room_of(path) in ("base", "codecs", "cpu"), path
+        assert room_of(path) in ("base", "codecs", "cpu", "patches"), path
         for bracket, name in includes(path):
             if bracket == '"':
                 todo |= {ROOT / "csrc" / name} - seen

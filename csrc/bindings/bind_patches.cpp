@@ -1,0 +1,79 @@
+// Binds the lossless coding of arrays. A job is (old, new, numel, start, width, exponent bits, payload, nbytes, base,
+// result), with addresses as integers.
+#include <pybind11/stl.h>
+
+#include <array>
+#include <vector>
+
+#include "bindings/bindings.h"
+#include "cpu/dispatch.h"
+#include "patches/arrays.h"
+
+namespace py = pybind11;
+
+namespace dance {
+namespace {
+
+using patches::Job;
+using Rows = std::vector<std::array<uint64_t, 10>>;
+using Results = std::vector<std::array<uint64_t, 4>>;  // nbytes, base, result, changed
+
+std::vector<Job> jobs_of(const Rows& rows) {
+  cpu::kernels();  // refuses a wrong DANCE_CPU
+  std::vector<Job> jobs;
+  jobs.reserve(rows.size());
+  for (const auto& [old, now, numel, start, width, exponent_bits, payload, nbytes, base, result] : rows) {
+    const patches::Layout layout = {static_cast<uint32_t>(width), static_cast<uint32_t>(exponent_bits)};
+    jobs.push_back({reinterpret_cast<const void*>(old), reinterpret_cast<void*>(now), numel, start, layout,
+                    reinterpret_cast<const uint8_t*>(payload), nbytes, base, result});
+  }
+  return jobs;
+}
+
+Results results_of(const std::vector<Job>& jobs) {
+  Results results;
+  results.reserve(jobs.size());
+  for (const Job& job : jobs) results.push_back({job.nbytes, job.base, job.result, job.changed});
+  return results;
+}
+
+Results digest(const Rows& rows) {
+  std::vector<Job> jobs = jobs_of(rows);
+  patches::digest(jobs);
+  return results_of(jobs);
+}
+
+Results encode(const Rows& rows, uintptr_t out, uint64_t capacity) {
+  std::vector<Job> jobs = jobs_of(rows);
+  patches::encode(jobs, reinterpret_cast<uint8_t*>(out), capacity);
+  return results_of(jobs);
+}
+
+std::optional<Results> decode(const Rows& rows) {
+  std::vector<Job> jobs = jobs_of(rows);
+  if (!patches::decode(jobs)) return std::nullopt;
+  return results_of(jobs);
+}
+
+bool check(const Rows& rows) {
+  std::vector<Job> jobs = jobs_of(rows);
+  return patches::check(jobs);
+}
+
+bool apply(const Rows& rows) {
+  std::vector<Job> jobs = jobs_of(rows);
+  return patches::apply(jobs);
+}
+
+}  // namespace
+
+void bind_patches(py::module_& module) {
+  const py::call_guard<py::gil_scoped_release> released;
+  module.def("lossless_digest", digest, py::arg("jobs"), released);
+  module.def("lossless_encode", encode, py::arg("jobs"), py::arg("out"), py::arg("capacity"), released);
+  module.def("lossless_decode", decode, py::arg("jobs"), released);
+  module.def("lossless_check", check, py::arg("jobs"), released);
+  module.def("lossless_apply", apply, py::arg("jobs"), released);
+}
+
+}  // namespace dance

@@ -1,0 +1,330 @@
+// Lossless coding of whole arrays on the CPU, by threads over chunks.
+#include "patches/arrays.h"
+
+#include <sys/mman.h>
+
+#include <algorithm>
+#include <atomic>
+#include <cstdlib>
+#include <cstring>
+#include <memory>
+#include <new>
+#include <string>
+
+#include "base/error.h"
+#include "cpu/parallel.h"
+
+namespace dance::patches {
+namespace {
+
+struct Task {
+  Job* job;
+  uint64_t first;  // element
+  Chunk chunk;
+  const uint8_t* bytes = nullptr;  // of the chunk in a payload, behind its frame
+
+  uint64_t offset() const { return first * chunk.layout.width; }
+  uint32_t nbytes() const { return chunk.n * chunk.layout.width; }
+  const Kernels& kernels() const { return active_kernels()[chunk.layout.width / 2]; }
+  const char* old() const { return job->old == nullptr ? nullptr : static_cast<const char*>(job->old) + offset(); }
+  char* now() const { return job->now == nullptr ? nullptr : static_cast<char*>(job->now) + offset(); }
+
+  // `data`, or a copy of it in `room` if the chunk does not end with a whole block.
+  const void* whole(const void* data, void* room) const {
+    return data == nullptr || chunk.n % kBlock == 0 ? data : copied(data, room);
+  }
+  void* copied(const void* data, void* room) const {
+    if (data != nullptr) std::memcpy(room, data, nbytes());
+    std::memset(static_cast<char*>(room) + nbytes(), 0, size_t{padded(chunk.n) - chunk.n} * chunk.layout.width);
+    return room;
+  }
+};
+
+std::vector<Task> tasks_of(std::vector<Job>& jobs) {
+  std::vector<Task> tasks;
+  for (Job& job : jobs) {
+    const auto [width, exponent_bits] = job.layout;
+    if ((width != 1 && width != 2 && width != 4) || exponent_bits > 8 || exponent_bits >= 8 * width ||
+        job.start % kChunk != 0 || (reinterpret_cast<uintptr_t>(job.old) | reinterpret_cast<uintptr_t>(job.now)) % width != 0) {
+      throw ArgumentError("lossless: expected aligned elements of 1, 2 or 4 bytes from the start of a chunk");
+    }
+    for (uint64_t first = 0; first < job.numel; first += kChunk) {
+      const auto n = static_cast<uint32_t>(std::min<uint64_t>(kChunk, job.numel - first));
+      tasks.push_back({&job, first, {job.layout, n, (job.start + first) / kBlock}});
+    }
+  }
+  return tasks;
+}
+
+// Finds the chunks in their payloads; false if the frames do not fill them exactly.
+bool locate(std::vector<Job>& jobs, std::vector<Task>& tasks) {
+  for (const Job& job : jobs) {
+    if (job.nbytes < (job.numel + kChunk - 1) / kChunk || job.nbytes > payload_bound(job.numel, job.layout.width)) return false;
+  }
+  tasks = tasks_of(jobs);
+  const uint8_t *at = nullptr, *end = nullptr;
+  for (Task& task : tasks) {
+    if (task.first == 0) {
+      if (at != end) return false;
+      at = task.job->payload;
+      end = at + task.job->nbytes;
+    }
+    uint32_t frame = 0, shift = 0;
+    do {
+      if (at == end || shift == 21) return false;
+      frame |= (*at & 127u) << shift;
+      shift += 7;
+    } while (*at++ >= 128);
+    task.chunk.mode = static_cast<Mode>(frame % 4);
+    task.chunk.nbytes = frame / 4;
+    task.bytes = at;
+    if (task.chunk.nbytes > end - at || (task.job->old == nullptr && task.chunk.mode != Mode::plain)) return false;
+    at += task.chunk.nbytes;
+  }
+  return at == end;
+}
+
+void add_up(std::vector<Job>& jobs, const std::vector<Task>& tasks) {
+  for (Job& job : jobs) job.base = job.result = job.changed = 0;
+  for (const Task& task : tasks) {
+    task.job->base += task.chunk.base;
+    task.job->result += task.chunk.result;
+    task.job->changed += task.chunk.changed;
+  }
+}
+
+// Calls body(part, index, last, scratch, ahead) for the tasks of each part in their order, until one returns false.
+// Throws std::bad_alloc once all threads have stopped.
+template <class Body>
+bool for_each(const std::vector<Task>& tasks, const Body& body) {
+  std::atomic<bool> failed{false}, exhausted{false};
+  const auto run = [&](uint32_t part, uint64_t first, uint64_t last) {
+    try {
+      thread_local std::unique_ptr<Scratch> scratch;
+      if (scratch == nullptr) scratch.reset(new Scratch);  // NOLINT(modernize-make-unique): that would touch every page
+      Ahead ahead;
+      for (uint64_t i = first; i < last && !failed.load(std::memory_order_relaxed); ++i) {
+        const Task& task = tasks[i];
+        const Job& job = *task.job;
+        ahead.at = task.first == 0 ? 0 : std::max<int64_t>(ahead.at - task.chunk.layout.width * int64_t{kChunk}, 0);
+        ahead.end = static_cast<int64_t>(std::min<uint64_t>(job.numel - task.first, 2 * kChunk) * job.layout.width);
+        ahead.first = job.old != nullptr ? task.old() : task.now();
+        ahead.second = job.now != nullptr ? task.now() : task.old();
+        if (ahead.first == nullptr) ahead.end = 0;
+        if (!body(part, i, last, *scratch, ahead)) failed = true;
+      }
+    } catch (const std::bad_alloc&) {
+      failed = exhausted = true;
+    }
+  };
+  constexpr uint64_t kChunksPerThread = 8;
+  if (cpu::num_threads_for(tasks.size(), kChunksPerThread) > 1) {
+    cpu::parallel_for(tasks.size(), kChunksPerThread, run);
+  } else {
+    run(0, 0, tasks.size());
+  }
+  if (exhausted) throw std::bad_alloc();
+  return !failed;
+}
+
+// Decodes into `data`, which holds the base and is padded.
+bool decode_chunk(Task& task, void* data, Scratch& scratch, Ahead& ahead) {
+  const uint8_t* bytes = task.bytes;
+  if (task.job->payload + task.job->nbytes - (bytes + task.chunk.nbytes) < kReadSlack) {
+    std::memcpy(scratch.bytes, bytes, task.chunk.nbytes);
+    std::memset(scratch.bytes + task.chunk.nbytes, 0, kReadSlack);
+    bytes = scratch.bytes;
+  }
+  if (!task.kernels().decode(task.chunk, bytes, task.job->old != nullptr, data, scratch, ahead)) return false;
+  const char* all = static_cast<const char*>(data);
+  return std::all_of(all + task.nbytes(), all + size_t{padded(task.chunk.n)} * task.chunk.layout.width,
+                     [](char byte) { return byte == 0; });
+}
+
+// What one part has changed in its chunks.
+class UndoLog {
+ public:
+  // Makes room for any chunk; the other methods do not throw.
+  void prepare() {
+    if (records_.size() == records_.capacity()) records_.reserve(2 * records_.size() + 64);
+    if (end_ - at_ >= 6 * int64_t{kChunk}) return;
+    const size_t nbytes = slabs_.empty() ? kHugePage / 4 : 2 * kHugePage;
+    slabs_.emplace_back(nullptr, std::free);
+    slabs_.back().reset(static_cast<char*>(std::aligned_alloc(std::min(nbytes, kHugePage), nbytes)));
+    if (slabs_.back() == nullptr) throw std::bad_alloc();
+    at_ = slabs_.back().get();
+    end_ = at_ + nbytes;
+#if defined(MADV_HUGEPAGE)
+    if (nbytes >= kHugePage) madvise(at_, nbytes, MADV_HUGEPAGE);  // small pages would cost a tenth of the time
+#endif
+  }
+
+  void keep_chunk(const Task& task) {
+    records_.push_back({&task, at_, true});
+    append(task.now(), task.nbytes());
+  }
+
+  void keep_steps(const Task& task, const Scratch& scratch) {
+    records_.push_back({&task, at_, false});
+    append(scratch.places, size_t{2} * task.chunk.changed);
+    append(scratch.steps, size_t{task.chunk.layout.width} * task.chunk.changed);
+  }
+
+  void roll_back() const {
+    for (const auto& [task, kept, whole] : records_) {
+      if (whole) std::memcpy(task->now(), kept, task->nbytes());
+      const size_t width = task->chunk.layout.width, count = whole ? 0 : task->chunk.changed;
+      for (size_t i = 0; i < count; ++i) {
+        uint32_t place = 0, step = 0, element = 0;
+        std::memcpy(&place, kept + 2 * i, 2);
+        std::memcpy(&step, kept + 2 * count + width * i, width);
+        std::memcpy(&element, task->now() + width * place, width);
+        element -= step;
+        std::memcpy(task->now() + width * place, &element, width);
+      }
+    }
+  }
+
+ private:
+  struct Record {
+    const Task* task;
+    const char* kept;
+    bool whole;
+  };
+  static constexpr size_t kHugePage = size_t{2} << 20;
+
+  void append(const void* data, size_t nbytes) {
+    std::memcpy(at_, data, nbytes);
+    at_ += nbytes;
+  }
+
+  std::vector<std::unique_ptr<char, void (*)(void*)>> slabs_;
+  std::vector<Record> records_;
+  char *at_ = nullptr, *end_ = nullptr;
+};
+
+}  // namespace
+
+std::vector<const Kernels*> supported_kernels() {
+  std::vector<const Kernels*> all = {patch_kernels_baseline()};
+#if defined(__x86_64__)
+  if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("bmi") || !__builtin_cpu_supports("bmi2")) return all;
+  all.push_back(patch_kernels_avx2());
+  if (__builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl") &&
+      __builtin_cpu_supports("avx512vbmi") && __builtin_cpu_supports("avx512vbmi2") &&
+      __builtin_cpu_supports("avx512vpopcntdq")) {
+    all.push_back(patch_kernels_avx512());
+  }
+#endif
+  return all;
+}
+
+const Kernels*& active_kernels() {
+  static const Kernels* active = [] {
+    const char* forced = std::getenv("DANCE_CPU");
+    const std::string name = forced == nullptr ? "" : forced;
+    const std::vector<const Kernels*> all = supported_kernels();
+    return all[std::min<size_t>(name == "baseline" ? 0 : name == "avx2" ? 1 : 2, all.size() - 1)];
+  }();
+  return active;
+}
+
+void digest(std::vector<Job>& jobs) {
+  std::vector<Task> tasks = tasks_of(jobs);
+  for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+    Task& task = tasks[i];
+    task.chunk.result = task.kernels().digest(task.chunk, task.whole(task.now(), scratch.now), ahead);
+    return true;
+  });
+  add_up(jobs, tasks);
+}
+
+void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
+  std::vector<Task> tasks = tasks_of(jobs);
+  // A part writes from where its first chunk would lie if all before it took their most bytes.
+  std::vector<uint64_t> bounds = {0};
+  for (const Task& task : tasks) bounds.push_back(bounds.back() + task.nbytes() + kChunkOverhead);
+  if (bounds.back() > capacity) throw ArgumentError("lossless: the payloads need " + std::to_string(bounds.back()) + " bytes");
+  struct alignas(64) Part {
+    uint8_t *begin = nullptr, *end = nullptr;
+  };
+  std::vector<Part> parts(cpu::kMaxParts);
+  for_each(tasks, [&](uint32_t number, uint64_t i, uint64_t last, Scratch& scratch, Ahead& ahead) {
+    Task& task = tasks[i];
+    Part& part = parts[number];
+    if (part.begin == nullptr) part.begin = part.end = out + bounds[i];
+    uint8_t* room = out + bounds[last] - part.end >= 3 + kEncodeRoom ? part.end + 3 : scratch.bytes;
+    task.kernels().encode(task.chunk, task.whole(task.old(), scratch.old), task.whole(task.now(), scratch.now), room,
+                          scratch, ahead);
+    write_frame(part.end, task.chunk.nbytes, task.chunk.mode);
+    part.end += frame_nbytes(task.chunk.nbytes);
+    if (room != part.end) std::memmove(part.end, room, task.chunk.nbytes);
+    part.end += task.chunk.nbytes;
+    return true;
+  });
+  for (const Part& part : parts) {
+    if (part.begin != nullptr && part.begin != out) std::memmove(out, part.begin, part.end - part.begin);
+    out += part.end - part.begin;
+  }
+  for (Job& job : jobs) job.nbytes = 0;
+  for (const Task& task : tasks) task.job->nbytes += frame_nbytes(task.chunk.nbytes) + task.chunk.nbytes;
+  add_up(jobs, tasks);
+}
+
+bool decode(std::vector<Job>& jobs) {
+  std::vector<Task> tasks;
+  const bool valid = locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+    Task& task = tasks[i];
+    if (task.now() != nullptr && task.chunk.n % kBlock == 0) {
+      if (task.old() != nullptr && task.old() != task.now()) std::memcpy(task.now(), task.old(), task.nbytes());
+      return decode_chunk(task, task.now(), scratch, ahead);
+    }
+    if (!decode_chunk(task, task.copied(task.old(), scratch.now), scratch, ahead)) return false;
+    if (task.now() != nullptr) std::memcpy(task.now(), scratch.now, task.nbytes());
+    return true;
+  });
+  add_up(jobs, tasks);
+  return valid;
+}
+
+bool check(std::vector<Job>& jobs) {
+  std::vector<Task> tasks;
+  return locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+    return tasks[i].kernels().check(tasks[i].chunk, tasks[i].bytes, scratch, ahead);
+  });
+}
+
+bool apply(std::vector<Job>& jobs) {
+  const std::vector<Job> expected = jobs;
+  for (Job& job : jobs) job.old = job.now;
+  std::vector<Task> tasks;
+  if (!locate(jobs, tasks)) return false;
+  struct Logs {
+    std::vector<UndoLog> of{cpu::kMaxParts};
+    ~Logs() {
+      for (const UndoLog& log : of) log.roll_back();
+    }
+  } logs;
+  bool valid = for_each(tasks, [&](uint32_t part, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+    Task& task = tasks[i];
+    UndoLog& log = logs.of[part];
+    if (task.chunk.nbytes != 0) log.prepare();
+    const bool whole = task.chunk.n % kBlock == 0, sparse = task.chunk.mode < Mode::dense;
+    if (task.chunk.nbytes != 0 && !(whole && sparse)) log.keep_chunk(task);
+    const bool decoded = decode_chunk(task, whole ? task.now() : task.copied(task.now(), scratch.now), scratch, ahead);
+    if (task.chunk.nbytes != 0 && !whole) std::memcpy(task.now(), scratch.now, task.nbytes());
+    if (task.chunk.nbytes != 0 && whole && sparse) log.keep_steps(task, scratch);
+    return decoded;
+  });
+  add_up(jobs, tasks);
+  uint64_t base = 0, result = 0;
+  for (size_t i = 0; i < jobs.size(); ++i) {
+    base += jobs[i].base - expected[i].base;
+    result += jobs[i].result - expected[i].result;
+    if (i + 1 == jobs.size() || jobs[i + 1].start == 0) valid &= base == 0 && result == 0;
+  }
+  if (valid) logs.of.clear();
+  return valid;
+}
+
+}  // namespace dance::patches

@@ -1,0 +1,43 @@
+// Lossless coding of whole arrays on the CPU, by threads over chunks: what the bindings call.
+#pragma once
+
+#include <cstdint>
+#include <vector>
+
+#include "patches/kernels.h"
+
+namespace dance::patches {
+
+// One array, or a part of one that begins at element `start`, a multiple of kChunk. Addresses are aligned to elements.
+struct Job {
+  const void* old = nullptr;  // null: there is no base
+  void* now = nullptr;
+  uint64_t numel = 0, start = 0;
+  Layout layout = {1, 0};
+  const uint8_t* payload = nullptr;
+  uint64_t nbytes = 0;
+  uint64_t base = 0, result = 0, changed = 0;
+};
+
+// Sets `result` to the digest of `now`.
+void digest(std::vector<Job>& jobs);
+
+// Writes the payloads one after the other, and sets nbytes, the digests and changed. `out` has room for their bounds.
+void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity);
+
+// Decodes untrusted payloads into `now`, which may be `old`, or null to write nothing; sets the digests. Returns false
+// if a payload is invalid or does not fit its base; `now` is then undefined.
+bool decode(std::vector<Job>& jobs);
+
+// Whether payloads without a base are valid; much faster than decoding them.
+bool check(std::vector<Job>& jobs);
+
+// Decodes into `now`, which is the base, and compares the digests with those of the jobs, each summed over the parts of an array. If it returns false or throws,
+// all arrays are as before; for that it keeps 2 + width bytes for each change, and a copy of chunks that are not sparse.
+bool apply(std::vector<Job>& jobs);
+
+// The kernels that the functions above use: the widest that this CPU runs and DANCE_CPU allows. Tests replace them.
+const Kernels*& active_kernels();
+std::vector<const Kernels*> supported_kernels();
+
+}  // namespace dance::patches
