@@ -31,12 +31,14 @@ Integer get(const uint8_t* data, std::size_t offset) {
 
 [[noreturn]] void refuse(const std::string& what) { throw FrameError(what); }
 
-// The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no parameter.
-constexpr uint8_t kLosslessId = 32;
+// The codec `lossless` is not in codecs/list.h: no kernel of that list reads it, and its size follows from no
+// parameter.
+constexpr uint8_t kLosslessId = 17;
 
 void check_lossless(const Header& header, const uint8_t* data) {
   for (std::size_t at = kBlock; at < kSeed; ++at) {
-    if (data[at] != 0) refuse("lossless: has no parameters, so byte " + std::to_string(at) + " of the header must be 0");
+    if (data[at] != 0)
+      refuse("lossless: has no parameters, so byte " + std::to_string(at) + " of the header must be 0");
   }
   if (header.numel > kMaxNumel || header.payload_size < (header.numel + patches::kChunk - 1) / patches::kChunk ||
       header.payload_size > patches::payload_bound(header.numel, dtype_nbytes(header.dtype))) {
@@ -79,7 +81,8 @@ Header parse_header(const uint8_t* data, std::size_t size) {
            std::to_string(kHeaderVersion));
   Header header;
   header.codec.id = data[kCodec];
-  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId) refuse("codec " + std::to_string(header.codec.id) + " is unknown to this build");
+  if (!is_codec(header.codec.id) && header.codec.id != kLosslessId)
+    refuse("codec " + std::to_string(header.codec.id) + " is unknown to this build");
   if (data[kDtype] >= kNumDtypes) refuse("dtype " + std::to_string(data[kDtype]) + " is unknown");
   if (data[kFlags] != 0) refuse("flags " + std::to_string(data[kFlags]) + " are unknown to version 1");
   header.dtype = static_cast<Dtype>(data[kDtype]);

@@ -45,7 +45,8 @@ std::vector<Task> tasks_of(std::vector<Job>& jobs) {
   for (Job& job : jobs) {
     const auto [width, exponent_bits] = job.layout;
     if ((width != 1 && width != 2 && width != 4) || exponent_bits > 8 || exponent_bits >= 8 * width ||
-        job.start % kChunk != 0 || (reinterpret_cast<uintptr_t>(job.old) | reinterpret_cast<uintptr_t>(job.now)) % width != 0) {
+        job.start % kChunk != 0 ||
+        (reinterpret_cast<uintptr_t>(job.old) | reinterpret_cast<uintptr_t>(job.now)) % width != 0) {
       throw ArgumentError("lossless: expected aligned elements of 1, 2 or 4 bytes from the start of a chunk");
     }
     for (uint64_t first = 0; first < job.numel; first += kChunk) {
@@ -59,7 +60,8 @@ std::vector<Task> tasks_of(std::vector<Job>& jobs) {
 // Finds the chunks in their payloads; false if the frames do not fill them exactly.
 bool locate(std::vector<Job>& jobs, std::vector<Task>& tasks) {
   for (const Job& job : jobs) {
-    if (job.nbytes < (job.numel + kChunk - 1) / kChunk || job.nbytes > payload_bound(job.numel, job.layout.width)) return false;
+    if (job.nbytes < (job.numel + kChunk - 1) / kChunk || job.nbytes > payload_bound(job.numel, job.layout.width))
+      return false;
   }
   tasks = tasks_of(jobs);
   const uint8_t *at = nullptr, *end = nullptr;
@@ -119,7 +121,8 @@ bool for_each(const std::vector<Task>& tasks, const Body& body) {
   };
   constexpr uint64_t kChunksPerThread = 8;
   if (cpu::num_threads_for(tasks.size(), kChunksPerThread) > 1) {
-    cpu::parallel_for(tasks.size(), kChunksPerThread, run);
+    cpu::parallel_for(tasks.size(), kChunksPerThread,
+                      [&](uint32_t part, uint64_t first, uint64_t last) { run(part, first, last); });
   } else {
     run(0, 0, tasks.size());
   }
@@ -244,7 +247,8 @@ void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
   // A part writes from where its first chunk would lie if all before it took their most bytes.
   std::vector<uint64_t> bounds = {0};
   for (const Task& task : tasks) bounds.push_back(bounds.back() + task.nbytes() + kChunkOverhead);
-  if (bounds.back() > capacity) throw ArgumentError("lossless: the payloads need " + std::to_string(bounds.back()) + " bytes");
+  if (bounds.back() > capacity)
+    throw ArgumentError("lossless: the payloads need " + std::to_string(bounds.back()) + " bytes");
   struct alignas(64) Part {
     uint8_t *begin = nullptr, *end = nullptr;
   };
@@ -273,16 +277,17 @@ void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
 
 bool decode(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
-  const bool valid = locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
-    Task& task = tasks[i];
-    if (task.now() != nullptr && task.chunk.n % kBlock == 0) {
-      if (task.old() != nullptr && task.old() != task.now()) std::memcpy(task.now(), task.old(), task.nbytes());
-      return decode_chunk(task, task.now(), scratch, ahead);
-    }
-    if (!decode_chunk(task, task.copied(task.old(), scratch.now), scratch, ahead)) return false;
-    if (task.now() != nullptr) std::memcpy(task.now(), scratch.now, task.nbytes());
-    return true;
-  });
+  const bool valid =
+      locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+        Task& task = tasks[i];
+        if (task.now() != nullptr && task.chunk.n % kBlock == 0) {
+          if (task.old() != nullptr && task.old() != task.now()) std::memcpy(task.now(), task.old(), task.nbytes());
+          return decode_chunk(task, task.now(), scratch, ahead);
+        }
+        if (!decode_chunk(task, task.copied(task.old(), scratch.now), scratch, ahead)) return false;
+        if (task.now() != nullptr) std::memcpy(task.now(), scratch.now, task.nbytes());
+        return true;
+      });
   add_up(jobs, tasks);
   return valid;
 }
@@ -290,8 +295,8 @@ bool decode(std::vector<Job>& jobs) {
 bool check(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
   return locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
-    return tasks[i].kernels().check(tasks[i].chunk, tasks[i].bytes, scratch, ahead);
-  });
+           return tasks[i].kernels().check(tasks[i].chunk, tasks[i].bytes, scratch, ahead);
+         });
 }
 
 bool apply(std::vector<Job>& jobs) {

@@ -229,7 +229,8 @@ DANCE_HD void write_weights(BitWriter& writer, const uint32_t* weights) {
   while (first < last && weights[first] == 0) ++first;
   writer.number(last - first, 3);
   if (last != 0) writer.number(first, 0);
-  for (uint32_t s = first, before = 8; s < last; before = weights[s++]) writer.number(weights[s], bit_length(before / 2));
+  for (uint32_t s = first, before = 8; s < last; before = weights[s++])
+    writer.number(weights[s], bit_length(before / 2));
 }
 
 // Fails for symbols from `limit` on.

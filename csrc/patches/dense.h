@@ -11,7 +11,9 @@ namespace {
 constexpr uint32_t kVectors = kLanes / kWords;
 using Reals = Vector<float>;
 
-DANCE_HD Words at_most(Words words, uint32_t limit) { return (Ints)words < static_cast<int32_t>(limit) ? words : Words{} + limit; }
+DANCE_HD Words at_most(Words words, uint32_t limit) {
+  return (Ints)words < static_cast<int32_t>(limit) ? words : Words{} + limit;
+}
 DANCE_HD Words less_by(Words words, uint32_t amount) { return words - at_most(words, amount); }
 DANCE_HD Words low_bits(Words words, Words count) { return words & (((Words{} + 1) << count) - 1); }
 
@@ -94,7 +96,8 @@ uint32_t encode_dense(const Chunk& chunk, const T* old, const T* now, uint32_t t
       const Reals inverse = 0.9999997f / __builtin_convertvector((Ints)frequencies, Reals);
       emit(states[v], frequencies << (31 - kScaleBits), at);
       // The quotient is below 2^21, and the factor keeps its estimate from being too large: it is at most 2 too small.
-      Words quotients = (Words) __builtin_convertvector(__builtin_convertvector((Ints)states[v], Reals) * inverse, Ints);
+      Words quotients =
+          (Words) __builtin_convertvector(__builtin_convertvector((Ints)states[v], Reals) * inverse, Ints);
       const Ints rest = (Ints)(states[v] - quotients * frequencies);
       quotients -= (Words)(rest >= (Ints)frequencies) + (Words)(rest >= (Ints)(2 * frequencies));
       states[v] += (entries[v] >> 16) + quotients * (kScale - frequencies);
@@ -140,7 +143,8 @@ bool decode_dense(const Chunk& chunk, const uint8_t* bytes, uint32_t top, T* dat
     }
     for (uint32_t part = 0; part < (sizeof(T) == 4 ? 2 : 1); ++part) {
       for (uint32_t v = kVectors; v-- > 0;) {
-        const Words all = extra_bits(symbols[v]), count = part == 1 ? less_by(all, kStateBits) : at_most(all, kStateBits);
+        const Words all = extra_bits(symbols[v]),
+                    count = part == 1 ? less_by(all, kStateBits) : at_most(all, kStateBits);
         bits[v] |= low_bits(states[v], count) << part * kStateBits;
         states[v] >>= count;
         refill(states[v], at, begin);

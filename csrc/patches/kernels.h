@@ -45,8 +45,8 @@ struct alignas(64) Scratch {
   uint8_t bytes[kEncodeRoom];
 };
 
-// A chunk of n elements, which begins with block `block` of its array. Memory has room for padded(n) elements, and zeros
-// behind the n-th.
+// A chunk of n elements, which begins with block `block` of its array. Memory has room for padded(n) elements, and
+// zeros behind the n-th.
 struct Chunk {
   Layout layout;
   uint32_t n;

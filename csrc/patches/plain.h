@@ -65,7 +65,8 @@ const uint8_t* decode_plane(const uint8_t*& at, const uint8_t* end, uint32_t n, 
   if (kind == kConstant) return static_cast<uint8_t*>(std::memset(out, *begin, n));
   const uint8_t* bits = begin + 3;
   uint32_t count = 0;
-  for (uint32_t i = 0; i < stride; i += 8) count += count_ones(load<uint64_t>(bits + i) & load<uint64_t>(bits + stride + i));
+  for (uint32_t i = 0; i < stride; i += 8)
+    count += count_ones(load<uint64_t>(bits + i) & load<uint64_t>(bits + stride + i));
   if (count > n) return nullptr;
   uint8_t* room = out == nullptr ? nullptr : scratch.plain.escapes[level];
   const uint8_t* escapes = decode_plane(at, end, count, 0, level + 1, room, scratch, shared);
@@ -128,7 +129,8 @@ bool decode_plain(const Chunk& chunk, const uint8_t* bytes, T* data, Scratch& sc
   const uint8_t *planes[sizeof(T)], *end = bytes + chunk.nbytes;
   for (uint32_t p = 0; p < sizeof(T); ++p) {
     const uint32_t low = p + 1 == sizeof(T) ? chunk.layout.low_bits() : 0;
-    planes[p] = decode_plane(bytes, end, chunk.n, low, 0, data == nullptr ? nullptr : scratch.plain.planes[p], scratch, ahead);
+    planes[p] =
+        decode_plane(bytes, end, chunk.n, low, 0, data == nullptr ? nullptr : scratch.plain.planes[p], scratch, ahead);
     if (planes[p] == nullptr) return false;
   }
   if (data != nullptr) (chunk.layout.exponent_bits != 0 ? join<T, true> : join<T, false>)(planes, chunk.n, data, ahead);

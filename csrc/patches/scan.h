@@ -51,7 +51,7 @@ uint64_t scan(Chunk& chunk, const T* old, const T* now, uint32_t top, Scratch* s
   Ahead ahead = shared;
   const uint32_t shift = chunk.layout.shift(), n = padded(chunk.n);
   const T mask = static_cast<T>(chunk.layout.mask());
-  const Bytes tops = Bytes{} + static_cast<uint8_t>(top), last = Bytes{} + (kClasses - 1);
+  const Bytes tops = Bytes{} + static_cast<uint8_t>(top), last = Bytes{} + uint8_t{kClasses - 1};
   uint64_t base = 0, result = 0;
   uint32_t changed = 0;
   for (uint32_t start = 0; start < n; start += kBlock) {

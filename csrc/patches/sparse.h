@@ -50,7 +50,8 @@ uint32_t encode_sparse(const Chunk& chunk, const T* old, const T* now, uint32_t 
     const uint32_t place = scratch.places[i];
     const T before = old[place];
     // In the high bits, so that its sign is that of an int32.
-    *ends[classes[layout.exponent(before)]]++ = {place, static_cast<uint32_t>(now[place] - before) << (32 - 8 * sizeof(T))};
+    *ends[classes[layout.exponent(before)]]++ = {place, static_cast<uint32_t>(now[place] - before)
+                                                            << (32 - 8 * sizeof(T))};
   }
   ahead = own;
   BitWriter writer(out);

@@ -101,7 +101,9 @@ DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
   if constexpr (sizeof(T) == 4) return (Bytes)even(even(vectors[0], vectors[1]), even(vectors[2], vectors[3]));
 }
 
-DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) { return (Bytes)_mm512_mask_blend_epi8(mask, (__m512i)b, (__m512i)a); }
+DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
+  return (Bytes)_mm512_mask_blend_epi8(mask, (__m512i)b, (__m512i)a);
+}
 
 // In registers: Zen 4 takes over a hundred cycles to compress into memory.
 DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
@@ -210,7 +212,8 @@ DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
   const __m128i low = _mm256_castsi256_si128((__m256i)bytes), high = _mm256_extracti128_si256((__m256i)bytes, 1);
   const __m128i parts[4] = {low, _mm_srli_si128(low, 8), high, _mm_srli_si128(high, 8)};
   for (const __m128i& part : parts) {
-    _mm_storel_epi64(reinterpret_cast<__m128i*>(out), _mm_shuffle_epi8(part, load_eight(kShuffles.compress + (mask & 255))));
+    _mm_storel_epi64(reinterpret_cast<__m128i*>(out),
+                     _mm_shuffle_epi8(part, load_eight(kShuffles.compress + (mask & 255))));
     out += count_ones(mask & 255);
     mask >>= 8;
   }
@@ -252,7 +255,8 @@ DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
   const uint32_t mask = _mm256_movemask_ps((__m256)small);
   const long nbytes = 2 * count_ones(mask);
   at = at - begin < nbytes ? begin : at - nbytes;
-  states = small ? states << 16 | shuffled(widen(reinterpret_cast<const uint16_t*>(at)), kShuffles.expand[mask]) : states;
+  states =
+      small ? states << 16 | shuffled(widen(reinterpret_cast<const uint16_t*>(at)), kShuffles.expand[mask]) : states;
 }
 
 DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {

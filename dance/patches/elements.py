@@ -127,7 +127,7 @@ class View:
         return bool(self.address) or all(s or n < 2 for s, n in zip(self._strides(), self.shape, strict=True))
 
     def place(self) -> tuple[str, int, int, tuple[int, ...]]:
-        """Returns the device, the first address and the one behind the last, and strides unless it is plain."""
+        """Returns the device, the range of addresses, and the strides unless it has an ``address``."""
         if self.address:
             return "cpu", self.address, self.address + self.nbytes, ()
         x, strides = self.tensor, self._strides()
@@ -148,7 +148,9 @@ def digests(views: Sequence[View]) -> list[int]:
     _native.sync_threads_with_torch()
 
     def of(some: Sequence[View]) -> list[int]:
-        jobs = [(0, v.address, v.nbytes // DTYPES[v.dtype][0], 0, *DTYPES[v.dtype][:2], 0, 0, 0, 0) for v in some]
+        jobs = [
+            (0, v.address, v.nbytes // DTYPES[v.dtype][0], 0, *DTYPES[v.dtype][:2], 0, 0, 0, 0) for v in some
+        ]
         return [found[2] for found in _native.lossless_digest(jobs)]
 
     plain = iter(of([view for view in views if view.address]))
@@ -158,9 +160,15 @@ def digests(views: Sequence[View]) -> list[int]:
 def _name_of(name: str, dtype: Any) -> str:
     text = str(dtype).removeprefix("torch.")
     if isinstance(dtype, np.dtype) and dtype.isnative and dtype.names and len(dtype.names) == 1:
-        text = dtype.names[0] if dtype.names[0] in DTYPES and itemsize(dtype.names[0]) == dtype.itemsize else text
+        text = (
+            dtype.names[0]
+            if dtype.names[0] in DTYPES and itemsize(dtype.names[0]) == dtype.itemsize
+            else text
+        )
     if text not in DTYPES:
-        raise ValueError(f"patches: {name} has dtype {text}; convert or view it as one of {', '.join(DTYPES)}")
+        raise ValueError(
+            f"patches: {name} has dtype {text}; convert or view it as one of {', '.join(DTYPES)}"
+        )
     _NAMES[dtype] = text
     return text
 

@@ -161,7 +161,7 @@ class Patch:
 
     @classmethod
     def from_file(cls, file: IO[bytes]) -> Patch:
-        """Does `from_bytes` for a seekable file, which must stay open: pieces are read and checked on demand."""
+        """Does `from_bytes` for a seekable file, which must stay open: pieces are read on demand."""
         return _parse(file, file.seek(0, 2))
 
     def pieces(self, name: str, old: Iterable[Any] | None = None) -> Iterator[Any]:
@@ -194,8 +194,8 @@ class Patch:
             old: The base, which is not changed.
 
         Yields:
-            For each changed or added tensor, the increasing int64 indices into the flattened tensor and the new
-            values, on the CPU and in the library of ``old``. Those of another shape or dtype come whole.
+            For each changed or added tensor, the increasing int64 indices into the flattened tensor and the
+            new values, on the CPU and in the library of ``old``. Those of another shape or dtype come whole.
 
         Raises:
             PatchError: The patch is damaged or the base is wrong; nothing has been yielded.
@@ -329,7 +329,9 @@ def verify(name: str, entry: Entry, found: Sequence[Sequence[int]]) -> None:
     """Compares the digests of all decoded pieces with those of the entry."""
     base, result = (sum(each[k] for each in found) & _MASK for k in (1, 2))
     if entry.old is not None and entry.relative and base != entry.old.digest:
-        raise WrongBaseError(f"the patch is for another {name}; apply it to the tensors that it was made from")
+        raise WrongBaseError(
+            f"the patch is for another {name}; apply it to the tensors that it was made from"
+        )
     if entry.new is not None and result != entry.new.digest:
         raise _damaged(f"{name} does not come out as it says")
 

@@ -30,7 +30,9 @@ from dance.patches.patch import (
 )
 
 _BATCH_NBYTES = 1 << 28  # of tensors that one call of the core encodes; this bounds copies from a GPU
-_UNDO_SHARE = 16  # the log that takes a failed `apply` back may have about this fraction of the tensors' bytes
+_UNDO_SHARE = (
+    16  # the log that takes a failed `apply` back may have about this fraction of the tensors' bytes
+)
 _MASK = (1 << 64) - 1
 
 
@@ -53,7 +55,9 @@ def digest(tensors: Mapping[str, Any]) -> str:
     return digest_of(_infos(_views(tensors)))
 
 
-def diff(old: Mapping[str, Any], new: Mapping[str, Any], *, metadata: Mapping[str, str] | None = None) -> Patch:
+def diff(
+    old: Mapping[str, Any], new: Mapping[str, Any], *, metadata: Mapping[str, str] | None = None
+) -> Patch:
     """Makes the patch that turns ``old`` into ``new``, bit for bit.
 
     Args:
@@ -123,8 +127,8 @@ def apply(
 ) -> None:
     """Applies a patch in place: completely or, if it raises, not at all.
 
-    Nothing else may use the tensors meanwhile. A tensor that is added, or that changes its shape or dtype or is
-    no longer tied, is a new one in the mapping; a module whose ``state_dict()`` that is does not get it.
+    Nothing else may use the tensors meanwhile. A tensor that is added, changes its shape or dtype, or is no
+    longer tied becomes a new one in the mapping, but not in the module that a ``state_dict()`` is from.
 
     Args:
         tensors: The base of the patch. A full version takes any mapping, overwrites the tensors that fit and
@@ -183,7 +187,13 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
             raise ValueError(f"apply: {name} is read-only or expanded; pass a copy")
         elif name in overlapping:
             staged[name] = _decode(name, entry, view, View.like(*new[:2], view.is_torch))
-        elif view.address and entry.relative and old and 0 < (cost := changed * (2 + DTYPES[new.dtype][0])) <= budget and payloads:
+        elif (
+            view.address
+            and entry.relative
+            and old
+            and 0 < (cost := changed * (2 + DTYPES[new.dtype][0])) <= budget
+            and payloads
+        ):
             budget -= cost
             held.append(data := [payload.read() for payload in payloads])
             ends = [at(data[0], old.digest, new.digest), *map(at, data[1:])]
@@ -266,7 +276,9 @@ def _jobs(view: View, old: int, new: int, ends: Sequence[Sequence[int]] = ()) ->
 
 def _views(tensors: Mapping[str, Any], among: Mapping[str, Any] | None = None) -> dict[str, View]:
     if not isinstance(tensors, Mapping):
-        raise ValueError(f"patches: expected a mapping such as model.state_dict(), got {type(tensors).__name__}")
+        raise ValueError(
+            f"patches: expected a mapping such as model.state_dict(), got {type(tensors).__name__}"
+        )
     return {name: View(name, x) for name, x in tensors.items() if among is None or name in among}
 
 
@@ -286,7 +298,7 @@ def _wants_torch(like: str | None, views: Mapping[str, View], patch: Patch) -> b
 
 
 def _sharing(views: Mapping[str, View], entries: Mapping[str, Entry]) -> tuple[set[str], list[str]]:
-    """Returns the names that another one stands for, being tied to it, and those that share memory otherwise."""
+    """Returns the names that are tied to another one, and those that share memory in other ways."""
     groups: list[list[tuple[Any, str]]] = []
     reach = ("", 0)
     for place, name in sorted((view.place(), name) for name, view in views.items() if view.numel):
@@ -318,7 +330,9 @@ def _check_base(patch: Patch, views: Mapping[str, View], strict: bool) -> None:
         return
     found = _infos(views)
     expected = {name: entry.old for name, entry in patch.entries.items() if entry.old is not None}
-    wrong = [name for name in {**expected, **(found if strict else {})} if expected.get(name) != found.get(name)]
+    wrong = [
+        name for name in {**expected, **(found if strict else {})} if expected.get(name) != found.get(name)
+    ]
     if not wrong:
         return
     if digest_of(found) == patch.result:
