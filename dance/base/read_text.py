@@ -96,8 +96,8 @@ def read_text(path: str | Path, largest: int = _LARGEST_DOCUMENT) -> str:
         if not line.isascii() and (odd := re.search(r"\S*[\udc80-\udcff]\S*", line)) is not None:
             there = odd[0].encode("utf-8", "surrogateescape")
             raise ValueError(
-                f"{path}, line {number}: {str(there)[1:]} is no UTF-8 (perhaps {there.decode('latin-1')!r}); "
-                "save the file as UTF-8"
+                f"{path}, line {number}: {str(there)[1:]} is not UTF-8 "
+                f"(perhaps {there.decode('latin-1')!r}); save the file as UTF-8"
             )
     return "\n".join(lines)
 
@@ -151,7 +151,7 @@ def _coding(path: str | Path, head: bytes) -> str:
         return "utf-16-le"
     if head[0::2].count(0) > 0.7 * pairs and 0 not in head[1::2]:
         return "utf-16-be"
-    raise ValueError(f"{path}: cannot be read (it is no text file: it has zero bytes)")
+    raise ValueError(f"{path}: cannot be read (it is not a text file: it has zero bytes)")
 
 
 def _too_large(path: str | Path, largest: int) -> str:
@@ -174,4 +174,4 @@ def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 def _no_number(word: str) -> float:
-    raise ValueError(f"{word} is no number in JSON")
+    raise ValueError(f"{word} is not a number in JSON")

@@ -148,7 +148,6 @@ def trace_of(mbps: float, deviation: float, seed: int) -> Trace:
 
 
 def _call_s(config: CalibrateConfig, codec: Codec, numel: int, speed: Speed, trace: Trace) -> float:
-    """Returns the mean seconds of a call over ``trace``."""
     parts = plan(config.collective, codec, numel, config.world)
     phases = max(1, parts.phases)
     total_s = 0.0

@@ -147,7 +147,6 @@ def print_table(config: RaceConfig, found: Sequence[Outcome]) -> None:
 
 
 def _check(config: RaceConfig) -> None:
-    """Raises ValueError for a number or a file that cannot be used."""
     least = {"workers": 1, "steps": 0, "seeds": 1, "latency_ms": 0.0, "step_ms": 0.0}
     for name, bound in least.items():
         value = getattr(config, name)

@@ -221,7 +221,6 @@ def _has_sheets(folder: Path) -> bool:
 
 
 def _read_sheets(folder: Path) -> list[Batch]:
-    """Returns the train and the test split."""
     from PIL import Image
 
     parts = []

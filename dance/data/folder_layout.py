@@ -1,6 +1,6 @@
 """The images of a folder that make a dataset: its parts and classes, without masks and second copies.
 
-PATH/train and PATH/test, or what people call them, are the two parts. Sub-folders are classes; a flat folder
+PATH/train and PATH/test, or their usual synonyms, are the two parts. Sub-folders are classes; a flat folder
 has no labels. Under `--partition folders` each D-Node has a folder: PATH/node-1, PATH/node-2 and so on.
 """
 
@@ -76,7 +76,7 @@ def picture_files(root: Folder) -> PictureFiles:
 
 
 def test_folder(path: Path) -> Path | None:
-    """Returns PATH/test, or what people call it."""
+    """Returns PATH/test, or a usual synonym."""
     found = _named([Folder(str(entry)) for entry in sorted(path.iterdir()) if entry.is_dir()], _TEST)
     return None if found is None else Path(found.path)
 
@@ -127,7 +127,7 @@ def _domains(path: str, folders: Sequence[Folder]) -> list[Folder]:
 
 
 def _unwrapped(part: Folder) -> Folder:
-    """Returns the part without folders too much, as in train/train/cat."""
+    """Returns the split without wrapper folders, as in train/train/cat."""
     while (inner := _inner(part)) is not part:
         part = inner
     return part
@@ -166,7 +166,7 @@ def _check(part: Folder) -> None:
     stray = next((folder for folder in part.folders.values() if folder.count), None)
     if part.files and stray is not None:
         raise DanceError(
-            f"{part.path}: {part.files[0]} stands beside sub-folders with images ({stray.name}); "
+            f"{part.path}: {part.files[0]} is next to sub-folders with images ({stray.name}); "
             "put every image into a sub-folder (its class), or all of them into one folder without any"
         )
     if not part.count:

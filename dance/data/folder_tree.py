@@ -16,7 +16,7 @@ from dance.data.picture import HEIC, pillow
 from dance.data.reading import reading
 from dance.errors import DanceError
 
-# A folder beyond these is refused: more than anybody's, and few enough to notice soon.
+# Larger folders are refused: high enough for real datasets, low enough to fail quickly.
 MOST_FILES, MOST_DEEP = 5_000_000, 100
 # The ledger of private runs, in a folder or as the end of a name. It must not change what is read.
 LEDGER = "privacy.json"
@@ -26,7 +26,7 @@ _SYSTEM = (
     "ehthumbs.db desktop.ini"
 )
 _SYSTEM_NAMES = {*_SYSTEM.split(), "system volume information", "icon\r"}
-# Formats that pillow names and does not draw, or only with programs beside it.
+# Formats that pillow registers but cannot decode, or only with external programs.
 _NOT_DRAWN = {"BUFR", "GRIB", "HDF5", "MPEG", "WMF", "EPS"}
 # Recognised by their first bytes, whatever the file is called.
 _BY_CONTENT = ("JPEG", "PNG", "GIF", "WEBP", "TIFF", "BMP", "AVIF", "JPEG2000")

@@ -139,9 +139,10 @@ def load_folder_of_idx(name: str, folder: Path, fit: Fit | None = None) -> Image
 
 
 def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
-    """Reads one IDX file, plain or gzipped, whatever its name. Its dtype is that of the file, mostly uint8.
+    """Returns the array in an IDX file, plain or gzipped, with the file's dtype.
 
-    dimensions: how many it must have. Raises DanceError naming the file.
+    Raises:
+        DanceError: The file is damaged, or has another number of ``dimensions`` than given.
     """
     remedy = "delete it and get it again (`dance data fetch`)"
     with reading(path, remedy), open(path, "rb") as plain:

@@ -77,7 +77,7 @@ def _labels_of(path: Path, files: Sequence[str]) -> tuple[dict[str, str], list[s
         own = _labels(table)
         name = os.path.basename(table.path)
         if own is None:
-            left_out.append(f"{name} (which column is the label? call it so)")
+            left_out.append(f"{name} (no label column found; name one label)")
             continue
         labels |= own
         if table.strays:

@@ -114,7 +114,6 @@ def as_array(value: Any) -> NDArray[Any]:
 
 
 def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
-    """Returns an image with 8 bits per channel."""
     values = None
     if image.mode in ("L", "RGB"):  # a palette's colours are what they are
         if fit.value_range is None:
@@ -197,7 +196,6 @@ def _padded(pixels: NDArray[Any], size: int) -> NDArray[Any]:
 
 
 def _channels_last(picture: Any) -> NDArray[Any]:
-    """Returns an array or a tensor as (height, width, channels)."""
     array = as_array(picture)
     if array.ndim == 2:
         return array[..., None]

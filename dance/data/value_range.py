@@ -25,7 +25,7 @@ _FEW = 1024
 
 
 class UnclearRangeError(PictureError):
-    """Values that do not tell what is black and what white."""
+    """Values from which black and white cannot be inferred."""
 
 
 @dataclass
@@ -107,7 +107,7 @@ def range_of(values: Values, name: str) -> tuple[float, float]:
     else:
         example, why = (low, high) if high > low else (min(low, 0.0), max(high, 1.0)), "as found"
     raise UnclearRangeError(
-        f"{name}: values range from {low:g} to {high:g}, which does not tell what is black and what white; "
+        f"{name}: values range from {low:g} to {high:g}, so black and white are ambiguous; "
         f"add --image-range LOW HIGH, such as --image-range {example[0]:.9g} {example[1]:.9g} ({why}); in "
         "Python Fit(value_range=(low, high))"
     )

@@ -219,8 +219,8 @@ class ChocoGossip(HasRankState):
             rank, world = rank_and_world(self._group)
             if len(state["ranks"]) != world:
                 raise ValueError(
-                    f"gossip: the snapshot is of {len(state['ranks'])} ranks, here are {world}, with other "
-                    "neighbours; load the parameters only, and gossip starts from them"
+                    f"gossip: the snapshot is of {len(state['ranks'])} ranks, not {world}, so neighbours "
+                    "differ; load the parameters only, and gossip starts from them"
                 )
             state = state["ranks"][rank]
         check_rank(state, "gossip")

@@ -355,7 +355,6 @@ def _exact(vector: torch.Tensor) -> Packet:
 
 
 def _neighbor_ids(node: GossipNode) -> list[int]:
-    """Returns the ids of all neighbours of ``node``."""
     return [node.ids[k] for k in node.topology.distinct_neighbors(node.position)]
 
 

@@ -182,7 +182,6 @@ class Auto(ConsensusPolicy):
 
 
 def _unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
-    """Selects a codec before the link is measured."""
     int8 = next((each for each in codecs if each.name == "int8"), None)
     if send.is_collective and int8 is not None:
         return Selection(codec=int8, reason="nothing is measured yet: int8 is cheap while it measures")

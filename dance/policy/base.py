@@ -23,15 +23,19 @@ ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
 
 @dataclass(frozen=True, kw_only=True)
 class Send:
-    """A packet or collective of ``numel`` elements that needs a codec, within ``budget_s`` seconds if given.
+    """A packet or collective that needs a codec.
 
-    A packet to peers: ``kind`` is what it carries ("gossip", "image"), ``target`` names the receiver where
-    decisions differ by receiver, and ``links`` are the links it takes; the slowest one counts.
-
-    A collective over ``world`` ranks: ``kind`` is its name ("all_reduce"), ``target`` the tensor's key,
-    ``round`` the number of the policy's call (1 is the first; a resumed run counts on), ``links`` is empty.
-    ``feedback``: whether error feedback keeps what the codec loses. ``device``: where the codec runs, "cpu"
-    or "cuda". ``two_hops``: that of `dance.plan.plan`.
+    Args:
+        kind: What a packet carries ("gossip", "image"), or the collective's name ("all_reduce").
+        round: The round of a packet, or the policy's call, counted from 1 and across resumes.
+        numel: Number of elements, of ``dtype``.
+        target: The receiver of a packet, if decisions differ by receiver, or the key of a collective.
+        links: The links that a packet takes; the slowest counts.
+        budget_s: Seconds that it may take.
+        world: Ranks of a collective.
+        feedback: Whether it has error feedback.
+        device: Where the codec runs, "cpu" or "cuda".
+        two_hops: As for `dance.plan.plan`.
     """
 
     kind: str

@@ -82,7 +82,7 @@ class CandidateCodecs:
         found = self._lists.get(send.kind) or self._lists.get("")
         if found is None:
             known = ", ".join(sorted(self._lists))
-            raise ValueError(f"auto: no candidates for kind {send.kind!r}; there are some for {known}")
+            raise ValueError(f"auto: no candidates for kind {send.kind!r}; known kinds: {known}")
         return found
 
     def __str__(self) -> str:

@@ -65,7 +65,7 @@ class Schedule(Policy):
         if not found:
             raise ValueError(
                 f"schedule: no decision for {_name(send.kind, send.target)} up to round {send.round}; "
-                f"there are some for {self._known() or 'nothing at all'}"
+                f"known kinds: {self._known() or 'none'}"
             )
         return found[-1]
 

@@ -255,7 +255,6 @@ class GroupModel:
         return Speed(encode_s=0.0, decode_s=0.0) if agreed is None else agreed
 
     def _phase_s(self, direct: bool, num_bytes: int) -> float:
-        """Returns the predicted time of a phase of ``num_bytes``."""
         own, other = self._transports[direct], self._transports[not direct]
         if not own.known:
             return _predicted_s(other.meter, num_bytes)

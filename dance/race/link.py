@@ -36,9 +36,12 @@ class Message:
 
 
 class Link:
-    """The clock of a run, and the link by which every worker reaches the others.
+    """The clock of a run, and the link of every worker. Methods take tensors with a row for each worker.
 
-    ``steps`` of ``total`` are done. Rows are a matrix with a row for each worker.
+    Attributes:
+        steps: Steps done, of ``total``.
+        seconds: The modelled time.
+        bytes_sent: Traffic of the busiest worker.
     """
 
     def __init__(self, workers: int, *, mbps: float, latency_ms: float, step_ms: float, total: int) -> None:

@@ -25,7 +25,7 @@ def test_another_code_page_is_refused_by_line_and_value(tmp_path: Path) -> None:
     path = tmp_path / "file.txt"
     path.write_bytes(b"ok\nlabel = M\xfcller\n")
     with pytest.raises(
-        ValueError, match=r"file.txt, line 2: 'M\\xfcller' is no UTF-8 \(perhaps 'M\u00fcller'\); save"
+        ValueError, match=r"file.txt, line 2: 'M\\xfcller' is not UTF-8 \(perhaps 'M\u00fcller'\); save"
     ):
         read_text(path)
 
@@ -46,7 +46,7 @@ def test_what_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
     with pytest.raises(ValueError, match="expected at most 500 MB, got a larger file"):
         next(blocks_of_lines(path))
     path.write_bytes(b"ab\0\0\1cd")
-    with pytest.raises(ValueError, match="no text file"):
+    with pytest.raises(ValueError, match="not a text file"):
         read_text(path)
     with pytest.raises(ValueError, match="cannot be read"):
         read_text(tmp_path)
@@ -57,7 +57,7 @@ def test_what_is_too_large_is_refused_before_it_is_read(tmp_path: Path) -> None:
     [
         ('{"a": 1,\n "b" 2}', "line 2 .*b.* 2.*: Expecting ':'"),
         ('{"a": 1, "a": 2}', "'a' comes twice in one object"),
-        ('{"a": NaN}', "NaN is no number in JSON"),
+        ('{"a": NaN}', "NaN is not a number in JSON"),
         ("[" * 200_000, "nested too deeply"),
     ],
 )

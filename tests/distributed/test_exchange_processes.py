@@ -216,7 +216,7 @@ def test_what_is_left_of_one_exchange_is_not_taken_by_another_of_its_group() -> 
 def _subgroup(rank: int) -> Any:
     group = dist.new_group([1, 3])
     if rank not in (1, 3):
-        with pytest.raises(ValueError, match="no member of the group"):
+        with pytest.raises(ValueError, match="not a member of the group"):
             ProcessGroupExchange(group)
         return None
     exchange = ProcessGroupExchange(group)

@@ -214,3 +214,18 @@ def test_a_model_on_a_gpu_gets_the_bits_of_one_on_the_cpu() -> None:
     for (cpu, nccl, gloo), faults in run_ranks(_on_both_devices, 3, str(simulated_gpu.build())):
         assert cpu == nccl == gloo
         assert faults == []
+
+
+def _in_a_subgroup(rank: int) -> float:
+    """Ranks 0 and 2 average over a group without a CPU backend; rank 1 takes no part in that."""
+    group = dist.new_group([0, 2], backend="cuda:gloo")
+    theta = torch.full((NUMEL,), float(rank) ** 2)
+    if rank != 1:
+        dance.ChocoGossip({"w": theta}, dance.topology.complete(2), "none", group=group).step()
+    dist.barrier(dist.new_group(backend="gloo"))  # later groups still find each other
+    return theta.mean().item()
+
+
+@pytest.mark.processes
+def test_a_subgroup_without_gloo_needs_no_other_rank() -> None:
+    assert run_ranks(_in_a_subgroup, 3) == [2.0, 1.0, 2.0]

@@ -401,7 +401,7 @@ def test_ctrl_c_and_the_next_call_goes_on(tmp_path: Path, capsys: pytest.Capture
     process.send_signal(signal.SIGINT)  # to the parent alone, as `kill -INT` does
     text, _ = process.communicate(timeout=HANGS_S)
     assert process.returncode == 130, text
-    assert "the same command goes on" in text
+    assert "the same command resumes" in text
     before = {seed: read_run(out / "ac-gan" / f"seed-{seed}").summary["rounds"] for seed in (0, 1)}
     words[words.index("100000")] = str(max(before.values()) + 10)
     words[words.index("--jobs") + 1] = "1"  # in this process

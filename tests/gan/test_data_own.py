@@ -117,7 +117,7 @@ def no_image_at_all(folder: Path) -> str:
 def beside_classes(folder: Path) -> str:
     picture(folder / "stray.png")
     picture(folder / "cat" / "a.png")
-    return r"stray\.png stands beside sub-folders with images \(cat\)"
+    return r"stray\.png is next to sub-folders with images \(cat\)"
 
 
 def empty_train(folder: Path) -> str:

@@ -118,7 +118,7 @@ def test_what_is_unclear_is_said(tmp_path: Path) -> None:
     (tmp_path / "meta.csv").write_text(table("name,age,animal", "{name},{k},{label}"))
     found = data.load(tmp_path)
     assert found.labels is None
-    assert "meta.csv (which column is the label? call it so)" in found.left_out
+    assert "meta.csv (no label column found; name one label)" in found.left_out
     (tmp_path / "meta.csv").write_text(table() + "img_000.png,dog\n")
     with pytest.raises(DanceError, match=r"meta.csv: img_000.png has two labels, 'cat' and 'dog'"):
         data.load(tmp_path)

@@ -111,7 +111,7 @@ def test_candidates_by_kind() -> None:
     policy = Auto({"image": ("none", "int8"), "": ("sign",)})
     assert str(policy.choose(send(0, 1.0, kind="image"))) == "int8:block=256"
     assert str(policy.choose(send(0, 1000.0, kind="gossip"))) == "sign:block=256"
-    with pytest.raises(ValueError, match="no candidates for kind 'gossip'; there are some for image"):
+    with pytest.raises(ValueError, match="no candidates for kind 'gossip'; known kinds: image"):
         Auto({"image": ("none",)}).choose(send())
 
 
@@ -147,9 +147,7 @@ def test_a_log_can_be_replayed() -> None:
     assert [(each.round, each.codec) for each in replay.log] == [
         (each.round, each.codec) for each in policy.log
     ]
-    with pytest.raises(
-        ValueError, match="no decision for 'image' up to round 3; there are some for 'gossip'"
-    ):
+    with pytest.raises(ValueError, match="no decision for 'image' up to round 3; known kinds: 'gossip'"):
         replay.choose(send(3, kind="image"))
 
 

@@ -84,7 +84,7 @@ class ProcessGroupExchange:
         if timeout_s is not None and not timeout_s > 0.0:
             raise ValueError(f"exchange: expected timeout_s above 0, got {timeout_s}")
         if dist.get_rank(group) < 0:
-            raise ValueError("exchange: this process is no member of the group; make one in members only")
+            raise ValueError("exchange: this process is not a member of the group; make one in members only")
         self._given_timeout_s = timeout_s
         self._members = members
         self._deadline_s = math.inf  # of this phase

@@ -25,11 +25,13 @@ _BACKLOG = 64  # deliveries that a meter keeps until it is read; it fits the las
 
 
 class SimulatedExchange:
-    """Delivers between ``num_nodes`` nodes of this process over ``links`` (None: without limit).
+    """Delivers between nodes of this process. Payloads are passed by reference, so do not write into them.
 
-    Payloads are passed by reference: receivers must not write into them. ``computing`` (node, round) returns
-    the seconds that a node trains per round, which makes the clocks equal in every run. Without it clocks
-    advance by measured seconds.
+    Args:
+        num_nodes: Number of nodes.
+        links: Their access links; None is unlimited.
+        computing: Returns the training seconds of (node, round), which makes the clocks reproducible.
+            Without it they advance by measured seconds.
     """
 
     def __init__(

@@ -106,7 +106,7 @@ def compare(config: CompareConfig, words: Sequence[str]) -> bool:
         print_table(written(), out)
     if ended.interrupted:
         left = len(planned) - len(known)
-        print(f"stopped; {left} of {len(planned)} runs are left; the same command goes on")
+        print(f"stopped; {left} of {len(planned)} runs are left; the same command resumes")
     if ended.failures:
         first, reason = next(iter(ended.failures.items()))
         raise DanceError(f"compare: {len(ended.failures)} runs failed; {first}: {reason}")
