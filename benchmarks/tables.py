@@ -88,18 +88,14 @@ def document(results: Results) -> str:
 
 def _heading(results: Results) -> str:
     m, rounds = results.machine, results.config.repetitions
-    roofs = []
-    for numel, rates in results.run.roofs.items():
-        best = max(rates, key=rates.__getitem__)
-        copy = rates["memcpy"]
-        roofs.append(f"{bench.sized(numel)} {rates[best]:.1f} GB/s ({best}; memcpy {copy:.1f})")
+    roofs = [f"{bench.sized(numel)} {gb_s:.1f} GB/s" for numel, gb_s in results.run.roofs.items()]
     versions = ", ".join(f"{name} {version}" for name, version in results.peers.items() if version) or "none"
     lines = [
         "Codecs on one thread unless a table says otherwise, Gaussian input of seed 0, medians over rounds. "
         "[What the columns mean, and what falls short](../../docs/results.md).\n",
         f"`{results.command}` on {m['cpu']}, {m['cpus']} CPUs, {rounds} rounds; "
         f"dance {m['dance']} with {m['cpu_target']}, Python {m['python']}, NumPy {m['numpy']}.",
-        f"Roof, bytes that must move: {'; '.join(roofs)}.",
+        f"Fastest bare pass, bytes read and written: {'; '.join(roofs)}.",
         f"Peers: {versions}.",
     ]
     if results.peer_failures:
@@ -130,7 +126,7 @@ def _rows(rows: Sequence[Row], what: str) -> str:
                 "" if row.roof is None else f"{row.roof:.0%}",
             ],
         )
-    columns = [what, "size", "unit", "target", "median", "min..max", "verdict", "roof"]
+    columns = [what, "size", "unit", "target", "median", "min..max", "verdict", "of a bare pass"]
     if all(row.roof is None for row in rows):
         columns, cells = columns[:-1], [line[:-1] for line in cells]
     return _table(columns, cells, left=3)
@@ -191,7 +187,7 @@ def _all(run: Measurements) -> str:
         )
     sizes = [bench.sized(numel) for numel in numels]
     columns = ["codec", "operation", "bytes moved"]
-    columns += [f"{size} {unit}" for unit in ("GB/s", "x memcpy", "roof") for size in sizes]
+    columns += [f"{size} {unit}" for unit in ("GB/s", "x memcpy", "of a bare pass") for size in sizes]
     text = _table([*columns, "B/elem.", "rel. error"], cells, left=2)
     without = dict.fromkeys(f"{case.codec} {case.operation}" for case, _ in run.not_built)
     return f"{text}\n\nNot built: {', '.join(without)}." if without else text

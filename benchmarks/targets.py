@@ -70,8 +70,7 @@ PEERS = (
 class Row:
     """One line of the table: the ratio of every round, in order of size; empty where there is none.
 
-    roof: the rate of the bytes that must move, over that of the fastest bare loop over memory in the same
-    rounds (`roofline.CpuMachine.probes`), which has no arithmetic to speak of. At 1 nothing is left to gain.
+    roof: the speed relative to a bare pass over the same arrays. At 1 nothing is left to gain.
     """
 
     what: str

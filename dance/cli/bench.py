@@ -1,4 +1,4 @@
-"""`dance bench`: how fast codecs are here, beside libc's memcpy of the same input and the machine's roof."""
+"""`dance bench`: the speed of the codecs, relative to a bare pass over the same arrays."""
 
 from __future__ import annotations
 
@@ -21,10 +21,9 @@ from dance.cli.roofline import (
     CudaMachine,
     Machine,
     TimedCall,
-    bytes_moved,
     element_nbytes,
 )
-from dance.codecs import CODECS, HEADER_NBYTES, Codec, _native
+from dance.codecs import CODECS, Codec, _native
 from dance.errors import UnavailableError
 
 OPERATIONS = ("encode", "encode_feedback", "encode_difference", "decode", "decode_add", "reduce", "mix")
@@ -33,6 +32,8 @@ _UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30}
 _MIN_TIMING_S = 1e-3
 # Codecs that have no default for an option: on Gaussian data this sends about 1 % of the elements.
 _EXAMPLES = {"threshold": "threshold:value=2.5758"}
+# A call, between the lists for its seconds and, on a GPU, for those with the host's share.
+_Timing = tuple[list[float], TimedCall, list[float] | None]
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -69,24 +70,24 @@ class Case:
     numel: int
 
 
-@dataclass(frozen=True, kw_only=True)
+@dataclass(kw_only=True)
 class Measurement:
     """Times of a case, or of a peer in its place, in every round; figures are medians over rounds.
 
-    bytes_moved: bytes per element that must move (`roofline.bytes_moved`), None for peers; bytes_per_element
-    counts the packet's header; relative_error is that of Gaussian data, None for all operations but encode.
+    bytes_moved: bytes per element that the bare pass reads and writes; bytes_per_element counts the packet's
+    header; relative_error is that of Gaussian data, None for all operations but encode.
     """
 
     case: Case
-    peer: str | None
-    rounds_s: tuple[float, ...]
-    copies_s: tuple[float, ...]  # memcpy of the input, just before each of rounds_s
     input_nbytes: int
-    roof_gb_s: float
-    bytes_moved: float | None = None
+    bytes_moved: float
+    peer: str | None = None
     bytes_per_element: float | None = None
     relative_error: float | None = None
-    eager_s: tuple[float, ...] = ()  # on a GPU: with every call made by the host, as rounds_s are without
+    rounds_s: list[float] = field(default_factory=list)
+    bare_s: list[float] = field(default_factory=list)  # the bare pass, just before each of rounds_s
+    copies_s: list[float] = field(default_factory=list)  # memcpy of the input, likewise
+    eager_s: list[float] = field(default_factory=list)  # on a GPU: with every call made by the host
 
     @property
     def median_s(self) -> float:
@@ -97,17 +98,18 @@ class Measurement:
         """1e9 bytes of input per second."""
         return 1e-9 * self.input_nbytes / self.median_s
 
-    @property
-    def memcpy_ratios(self) -> list[float]:
-        """memcpy's time over ours in each round, sorted; above 1 is faster than a copy."""
-        return sorted(copy / own for copy, own in zip(self.copies_s, self.rounds_s, strict=True))
+    def ratios(self, other_s: Sequence[float]) -> list[float]:
+        """Returns the speed relative to something that took ``other_s``, in each round, sorted."""
+        return sorted(other / own for other, own in zip(other_s, self.rounds_s, strict=True))
 
     @property
-    def roof_share(self) -> float | None:
-        """The rate of the bytes that must move over the roof's; 1 is as fast as memory allows."""
-        if self.bytes_moved is None:
-            return None
-        return 1e-9 * self.bytes_moved * self.case.numel / self.median_s / self.roof_gb_s
+    def memcpy_ratios(self) -> list[float]:
+        return self.ratios(self.copies_s)
+
+    @property
+    def roof_share(self) -> float:
+        """The speed relative to the bare pass."""
+        return statistics.median(self.ratios(self.bare_s))
 
     def entry(self) -> dict[str, Any]:
         """Returns the measurement as an object of JSON."""
@@ -132,12 +134,20 @@ class Measurement:
 
 @dataclass(frozen=True, kw_only=True)
 class Measurements:
-    """Results of one call of `measure`, with the roofs and the reasons of cases that are not built."""
+    """Results of one call of `measure`, with the reasons of cases that are not built."""
 
     results: list[Measurement] = field(default_factory=list)
-    roofs: dict[int, dict[str, float]] = field(default_factory=dict)  # numel -> probe -> GB/s
     peak_gb_s: float | None = None  # of a GPU's memory by its data sheet
     not_built: list[tuple[Case, str]] = field(default_factory=list)
+
+    @property
+    def roofs(self) -> dict[int, float]:
+        """The highest memory traffic of a bare pass at each size, in GB/s."""
+        found: dict[int, float] = {}
+        for each in self.results:
+            gb_s = 1e-9 * each.bytes_moved * each.case.numel / statistics.median(each.bare_s)
+            found[each.case.numel] = max(gb_s, found.get(each.case.numel, 0.0))
+        return found
 
 
 class Bed:
@@ -155,15 +165,40 @@ class Bed:
         self.state = machine.array(other)
         self.target = machine.array(other, dtype)
         self._received: dict[str, list[Any]] = {}
-        self._qualities: dict[str, tuple[int, float, float]] = {}
+        self._bytes: dict[tuple[int, int], Any] = {}
 
     def reset(self) -> None:
         """Gives residual and reference their first values again; they change with every call."""
         self.machine.copy(self.other, self.state)()
 
     def memcpy(self) -> TimedCall:
-        """Returns a copy of the input, with which all others are compared."""
+        """Returns a copy of the input."""
         return TimedCall(call=self.machine.copy(self.x, self.target))
+
+    def bare_pass(self, case: Case) -> tuple[TimedCall, int]:
+        """Returns a pass over the arrays of the case that computes nothing, and the bytes that it moves."""
+        update = case.operation not in ("encode", "decode", "reduce")
+        if case.operation == "mix":
+            read, written = [self.x, self._buffer(self.input_nbytes)], [self.target]
+        else:
+            num_bytes = self.packets(case.codec, 1)[0].nbytes
+            packet = self._buffer(num_bytes)
+            if case.operation == "reduce":
+                read, written = [self._buffer(num_bytes, 1 + i) for i in range(REDUCED)], [packet]
+            elif case.operation.startswith("decode"):
+                read, written = [packet], [self.target]
+            else:
+                read, written = [self.x], [*[self.state] * update, packet]
+        calls = [self.machine.bare_pass(read, written[0], update=update)]
+        calls += [self.machine.bare_pass([], array, update=False) for array in written[1:]]
+        moved = sum(array.nbytes for array in (*read, *written)) + update * written[0].nbytes
+        before = self.reset if written[0] is self.state else None
+        return TimedCall(call=lambda: [call() for call in calls], before=before), moved
+
+    def _buffer(self, num_bytes: int, number: int = 0) -> Any:
+        if (num_bytes, number) not in self._bytes:
+            self._bytes[num_bytes, number] = self.machine.array(np.zeros(num_bytes // 4, np.float32))
+        return self._bytes[num_bytes, number]
 
     def work(self, case: Case) -> TimedCall:
         """Returns the case's operation, which has run once and uses the same memory in every call."""
@@ -186,7 +221,7 @@ class Bed:
             return TimedCall(
                 call=lambda: function(self.x, *state, codec, nonfinite="zero", out=packet), before=before
             )
-        packets = self._packets(case.codec, REDUCED if case.operation == "reduce" else 1)
+        packets = self.packets(case.codec, REDUCED if case.operation == "reduce" else 1)
         if case.operation == "reduce":
             reduced = dance.reduce(packets, codec=codec, nonfinite="zero")
             return TimedCall(call=lambda: dance.reduce(packets, codec=codec, nonfinite="zero", out=reduced))
@@ -196,19 +231,11 @@ class Bed:
         work.call()
         return work
 
-    def _packets(self, codec: str, count: int) -> list[Any]:
+    def packets(self, codec: str, count: int) -> list[Any]:
+        """Returns packets of the input with different seeds."""
         known = self._received.setdefault(codec, [])
         known += [dance.encode(self.x, codec, seed=seed) for seed in range(len(known), count)]
         return known[:count]
-
-    def quality(self, codec: str) -> tuple[int, float, float]:
-        """Returns the bytes of a packet, the share of elements other than zero and the relative error."""
-        if codec not in self._qualities:
-            (packet,) = self._packets(codec, 1)
-            decoded = self.machine.host(dance.decode(packet))
-            kept = np.count_nonzero(decoded) / self.numel
-            self._qualities[codec] = packet.nbytes, kept, self.relative_error(decoded)
-        return self._qualities[codec]
 
     def relative_error(self, decoded: Any) -> float:
         """Returns ||decoded - x|| / ||x||."""
@@ -268,32 +295,31 @@ def measure(
     *,
     chosen: Sequence[Case] | None = None,
 ) -> Measurements:
-    """Measures every case (or those chosen), in rounds over all cases of a size, with memcpy beside each."""
+    """Measures every case (or those chosen), and its bare pass, in rounds over all cases of a size."""
     wanted = cases(config) if chosen is None else list(chosen)
-    machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine()
+    machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine(config.threads)
     peers = load_peers() if config.peers else None
-    found = Measurements(peak_gb_s=machine.peak_gb_s())
+    found = Measurements(peak_gb_s=machine.peak_gb_s)
     try:
         with _native.num_threads(config.threads):
             if peers is not None:
                 peers.set_num_threads(config.threads)
             for numel in dict.fromkeys(case.numel for case in wanted):
                 bed = Bed(machine, numel, config.dtype)
-                candidates = []
+                timings: list[_Timing] = []
                 for case in (case for case in wanted if case.numel == numel):
                     if on_case is not None:
                         on_case(case)
                     try:
-                        candidates.append(_Candidate(case=case, work=bed.work(case)))
+                        prepared = _prepare(bed, case, peers, config.device)
                     except UnavailableError as error:
                         found.not_built.append((case, str(error)))
                         continue
-                    if peers is not None:
-                        ready = peers.prepared(case.codec, case.operation, bed, config.device)
-                        candidates += [_Candidate(case=case, work=peer.work, peer=peer) for peer in ready]
-                roof = _time(candidates, bed, config)
-                found.roofs[numel] = roof
-                found.results.extend(_measurement(each, bed, max(roof.values())) for each in candidates)
+                    for result, work, bare in prepared:
+                        found.results.append(result)
+                        timings += [(result.copies_s, bed.memcpy(), None), (result.bare_s, bare, None)]
+                        timings.append((result.rounds_s, work, result.eager_s))
+                _time(machine, timings, config.repetitions)
     finally:
         machine.close()
     if not found.results:
@@ -301,43 +327,42 @@ def measure(
     return found
 
 
-@dataclass(kw_only=True)
-class _Candidate:
-    case: Case
-    work: TimedCall
-    peer: Any = None
-    rounds_s: list[float] = field(default_factory=list)
-    copies_s: list[float] = field(default_factory=list)
-    eager_s: list[float] = field(default_factory=list)
+def _prepare(bed: Bed, case: Case, peers: Any, device: str) -> list[tuple[Measurement, TimedCall, TimedCall]]:
+    """Returns a measurement without times, its call and the bare pass, for the case and for each peer."""
+    work = bed.work(case)
+    bare, moved = bed.bare_pass(case)
+    new = partial(Measurement, case=case, input_nbytes=bed.input_nbytes, bytes_moved=moved / bed.numel)
+    found = [(own := new(), work, bare)]
+    if case.operation != "mix":
+        (packet,) = bed.packets(case.codec, 1)
+        own.bytes_per_element = packet.nbytes / bed.numel
+        if case.operation == "encode":
+            own.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
+    for peer in [] if peers is None else peers.prepared(case.codec, case.operation, bed, device):
+        result = new(peer=peer.name, bytes_per_element=peer.nbytes and peer.nbytes / bed.numel)
+        if case.operation == "encode" and peer.decoded is not None:
+            peer.work.call()
+            result.relative_error = bed.relative_error(peer.decoded())
+        found.append((result, peer.work, bare))
+    return found
 
 
-def _time(candidates: Sequence[_Candidate], bed: Bed, config: BenchConfig) -> dict[str, float]:
-    """Times all candidates in every round; returns the rate of each probe of the roof in GB/s."""
-    machine = bed.machine
-    machine.warm_up()
-    copy_s, _ = _timers(machine, bed.memcpy())
-    timers = [_timers(machine, candidate.work) for candidate in candidates]
-    probes = [(probe, _timers(machine, probe.work)[0]) for probe in machine.probes(bed.numel, config.threads)]
-    rates: dict[str, list[float]] = {probe.name: [] for probe, _ in probes}
-    for _ in range(config.repetitions):
-        for probe, probe_s in probes:
-            rates[probe.name].append(1e-9 * probe.num_bytes / probe_s())
-        for candidate, (own_s, eager_s) in zip(candidates, timers, strict=True):
-            # A copy beside every case: the machine's speed changes within one round.
-            candidate.copies_s.append(copy_s())
-            candidate.rounds_s.append(own_s())
-            if eager_s is not None:
-                candidate.eager_s.append(eager_s())
-    return {name: statistics.median(found) for name, found in rates.items()}
-
-
-def _timers(machine: Machine, work: TimedCall) -> tuple[Callable[[], float], Callable[[], float] | None]:
-    """Returns what measures the seconds of a call, and on a GPU those with the host's share."""
-    calls = _calls(machine, work)
-    eager_s = partial(machine.seconds, work, calls)
-    if isinstance(machine, CpuMachine):
-        return eager_s, None
-    return machine.recorded(work, calls) or eager_s, eager_s
+def _time(machine: Machine, timings: Sequence[_Timing], rounds: int) -> None:
+    """Times all calls in turn, round after round: the speed of a machine changes within seconds."""
+    timers: list[tuple[list[float], Callable[[], float]]] = []
+    if isinstance(machine, CudaMachine):
+        machine.warm_up()
+    for seconds, work, eager_s in timings:
+        calls = _calls(machine, work)
+        eager = partial(machine.seconds, work, calls)
+        if isinstance(machine, CpuMachine):
+            timers.append((seconds, eager))
+        else:
+            timers.append((seconds, machine.recorded(work, calls) or eager))
+            timers += [] if eager_s is None else [(eager_s, eager)]
+    for _ in range(rounds):
+        for seconds, timer in timers:
+            seconds.append(timer())
 
 
 def _calls(machine: Machine, work: TimedCall) -> int:
@@ -347,35 +372,6 @@ def _calls(machine: Machine, work: TimedCall) -> int:
     if once < _MIN_TIMING_S:
         once = max(machine.seconds(work, 3), 1e-8)
     return max(1, min(10_000, int(_MIN_TIMING_S / once)))
-
-
-def _measurement(candidate: _Candidate, bed: Bed, roof_gb_s: float) -> Measurement:
-    case, peer = candidate.case, candidate.peer
-    num_bytes = error = moved = None
-    if peer is not None:
-        num_bytes = peer.nbytes
-        if case.operation == "encode" and peer.decoded is not None:
-            error = bed.relative_error(peer.decoded())
-    else:
-        codec, payload, kept = None, 0.0, 1.0
-        if case.operation != "mix":
-            codec = dance.codec(case.codec)
-            num_bytes, kept, error = bed.quality(case.codec)
-            payload = (num_bytes - HEADER_NBYTES) / bed.numel
-        nbytes = element_nbytes(bed.dtype)
-        moved = bytes_moved(codec, case.operation, payload=payload, kept=kept, element_nbytes=nbytes)
-    return Measurement(
-        case=case,
-        peer=None if peer is None else peer.name,
-        rounds_s=tuple(candidate.rounds_s),
-        copies_s=tuple(candidate.copies_s),
-        input_nbytes=bed.input_nbytes,
-        roof_gb_s=roof_gb_s,
-        bytes_moved=moved,
-        bytes_per_element=None if num_bytes is None else num_bytes / bed.numel,
-        relative_error=error if case.operation == "encode" else None,
-        eager_s=tuple(candidate.eager_s),
-    )
 
 
 @lru_cache(maxsize=1)
@@ -400,7 +396,7 @@ def load_peers() -> Any:
 
 
 def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
-    """Returns the output of `dance bench --json`: the machine, the roofs, and an object for each case."""
+    """Returns the output of `dance bench --json`: the machine and an object for each case."""
     info = dance.info()
     return {
         "version": info["version"],
@@ -410,10 +406,7 @@ def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
         "threads": config.threads,
         "repetitions": config.repetitions,
         "peak_gb_s": run.peak_gb_s,
-        "roof": [
-            {"numel": numel, "gb_s": max(rates.values()), "probes": rates}
-            for numel, rates in run.roofs.items()
-        ],
+        "roof": [{"numel": numel, "gb_s": gb_s} for numel, gb_s in run.roofs.items()],
         "results": [result.entry() for result in run.results],
         "not_built": [{**asdict(case), "reason": reason} for case, reason in run.not_built],
     }
@@ -429,11 +422,11 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
     where = f"CPU, {dance.info()['cpu_target']}, {config.threads} thread(s)"
     where = "this GPU" if config.device == "cuda" else where
     for numel, roof in run.roofs.items():
-        best = max(roof, key=roof.__getitem__)
+        peak = f", of the memory's peak of {run.peak_gb_s:.0f}" if run.peak_gb_s else ""
         table = Table(
             title=f"{sized(numel)} {config.dtype} elements - {where}",
             title_justify="left",
-            caption=f"roof: {roof[best]:.1f} GB/s of traffic ({best}){_of_peak(roof[best], run.peak_gb_s)}",
+            caption=f"fastest bare pass: {roof:.1f} GB/s read and written{peak}",
             caption_justify="left",
             box=box.SIMPLE_HEAD,
             pad_edge=False,
@@ -441,20 +434,19 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
         )
         table.add_column("", min_width=19, overflow="fold")
         eager = config.device == "cuda"
-        for column in ("GB/s", "x memcpy", "min..max", "roof", "B/elem.", "error", *["eager"] * eager):
+        for column in ("GB/s", "x bare pass", "min..max", "B/elem.", "error", *["eager"] * eager):
             table.add_column(column, justify="right", no_wrap=True)
         last = None
         for result in (r for r in run.results if r.case.numel == numel):
             if result.case.codec != last:
                 last = result.case.codec
                 table.add_row("no codec" if last == "-" else last)
-            ratios = result.memcpy_ratios
+            ratios = result.ratios(result.bare_s)
             table.add_row(
                 f"  {result.case.operation}" if result.peer is None else f"    {result.peer}",
                 f"{result.gb_s:.2f}",
                 f"{statistics.median(ratios):.2f}",
                 f"{ratios[0]:.2f}..{ratios[-1]:.2f}",
-                "" if result.roof_share is None else f"{result.roof_share:.0%}",
                 "" if result.bytes_per_element is None else f"{result.bytes_per_element:.3f}",
                 "" if result.relative_error is None else f"{result.relative_error:.1e}",
                 *(
@@ -475,12 +467,6 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
     for reason in dict.fromkeys(reason for _, reason in run.not_built):
         without = dict.fromkeys(f"{c.codec} {c.operation}" for c, found in run.not_built if found == reason)
         console.print(f"not built: {', '.join(without)}: {reason}", markup=False)
-
-
-def _of_peak(gb_s: float, peak_gb_s: float | None) -> str:
-    return (
-        "" if peak_gb_s is None else f", {gb_s / peak_gb_s:.0%} of the memory's peak of {peak_gb_s:.0f} GB/s"
-    )
 
 
 def sized(numel: int) -> str:

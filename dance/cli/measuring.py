@@ -47,22 +47,17 @@ def info(arguments: list[str]) -> int:
 def bench(arguments: list[str]) -> int:
     from dance.cli import bench
 
-    description = """Measure the codecs on this machine: every case and libc's memcpy of its input in turn,
-round after round; figures are medians over rounds.
+    description = """Measure the speed of the codecs on this machine. The baseline is a bare pass: plain loops
+of NumPy (on a GPU, of torch) that read and write the same arrays once and compute nothing.
 
-columns:
-  GB/s      1e9 bytes of input per second, whatever the operation
-  x memcpy  memcpy's time over ours, round by round (above 1: faster than a copy), and min..max over rounds
-  roof      the rate of the bytes that must move (each array once over the memory bus: 4 + 1.02 per element
-            for int8 encode, 4 + 8 + 1.02 with feedback; docs/results.md has all), over the best rate of
-            three plain loops at this size in the same rounds: memcpy (8 bytes per element must move), y += x
-            (12) and y = -y (8), by NumPy or, with --device cuda, by torch on the current stream
-  B/elem.   bytes per element on the wire, header included
-  error     ||decoded - x|| / ||x|| on Gaussian data
+columns (medians over rounds):
+  GB/s         1e9 bytes of input per second
+  x bare pass  speed relative to the bare pass; near 1, memory is the limit. Above 1 if a sparse codec skips
+               most elements. min..max is its range over rounds
+  B/elem.      bytes per element on the wire, header included
+  error        ||decoded - x|| / ||x|| on Gaussian data
 
-Below 64Ki elements the calls themselves, from Python, take most of the time, those of the roof too. Residuals
-and references get their first values back before every call, untimed. Threads concern codecs and roof; memcpy
-has one.
+Below 64Ki elements, Python's call overhead takes most of the time.
 
 examples:
   dance bench

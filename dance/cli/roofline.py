@@ -1,4 +1,4 @@
-"""The roofline of a codec: the bytes an operation must move, and the traffic this machine attains.
+"""Arrays and timers of `dance bench`, and its baseline: a bare pass, which only reads and writes memory.
 
 `CpuMachine` times work with the monotonic clock, `CudaMachine` with events around replays of a CUDA graph.
 """
@@ -13,19 +13,19 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import nullcontext
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
 
 import dance
-from dance.codecs import DTYPES, Codec
+from dance.codecs import DTYPES
 from dance.errors import UnavailableError
 
 REDUCED = 4  # packets in one `reduce`
 _LINE_NBYTES = 64
 _PARTS = 5
-_PROBE_S = 1e-3  # the least length of a probe on several threads
+_THREAD_NBYTES = 1 << 20  # the least share of a thread, as in the codecs
+_FILLER = 0x3C003C00  # a normal number in every dtype
 _WARM_UP_S = 0.5  # an idle GPU runs at a fraction of its clock
 _GRAPH_CALLS = 100  # at most in one graph
 
@@ -38,53 +38,14 @@ class TimedCall:
     before: Callable[[], object] | None = None
 
 
-@dataclass(frozen=True, kw_only=True)
-class Probe:
-    """A plain loop over memory whose rate is a candidate for the roof; num_bytes must move in one call."""
-
-    name: str
-    num_bytes: float
-    work: TimedCall
-
-
-def bytes_moved(
-    codec: Codec | None, operation: str, *, payload: float, kept: float = 1.0, element_nbytes: int = 4
-) -> float:
-    """Returns the bytes that must cross the memory bus for each element, if each array crosses it once.
-
-    ``payload`` is in bytes per element, ``kept`` the share of elements that a sparse codec sends, and
-    ``element_nbytes`` belongs to x and to what is decoded; residuals and references are float32. A store
-    counts once (streaming stores need no read). Where single elements are touched, whole lines of 64 bytes
-    move.
-    """
-    s, state = float(element_nbytes), 4.0
-    if operation == "mix" or codec is None:  # x and two other vectors in, x out
-        return 4.0 * s
-    sparse = hasattr(codec, "values")
-
-    def touched(nbytes: float) -> float:
-        return nbytes * (1.0 - (1.0 - kept) ** (_LINE_NBYTES / nbytes)) if sparse else nbytes
-
-    if operation == "encode":
-        return payload + (touched(s) if codec.name == "randk" else s)
-    if operation == "encode_feedback":
-        return payload + s + 2.0 * state
-    if operation == "encode_difference":  # a sparse packet changes the reference only where it sends
-        return payload + s + state + touched(state)
-    if operation == "decode":
-        return payload + s
-    if operation == "decode_add":
-        return payload + 2.0 * touched(s)
-    if operation == "reduce":  # packets in, one packet of the same codec out
-        return (REDUCED + 1) * payload
-    raise ValueError(f"roofline: unknown operation {operation!r}")
-
-
 class CpuMachine:
     """NumPy arrays (torch tensors for bfloat16), the monotonic clock, libc's memcpy into touched memory."""
 
-    def __init__(self) -> None:
-        self._pool: ThreadPoolExecutor | None = None
+    peak_gb_s = None
+
+    def __init__(self, threads: int = 1) -> None:
+        self._threads = threads
+        self._pool = ThreadPoolExecutor(threads)
 
     def array(self, values: Any, dtype: str = "float32") -> Any:
         """Returns a copy of float32 values, of that dtype, on the machine."""
@@ -134,43 +95,18 @@ class CpuMachine:
             found.append((time.perf_counter() - start) / each)
         return statistics.median(found)
 
-    def warm_up(self) -> None:
-        """Does nothing: `seconds` calls everything before it counts."""
-
-    def recorded(self, work: TimedCall, calls: int) -> Callable[[], float] | None:
-        """Returns None: a CPU has no graphs."""
-        return None
-
-    def probes(self, numel: int, threads: int) -> list[Probe]:
-        """Returns the loops among which the fastest is the roof, over arrays of numel float32."""
-        if threads > 1 and self._pool is None:
-            self._pool = ThreadPoolExecutor(threads)
-        x, y = (np.array_split(self.array(np.ones(numel, np.float32)), threads) for _ in range(2))
-        found = []
-        for loops in zip(*map(self._loops, x, y), strict=True):  # the same loop over the part of each thread
-            (name, num_bytes, call), rounds = loops[0], 1
-            if self._pool is not None:
-                # Every thread repeats its loop for a while, so that starting threads counts for little.
-                rounds = max(1, int(_PROBE_S / max(self.seconds(TimedCall(call=call), 3), 1e-7)))
-                call = partial(_together, self._pool, [loop[2] for loop in loops], rounds)
-            found.append(Probe(name=name, num_bytes=num_bytes * numel * rounds, work=TimedCall(call=call)))
-        return found
-
-    def _loops(self, x: Any, y: Any) -> list[tuple[str, int, Callable[[], object]]]:
-        return [
-            ("memcpy", 8, self.copy(x, y)),
-            ("add in place", 12, lambda: np.add(y, x, out=y)),
-            ("negate in place", 8, lambda: np.negative(y, out=y)),
-        ]
-
-    def peak_gb_s(self) -> float | None:
-        """Returns None: a CPU does not tell."""
-        return None
+    def bare_pass(self, read: Sequence[Any], written: Any, *, update: bool) -> Callable[[], object]:
+        """Returns a call that reads the arrays ``read`` once, and overwrites or updates ``written`` once."""
+        arrays = [_words(array) for array in (written, *read)]
+        threads = max(1, min(self._threads, max(array.nbytes for array in arrays) // _THREAD_NBYTES))
+        parts = list(zip(*(np.array_split(array, threads) for array in arrays), strict=True))
+        if threads == 1:
+            return lambda: _touch(np, arrays, update)
+        return lambda: list(self._pool.map(lambda part: _touch(np, part, update), parts))
 
     def close(self) -> None:
-        """Ends the threads of its probes."""
-        if self._pool is not None:
-            self._pool.shutdown()
+        """Ends the threads of the bare pass."""
+        self._pool.shutdown()
 
 
 class CudaMachine:
@@ -184,6 +120,9 @@ class CudaMachine:
         self._torch = torch_with_gpu("bench")
         self._side = self._torch.cuda.Stream()
         self._pool = self._torch.cuda.graph_pool_handle()  # of all graphs, which run one after another
+        device = self._torch.cuda.get_device_properties(self._torch.cuda.current_device())
+        clock_khz, bits = (getattr(device, name, 0) for name in ("memory_clock_rate", "memory_bus_width"))
+        self.peak_gb_s = 2e-6 * clock_khz * bits / 8 or None  # of its memory: two transfers a cycle
 
     def array(self, values: Any, dtype: str = "float32") -> Any:
         return self._torch.from_numpy(values).cuda().to(getattr(self._torch, dtype), copy=True)
@@ -265,20 +204,9 @@ class CudaMachine:
         end.synchronize()
         return float(start.elapsed_time(end)) / 1e3
 
-    def peak_gb_s(self) -> float | None:
-        """Returns the bandwidth of the GPU's memory by its clock and width; None if torch has neither."""
-        device = self._torch.cuda.get_device_properties(self._torch.cuda.current_device())
-        clock_khz, bits = (getattr(device, name, 0) for name in ("memory_clock_rate", "memory_bus_width"))
-        return 2e-6 * clock_khz * bits / 8 or None  # two transfers a cycle
-
-    def probes(self, numel: int, threads: int) -> list[Probe]:
-        x, y = (self._torch.ones(numel, device="cuda") for _ in range(2))
-        loops = [
-            ("copy on the device", 8, lambda: y.copy_(x)),
-            ("add in place", 12, lambda: y.add_(x)),
-            ("negate in place", 8, lambda: y.neg_()),
-        ]
-        return [Probe(name=name, num_bytes=b * numel, work=TimedCall(call=call)) for name, b, call in loops]
+    def bare_pass(self, read: Sequence[Any], written: Any, *, update: bool) -> Callable[[], object]:
+        arrays = [_words(array) for array in (written, *read)]
+        return lambda: _touch(self._torch, arrays, update)
 
     def close(self) -> None:
         pass
@@ -319,8 +247,26 @@ def element_nbytes(dtype: str) -> int:
     return 4 if dtype == "float32" else 2
 
 
-def _together(pool: ThreadPoolExecutor, calls: Sequence[Callable[[], object]], rounds: int) -> None:
-    list(pool.map(lambda call: [call() for _ in range(rounds)], calls))
+def _words(array: Any) -> Any:
+    """Returns the memory of a flat array as int32; a NumPy array unless it is on a GPU."""
+    array = array[: array.nbytes // 4 * 4 // array.itemsize]
+    if isinstance(array, np.ndarray):
+        return array.view(np.int32)
+    words = array.view(sys.modules["torch"].int32)
+    return words if words.is_cuda else words.numpy()
+
+
+def _touch(library: Any, arrays: Sequence[Any], update: bool) -> None:
+    """Writes the first array and reads the others, with the cheapest loops that NumPy and torch have."""
+    written, *read = arrays
+    if update:  # in one loop with an input, if their sizes are equal
+        other = read.pop(0) if len(read[0]) == len(written) else written
+        library.maximum(written, other, out=written)
+    else:
+        written[:] = _FILLER
+    for array in read:
+        if len(array):
+            array.max()
 
 
 def _address(array: Any) -> int:

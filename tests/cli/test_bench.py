@@ -43,8 +43,8 @@ def test_every_codec_and_operation_is_measured() -> None:
         entry = result.entry()
         assert entry["memcpy_ratio_min"] <= entry["memcpy_ratio"] <= entry["memcpy_ratio_max"]
         assert entry["min_s"] <= entry["median_s"] <= entry["max_s"]
-        moved = result.bytes_moved * result.case.numel / result.median_s
-        assert entry["roof_share"] == pytest.approx(1e-9 * moved / max(run.roofs[result.case.numel].values()))
+        bare = [other / own for other, own in zip(result.bare_s, result.rounds_s, strict=True)]
+        assert entry["roof_share"] == pytest.approx(sum(bare) / 2)
     json.dumps(bench.report(QUICK, run), allow_nan=False)
 
 
@@ -57,7 +57,7 @@ def test_input_of_16_bits(dtype: Any) -> None:
     assert len(run.results) == 2 * (len(bench.OPERATIONS) - 1) + 1
     moved = {(r.case.codec, r.case.operation): r.bytes_moved for r in run.results}
     assert moved["-", "mix"] == 8
-    assert moved["int8:block=256", "decode"] == pytest.approx(2 + 1 + 4 / 256)
+    assert moved["int8:block=256", "decode"] == pytest.approx(2 + 1 + 4 / 256 + 64 / 4096)
     assert all(r.gb_s == pytest.approx(2e-9 * 4096 / r.median_s) for r in run.results)
 
 
@@ -109,32 +109,27 @@ def test_arrays_of_every_dtype(dtype: str) -> None:
 
 
 @pytest.mark.parametrize(
-    ("codec", "operation", "payload", "moved"),
+    ("operation", "arrays", "packets"),
     [
-        ("fp16", "encode", 2.0, 6.0),
-        ("int8", "encode", 1.015625, 5.015625),
-        ("int8", "encode_feedback", 1.015625, 13.015625),
-        ("int8", "encode_difference", 1.015625, 13.015625),
-        ("int8", "decode", 1.015625, 5.015625),
-        ("int8", "decode_add", 1.015625, 9.015625),
-        ("int8", "reduce", 1.015625, 5 * 1.015625),
-        ("sign", "encode_feedback", 0.140625, 12.140625),
-        ("topk", "encode", 0.08, 4.08),
-        ("topk", "encode_feedback", 0.08, 12.08),
-        ("topk", "decode", 0.08, 4.08),
-        (None, "mix", 0.0, 16.0),
+        ("encode", 1, 1),
+        ("encode_feedback", 3, 1),
+        ("encode_difference", 3, 1),
+        ("decode", 1, 1),
+        ("decode_add", 2, 1),
+        ("reduce", 0, 5),
+        ("mix", 4, 0),
     ],
 )
-def test_bytes_that_must_move(codec: str | None, operation: str, payload: float, moved: float) -> None:
-    kind = None if codec is None else dance.codec(codec)
-    kept = 0.01 if codec == "topk" else 1.0
-    assert roofline.bytes_moved(kind, operation, payload=payload, kept=kept) == pytest.approx(moved)
-
-
-def test_sparse_codecs_touch_whole_lines() -> None:
-    """One element in a hundred, alone in its line of 16: 64 bytes of 6,400 move, so 15 % of the array."""
-    moved = roofline.bytes_moved(dance.codec("topk"), "decode_add", payload=0.08, kept=0.01)
-    assert moved == pytest.approx(0.08 + 8 * (1 - 0.99**16))
+def test_the_bare_pass_moves_each_array_once(operation: str, arrays: int, packets: int) -> None:
+    bed = bench.Bed(bench.CpuMachine(), 1024)
+    x, state, target = bed.x.copy(), bed.state.copy(), bed.target.copy()
+    work, moved = bed.bare_pass(Case(codec="int8", operation=operation, numel=1024))
+    work.call()
+    assert moved == arrays * 4096 + packets * (64 + 1024 + 16)
+    assert (bed.x == x).all()
+    assert (bed.state != state).any() == operation.startswith("encode_")
+    assert operation == "decode_add" or (bed.target != target).any() == (operation in ("decode", "mix"))
+    assert np.isfinite(bed.target).all()
 
 
 def test_seconds_runs_what_comes_before_every_call() -> None:
@@ -147,17 +142,12 @@ def test_seconds_runs_what_comes_before_every_call() -> None:
     assert events == ["call", *["before", "call"] * 3]
 
 
-@pytest.mark.parametrize("threads", [1, 2])
-def test_probes_of_the_roof(threads: int) -> None:
-    machine = bench.CpuMachine()
-    try:
-        probes = machine.probes(1000, threads)
-        assert [probe.name for probe in probes] == ["memcpy", "add in place", "negate in place"]
-        for probe in probes:
-            assert probe.num_bytes >= 8 * 1000
-            assert machine.seconds(probe.work, 1) > 0
-    finally:
-        machine.close()
+def test_threads_of_the_bare_pass_cover_the_array() -> None:
+    machine = bench.CpuMachine(3)
+    read, written = np.ones(1 << 20, np.float32), np.zeros(1 << 20, np.float32)
+    machine.bare_pass([read], written, update=True)()
+    machine.close()
+    assert (written == 1).all()
 
 
 @pytest.mark.parametrize(("text", "numel"), [("1", 1), ("4096", 4096), ("64Ki", 65536), ("1Mi", 1 << 20)])
@@ -261,7 +251,7 @@ def test_cli_table(capsys: pytest.CaptureFixture[str]) -> None:
     for word in (
         "1Ki float32 elements",
         "2 thread(s)",
-        "roof",
+        "x bare pass",
         "min..max",
         "int8:block=256",
         "decode_add",
@@ -299,12 +289,12 @@ def test_cli_refuses_unknown_devices_and_dtypes(capsys: pytest.CaptureFixture[st
         assert known in shown.out + shown.err
 
 
-def test_help_says_how_the_roof_is_measured(capsys: pytest.CaptureFixture[str]) -> None:
+def test_help_explains_the_baseline(capsys: pytest.CaptureFixture[str]) -> None:
     with pytest.raises(SystemExit) as stop:
         cli.main(["bench", "--help"])
     assert stop.value.code == 0
     text = capsys.readouterr().out
-    for word in ("memcpy", "roof", "bytes that must move", "--peers", "examples"):
+    for word in ("bare pass", "compute nothing", "--peers", "examples"):
         assert word in text
 
 

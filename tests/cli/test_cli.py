@@ -181,7 +181,7 @@ def test_bench_table_is_whole_in_a_narrow_terminal(
     text = capsys.readouterr().out
     for word in (
         "1Ki float32 elements",
-        "x memcpy",
+        "x bare pass",
         "int8:block=256",
         "topk:ratio=0.01",
         "encode_feedback",
