@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 from dance.patches.elements import DTYPES, PIECE, itemsize
+from dance.patches.files import diff_files, patch_files
+from dance.patches.follower import Follower
 from dance.patches.patch import Entry, Patch, PatchError, TensorInfo, Writer, WrongBaseError
+from dance.patches.publisher import Publisher
 from dance.patches.tensors import apply, diff, digest
 
 __all__ = [
     "DTYPES",
     "PIECE",
     "Entry",
+    "Follower",
     "Patch",
     "PatchError",
+    "Publisher",
     "TensorInfo",
     "Writer",
     "WrongBaseError",
     "apply",
     "diff",
+    "diff_files",
     "digest",
     "itemsize",
+    "patch_files",
 ]

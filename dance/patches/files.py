@@ -1,0 +1,303 @@
+"""Patches between safetensors files or folders of them, streamed piece by piece.
+
+A file is a row of segments: the header and the tensors of a safetensors file, or all bytes of another file.
+Each segment is an entry of the patch, and the patch's metadata says where in the old files its base lies.
+"""
+
+from __future__ import annotations
+
+import glob
+import json
+import os
+import shutil
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+
+from dance.errors import DanceError
+from dance.patches.elements import PIECE, itemsize
+from dance.patches.patch import Patch, PatchError, Writer, WrongBaseError
+
+Progress = Callable[[int, int], None]
+_LARGEST_HEADER = 100_000_000  # as in safetensors
+_DTYPES = {  # others are compared as bytes
+    "BF16": "bfloat16",
+    "F8_E4M3": "float8_e4m3fn",
+    "F8_E5M2": "float8_e5m2",
+    **{f"F{bits}": f"float{bits}" for bits in (16, 32, 64)},
+    **{f"I{bits}": f"int{bits}" for bits in (8, 16, 32, 64)},
+    **{f"U{bits}": f"uint{bits}" for bits in (16, 32, 64)},
+}
+
+
+@dataclass(frozen=True)
+class _Segment:
+    file: str  # relative to the folder; empty for a single file
+    start: int
+    nbytes: int
+    dtype: str = "uint8"
+    tensor: str | None = None
+
+
+def diff_files(
+    old: str | Path,
+    new: str | Path,
+    out: str | Path,
+    *,
+    force: bool = False,
+    progress: Progress | None = None,
+) -> int:
+    """Writes the patch from one safetensors file or Hugging Face folder to another, in bounded memory.
+
+    Tensors are matched by name, also across shards. A folder's other files are included, except `.git`.
+
+    Args:
+        old: The file or folder that the receiver has.
+        new: The file or folder that `patch_files` restores.
+        out: The patch. It appears only when complete.
+        force: Replace ``out`` if it is a file.
+        progress: Called with the bytes of ``new`` that are done, and their total.
+
+    Returns:
+        The size of ``new`` in bytes.
+
+    Raises:
+        ValueError: An input is not safetensors, or ``out`` exists.
+        OSError: Reading or writing has failed.
+
+    Example:
+        >>> diff_files("step-100", "step-101", "101.patch")  # doctest: +SKIP
+    """
+    old, new = Path(old), Path(new)
+    bases: dict[tuple[str, str | None], _Segment] = {}
+    for name, segments in _survey(old).items():
+        for each in segments:
+            bases[name, each.tensor] = each
+            if each.tensor is not None:  # it may have moved to another shard
+                bases.setdefault((os.path.dirname(name) + "/", each.tensor), each)
+    files, done = _survey(new), 0
+    total = sum(each.nbytes for segments in files.values() for each in segments)
+    manifest: dict[str, list[Any]] = {name: [] for name in files}
+    with _output(Path(out), force) as temporary, open(temporary, "wb") as file:
+        writer = Writer(file)
+
+        def counted(pieces: Iterator[Any]) -> Iterator[Any]:
+            nonlocal done
+            for piece in pieces:
+                yield piece
+                done += piece.nbytes
+                if progress is not None:
+                    progress(done, total)
+
+        pairs = (pair for segments in files.values() for each in segments for pair in _paired(each, bases))
+        for number, (base, each) in enumerate(pairs):
+            shape = (each.nbytes // itemsize(each.dtype),)
+            before = None if base is None else (each.dtype, shape, _pieces(old, base))
+            writer.add(str(number), old=before, new=(each.dtype, shape, counted(_pieces(new, each))))
+            manifest[each.file].append(None if base is None else [base.file, base.start])
+        writer.close(metadata={"files": json.dumps(manifest, separators=(",", ":"))})
+    return total
+
+
+def patch_files(
+    old: str | Path,
+    patch: str | Path,
+    out: str | Path,
+    *,
+    force: bool = False,
+    progress: Progress | None = None,
+) -> int:
+    """Restores the new file or folder, byte for byte, from the old one and a patch of `diff_files`.
+
+    Args:
+        old: The file or folder that the patch was made from; it is only read.
+        patch: The patch.
+        out: The result. It appears only when complete and checked.
+        force: Replace ``out`` if it is a file.
+        progress: Called with the bytes that are written, and their total.
+
+    Returns:
+        The size of the result in bytes.
+
+    Raises:
+        WrongBaseError: The patch was made from other weights.
+        PatchError: The patch is damaged, or names a file outside its folder.
+        ValueError: ``out`` exists.
+        OSError: Reading or writing has failed.
+
+    Example:
+        >>> patch_files("step-100", "101.patch", "step-101")  # doctest: +SKIP
+    """
+    old, out, done = Path(old), Path(out), 0
+    old.stat()
+    with open(patch, "rb") as source:
+        opened = Patch.from_file(source)
+        files, total = _manifest(opened, Path(patch))
+        with _output(out, force, folder="" not in files) as temporary:
+            if total > (free := shutil.disk_usage(temporary.parent).free):
+                raise DanceError(f"{out} needs {total:,} bytes, but its disk has {free:,}; free some space")
+            try:
+                for name, entries in files.items():
+                    (temporary / name).parent.mkdir(parents=True, exist_ok=True)
+                    with open(temporary / name, "wb") as file:
+                        for entry, base in entries:
+                            for piece in opened.pieces(entry, base and _pieces(old, base)):
+                                done += file.write(piece)
+                                if progress is not None:
+                                    progress(done, total)
+            except WrongBaseError as error:
+                raise WrongBaseError(
+                    f"{patch} was not made from {old}: {old / (base.file if base else '')} is missing or "
+                    "differs; pass the OLD that `dance diff` was given"
+                ) from error
+    return total
+
+
+def _survey(root: Path) -> dict[str, list[_Segment]]:
+    """Returns the segments of a file, or of each file in a folder; links are followed."""
+    if not root.is_dir():
+        return {"": _segments(root, "")}
+    found = {}
+
+    def fail(error: OSError) -> None:
+        raise error
+
+    for folder, folders, names in os.walk(root, followlinks=True, onerror=fail):
+        folders[:] = sorted(set(folders) - {".git"})
+        for path in sorted(Path(folder, name) for name in names):
+            name = path.relative_to(root).as_posix()
+            whole = [_Segment(name, 0, path.stat().st_size)]
+            # macOS leaves ._NAME beside files that it copies.
+            holds_tensors = path.suffix == ".safetensors" and not path.name.startswith("._")
+            found[name] = _segments(path, name) if holds_tensors else whole
+    if not any(name.endswith(".safetensors") for name in found):
+        raise ValueError(
+            f"{root} has no .safetensors file; save the model with save_pretrained or safetensors"
+        )
+    return found
+
+
+def _segments(path: Path, name: str) -> list[_Segment]:
+    with open(path, "rb") as file:
+        size, head = os.fstat(file.fileno()).st_size, file.read(8)
+        at = 8 + int.from_bytes(head, "little")
+        try:
+            header = json.loads(file.read(at - 8) if at <= min(size, _LARGEST_HEADER) else b"")
+            spans = [
+                (*entry["data_offsets"], entry["dtype"], key)
+                for key, entry in header.items()
+                if key != "__metadata__"
+            ]
+            found, data = [_Segment(name, 0, at)], at
+            for start, stop, kind, key in sorted(spans):
+                dtype = _DTYPES.get(kind, "uint8")
+                if data + start != at or stop < start or (stop - start) % itemsize(dtype):
+                    raise ValueError
+                found.append(_Segment(name, at, stop - start, dtype, key))
+                at = data + stop
+        except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
+            cause = {
+                b"vers": "a Git LFS pointer; run `git lfs pull`",
+                b"PK\3\4": "a zip archive, as from torch.save; convert it to safetensors",
+            }.get(head[:4], "not a safetensors file, or damaged")
+            raise ValueError(f"{path} is {cause}") from None
+    if at != size:
+        raise ValueError(f"{path} has {size:,} bytes, but its header describes {at:,}; copy or save it again")
+    return found
+
+
+def _paired(new: _Segment, bases: dict[Any, _Segment]) -> Iterator[tuple[_Segment | None, _Segment]]:
+    """Yields a segment with its base; one that has grown, such as an embedding, is cut in two."""
+    base = bases.get((new.file, new.tensor)) or bases.get((os.path.dirname(new.file) + "/", new.tensor))
+    shared = min(base.nbytes, new.nbytes) if base and base.dtype == new.dtype else 0
+    if base and shared:
+        yield replace(base, nbytes=shared), replace(new, nbytes=shared)
+    if shared < new.nbytes:
+        yield None, replace(new, start=new.start + shared, nbytes=new.nbytes - shared)
+
+
+def _pieces(root: Path, segment: _Segment) -> Iterator[Any]:
+    path, step = root / segment.file, PIECE * itemsize(segment.dtype)
+    if not path.is_file() or path.stat().st_size < segment.start + segment.nbytes:
+        raise WrongBaseError(f"{path} is missing or too short")
+    buffer = np.empty(min(step, segment.nbytes), np.uint8)
+    with open(path, "rb") as file:
+        file.seek(segment.start)
+        for at in range(0, segment.nbytes, step):
+            piece = buffer[: segment.nbytes - at]
+            if file.readinto(piece) != piece.size:
+                raise DanceError(f"{path} has changed while it was read; try again")
+            yield piece
+
+
+def _manifest(patch: Patch, path: Path) -> tuple[dict[str, list[tuple[str, _Segment | None]]], int]:
+    """Returns the entries of each file with their bases, and the size of all files."""
+    files: dict[str, list[tuple[str, _Segment | None]]] = {}
+    entries, total = iter(patch.entries.items()), 0
+    try:
+        manifest = json.loads(patch.metadata["files"])
+        for name, bases in manifest.items():
+            files[_inside(name, path, alone=len(manifest) == 1)] = []
+            for base in bases:
+                key, entry = next(entries)
+                info: Any = entry.new
+                nbytes = info.shape[0] * itemsize(info.dtype)
+                if (base is None) != (entry.old is None) or (base and int(base[1]) < 0):
+                    raise TypeError
+                segment = base and _Segment(_inside(base[0], path), int(base[1]), nbytes, info.dtype)
+                files[name].append((key, segment))
+                total += nbytes
+    except PatchError:
+        raise
+    except (ValueError, LookupError, TypeError, AttributeError, StopIteration):
+        raise PatchError(f"{path} is not from `dance diff`; apply it with dance.patches.apply") from None
+    return files, total
+
+
+def _inside(name: str, patch: Path, alone: bool = True) -> str:
+    if (name or not alone) and ("\0" in name or {"", ".", "..", ".git"} & set(name.split("/"))):
+        raise PatchError(
+            f"{patch} names the file {name!r}, which is outside the model's folder; do not use it"
+        )
+    return name
+
+
+@contextmanager
+def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
+    """Yields a temporary path, which becomes ``out`` if the block succeeds and is deleted otherwise."""
+    place = out.resolve()
+    if place.exists():
+        if not place.is_file() or folder:
+            raise ValueError(f"{out} exists; choose another output, or delete it")
+        if not force:
+            raise ValueError(f"{out} exists; choose another output, or replace it with --force")
+    place.parent.mkdir(parents=True, exist_ok=True)
+    temporary = place.with_name(f".{place.name}.{os.getpid()}.partial")
+    for left in place.parent.glob(f".{glob.escape(place.name)}.*.partial"):  # by a process that was killed
+        if left.name[len(place.name) + 2 : -len(".partial")].isdecimal():
+            _delete(left)
+    try:
+        if folder:
+            temporary.mkdir()
+        yield temporary
+        for path in temporary.rglob("*") if folder else [temporary]:
+            handle = os.open(path, os.O_RDONLY)
+            os.fsync(handle)
+            os.close(handle)
+        temporary.replace(place)
+    except OSError as error:
+        error.filename = error.filename or str(out)
+        raise
+    finally:
+        _delete(temporary)
+
+
+def _delete(path: Path) -> None:
+    if path.is_dir() and not path.is_symlink():
+        shutil.rmtree(path)
+    else:
+        path.unlink(missing_ok=True)

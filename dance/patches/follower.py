@@ -1,0 +1,204 @@
+"""`Follower`: keeps a model's weights equal to those of a `Publisher`."""
+
+from __future__ import annotations
+
+import os
+import tempfile
+import time
+from collections.abc import Iterator, Mapping
+from typing import TYPE_CHECKING, Any
+
+from dance.patches.layout import Layout, combined, describe, detached, named, tied_names, views
+from dance.patches.patch import Patch, PatchError, WrongBaseError
+from dance.patches.stores import Store, Version, read_records, write_records
+from dance.patches.tensors import apply, digest
+
+if TYPE_CHECKING:
+    from dance.patches.peers import Peers
+
+_POLL_S = 0.01, 1.0  # the first pause between two reads of the index, and the longest
+_SPOOL_NBYTES = 1 << 24  # a larger patch waits in a temporary file
+
+
+class Follower:
+    """Updates a model's weights in place to the newest published version, without a copy of them.
+
+    Weights that equal a stored version, such as the checkpoint that training began with, need only the
+    patches since then. Any others are overwritten by a full version.
+
+    Args:
+        weights: A module, or a mapping of names to torch or NumPy tensors, with the publisher's names, shapes
+            and dtypes. Any device; not sharded.
+        source: The publisher's folder, fsspec URL or process group.
+        src: In a process group, the global rank of the publisher; with FSDP2, the lowest.
+        storage_options: Arguments of the fsspec file system, such as credentials.
+
+    Attributes:
+        version: The version that the weights hold. None before the first, and after an error that left them
+            between two versions: do not use them until `update` has succeeded.
+        bytes_received: Bytes of patches and full versions so far.
+
+    Raises:
+        ValueError: An argument is wrong.
+
+    Example:
+        >>> follower = Follower(model, "s3://bucket/run")  # doctest: +SKIP
+        >>> if follower.update(timeout=60):  # doctest: +SKIP
+        ...     print("now at version", follower.version)
+    """
+
+    def __init__(
+        self, weights: Any, source: Any, *, src: int = 0, storage_options: Mapping[str, Any] | None = None
+    ) -> None:
+        if any(hasattr(tensor, "device_mesh") for tensor in named(weights).values()):
+            raise ValueError("Follower: the weights are sharded (DTensor); follow with an unsharded model")
+        self._weights = weights
+        self._held: Version | None = None
+        self._layout: Layout | None = None
+        self.bytes_received = 0
+        self._source: Store | Peers
+        if isinstance(source, (str, os.PathLike)):
+            self._source = Store(source, storage_options)
+            return
+        from dance.patches import peers
+
+        self._source = peers.Peers(source, src)
+        if src == self._source.rank or src not in self._source.ranks:
+            raise ValueError(f"Follower: src={src}: expected the publisher, another of {self._source.ranks}")
+
+    @property
+    def version(self) -> int | None:
+        return None if self._held is None else self._held.number
+
+    def update(self, timeout: float = 0.0) -> bool:
+        """Brings the weights to the newest version; a patch is applied once all of it has arrived intact.
+
+        Args:
+            timeout: Seconds to wait for a new version in a folder or at a URL. Over a process group, each
+                call waits for one `Publisher.publish`, up to the timeout of the group.
+
+        Returns:
+            Whether there was a new version.
+
+        Raises:
+            ValueError: Names, shapes or dtypes differ from the publisher's.
+            PatchError: A needed file is damaged; a later call succeeds after the next full version.
+            PeerError: The publisher in the process group has ended.
+            OSError: Reading has failed; call it again.
+        """
+        if not isinstance(self._source, Store):
+            try:
+                self._catch_up(self._source.versions())
+            finally:
+                self._source.done()
+            return True
+        end_s, pause_s = time.monotonic() + timeout, _POLL_S[0]
+        while not (versions := self._source.versions()) or versions[-1] == self._held:
+            if (left_s := end_s - time.monotonic()) <= 0:
+                return False
+            time.sleep(min(pause_s, left_s))
+            pause_s = min(1.3 * pause_s, _POLL_S[1])
+        while True:
+            try:
+                self._catch_up(versions)
+                return True
+            except OSError:  # noqa: PERF203 - try again if files were pruned meanwhile
+                oldest, versions = versions[0], self._source.versions()
+                if not versions or versions[0] == oldest:
+                    raise
+
+    def _catch_up(self, versions: list[Version]) -> None:
+        if self._layout is None or self._layout.name != versions[-1].layout:
+            self._layout = self._source.layout(versions[-1])
+        layout = self._layout
+        tensors, untied = _matched(named(self._weights), layout)
+        parts = [[views(tensors, batch) for batch in part] for part in layout.parts]
+
+        def reached(version: Version) -> None:
+            for tensor, name in untied:
+                detached(tensor)[...] = detached(tensors[name])
+            self._held = version
+
+        def advance(steps: list[Version], first: str) -> None:
+            for number, version in enumerate(steps):
+                self._load(version, "patch" if number else first, parts)
+                reached(version)
+
+        full = max(number for number, version in enumerate(versions) if version.full is not None)
+        held = versions.index(self._held) if self._held in versions else -1
+        if held < 0 or any(version.patch is None for version in versions[held + 1 :]):
+            own = layout.name, combined(digest(batch) for part in parts for batch in part)
+            held = max((at for at, v in enumerate(versions) if (v.layout, v.digest) == own), default=-1)
+            if held >= 0:
+                reached(versions[held])
+        sizes = [version.patch for version in versions[held + 1 : full + 1]]
+        if held >= 0 and None not in sizes and sum(filter(None, sizes)) <= (versions[full].full or 0):
+            try:
+                return advance(versions[held + 1 :], "patch")
+            except WrongBaseError:  # something else has changed the weights
+                pass
+            except (PatchError, FileNotFoundError):
+                if self._held in versions[full:]:  # the full version leads to the same patch
+                    raise
+        return advance(versions[full:], "full")
+
+    def _load(self, version: Version, kind: str, parts: list[list[dict[str, Any]]]) -> None:
+        """Applies the patch or the full form of a version; `_held` is None from the first write on."""
+        batches = [batch for part in parts for batch in part]
+        records = self._records(version, kind, len(parts), len(batches))
+        with tempfile.SpooledTemporaryFile(_SPOOL_NBYTES) as spool:
+            if kind == "patch":
+                write_records(spool, records)
+                spool.seek(0)
+                records = read_records(spool)
+            for number, record in enumerate(records):
+                self._held = None
+                apply(batches[number], record)
+
+    def _records(self, version: Version, kind: str, num_parts: int, num_batches: int) -> Iterator[bytes]:
+        """Yields checked patches, one for each batch; raises at the end unless they make up the version."""
+        results = []
+        try:
+            for part in range(num_parts):
+                for record in self._source.records(version, part, kind):
+                    self.bytes_received += len(record)
+                    results.append(Patch.from_bytes(record).result)
+                    if len(results) <= num_batches:
+                        yield record
+            if combined(results) != version.digest:
+                raise PatchError("a file is truncated or belongs to another version")
+        except PatchError as error:
+            raise PatchError(
+                f"version {version.number} ({version.name}.*.{kind}) is damaged: {error}; following resumes "
+                "with the next full version"
+            ) from error
+
+
+def _matched(own: dict[str, Any], layout: Layout) -> tuple[dict[str, Any], list[tuple[Any, str]]]:
+    """Returns the tensors by published name, and those tied only at the publisher, each with its source."""
+    tensors: dict[str, Any] = {}
+    untied, tied = [], tied_names(own)
+    owners: dict[str, str] = {}  # the first name of each piece of memory here -> its published name
+    for name in (name for name in own if name in layout.tensors):
+        published, memory = layout.tied.get(name, name), tied.get(name, name)
+        if describe(own[name]) != layout.tensors[name]:
+            raise ValueError(
+                f"Follower: {name!r} is {describe(own[name])} here, but published as {layout.tensors[name]}; "
+                "build the same model, and cast it or pass dtype= to the Publisher"
+            )
+        if owners.get(memory, published) != published:
+            raise ValueError(
+                f"Follower: {name!r} is tied to {owners[memory]!r} here, but not at the publisher; untie "
+                "them, or publish the module instead of copies of its tensors"
+            )
+        if memory not in owners and tensors.setdefault(published, own[name]) is not own[name]:
+            untied.append((own[name], published))
+        owners[memory] = published
+    missing = [name for name in layout.tensors if layout.tied.get(name, name) not in tensors]
+    extra = [name for name in own if tied.get(name, name) not in owners]
+    if missing or extra:
+        problem = (
+            f"{missing[0]!r} is published but missing here" if missing else f"{extra[0]!r} is not published"
+        )
+        raise ValueError(f"Follower: {problem}; pass the same model, or a mapping of the published tensors")
+    return tensors, untied

@@ -1,0 +1,138 @@
+"""How published weights are cut into batches: each is one patch, so memory use does not grow with a model."""
+
+from __future__ import annotations
+
+import hashlib
+import json
+import math
+import re
+import zlib
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import asdict, dataclass
+from functools import cached_property
+from typing import Any
+
+import numpy as np
+
+BATCH_NUMEL = 1 << 22
+Box = list[list[int]]  # start and stop in each dimension
+Batch = list[tuple[str, Box]]
+_WRAPPERS = re.compile(r"^(module\.)+|(_orig_mod|_checkpoint_wrapped_module)\.(module\.)?")
+
+
+def named(weights: Any) -> dict[str, Any]:
+    """Returns the tensors of a module or a mapping, without the prefixes of DDP and torch.compile."""
+    if hasattr(weights, "state_dict"):
+        weights = weights.state_dict()
+    elif not isinstance(weights, Mapping):
+        raise ValueError(f"expected a module or a mapping of names to tensors, got {type(weights).__name__}")
+    tensors = {name: value for name, value in weights.items() if hasattr(value, "shape")}
+    found = {_WRAPPERS.sub("", name): value for name, value in tensors.items()}
+    if not found:
+        raise ValueError("expected a module or a mapping with at least one tensor, got none")
+    return found if len(found) == len(tensors) else tensors
+
+
+def shard(tensor: Any) -> tuple[Any, Box]:
+    """Returns the part of a tensor that this rank holds, and its position in the whole."""
+    if not hasattr(tensor, "device_mesh"):
+        return tensor, [[0, size] for size in tensor.shape]
+    (chunk,) = tensor.__create_chunk_list__()  # the protocol of torch.distributed.checkpoint
+    return tensor.to_local(), [[at, at + size] for at, size in zip(chunk.offsets, chunk.sizes, strict=True)]
+
+
+def views(tensors: Mapping[str, Any], batch: Batch) -> dict[str, Any]:
+    """Returns the memory of a batch; the keys are short, since every patch repeats them."""
+    found = {}
+    for number, (name, box) in enumerate(batch):
+        local, held = shard(tensors[name])
+        slices = (slice(start - at, stop - at) for (start, stop), (at, _) in zip(box, held, strict=True))
+        found[str(number)] = detached(local)[(*slices, ...)]
+    return found
+
+
+def detached(tensor: Any) -> Any:
+    return tensor if isinstance(tensor, np.ndarray) else tensor.detach()
+
+
+def describe(tensor: Any, dtype: Any = None) -> str:
+    """Returns dtype and shape, such as "bfloat16[768, 3]"; ``dtype`` replaces a floating-point one."""
+    own = str(tensor.dtype)
+    return f"{dtype if dtype is not None and 'float' in own else own}{list(tensor.shape)}".replace(
+        "torch.", ""
+    )
+
+
+def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:
+    """Maps each name whose tensor has the memory of an earlier one to the name of that one."""
+    first: dict[tuple[Any, ...], str] = {}
+    tied = {}
+    for name, tensor in tensors.items():
+        local, _ = shard(tensor)
+        if isinstance(local, np.ndarray):
+            place = (local.ctypes.data, local.strides)
+        else:
+            place = (local.data_ptr(), (local.device, local.stride()))
+        if math.prod(local.shape) and first.setdefault((place, describe(tensor)), name) != name:
+            tied[name] = first[place, describe(tensor)]
+    return tied
+
+
+def combined(texts: Iterable[str]) -> str:
+    """Returns one digest of several."""
+    return hashlib.sha256("".join(texts).encode()).hexdigest()[:32]
+
+
+@dataclass(frozen=True, kw_only=True)
+class Layout:
+    """The published tensors (see `describe`), those that are tied, and the batches of each rank."""
+
+    tensors: dict[str, str]
+    tied: dict[str, str]
+    parts: list[list[Batch]]
+
+    @classmethod
+    def of(cls, tensors: dict[str, str], tied: dict[str, str], held: Sequence[Mapping[str, Box]]) -> Layout:
+        """Returns the layout for ranks that hold these shards; of replicas, the first rank sends."""
+        taken, parts = set(), []
+        for boxes in held:
+            batches: list[Batch] = []
+            room = 0
+            for name, whole in boxes.items():
+                if name in tied or (name, str(whole)) in taken:
+                    continue
+                taken.add((name, str(whole)))
+                for box in _cut(whole):
+                    if _numel(box) > room:
+                        batches.append([])
+                        room = BATCH_NUMEL
+                    batches[-1].append((name, box))
+                    room -= _numel(box)
+            parts.append(batches)
+        return cls(tensors=tensors, tied=tied, parts=parts)
+
+    @cached_property
+    def text(self) -> str:
+        return json.dumps(asdict(self), sort_keys=True, separators=(",", ":"))
+
+    @cached_property
+    def packed(self) -> bytes:
+        return zlib.compress(self.text.encode())
+
+    @cached_property
+    def name(self) -> str:
+        return combined([self.text])
+
+
+def _numel(box: Box) -> int:
+    return math.prod(stop - start for start, stop in box)
+
+
+def _cut(box: Box, dim: int = 0) -> Iterator[Box]:
+    """Yields parts of at most BATCH_NUMEL elements: whole rows if they fit, and none of an empty box."""
+    if _numel(box) <= BATCH_NUMEL:
+        yield from [box] if _numel(box) else []
+        return
+    (start, stop), rows = box[dim], max(1, BATCH_NUMEL // _numel(box[dim + 1 :]))
+    for at in range(start, stop, rows):
+        yield from _cut([*box[:dim], [at, min(at + rows, stop)], *box[dim + 1 :]], dim + 1)

@@ -1,0 +1,433 @@
+"""Publisher and Follower: the follower ends with the publisher's bits, whatever happened on the way."""
+
+from __future__ import annotations
+
+import copy
+import json
+import os
+import signal
+import threading
+import warnings
+from collections.abc import Iterator
+from functools import partial
+from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import simulated_gpu
+import torch
+import torch.distributed as dist
+from processes import forkserver, run_ranks
+
+from dance.errors import DanceError, PeerError
+from dance.patches import Follower, PatchError, Publisher, layout, stores
+
+Weights = dict[str, Any]
+
+
+@pytest.fixture(autouse=True)
+def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(layout, "BATCH_NUMEL", 5000)
+
+
+def weights(seed: int) -> Weights:
+    random = np.random.default_rng(seed)
+    return {
+        "rows": random.standard_normal((300, 70), np.float32),
+        "long rows": random.standard_normal((2, 3, 6000), np.float32).astype(np.float16),
+        "transposed": random.standard_normal((40, 30), np.float32).T,
+        "count": np.array(seed),
+        "empty": np.zeros((0, 3), np.float32),
+        "special": np.array([np.nan, -0.0, 1e-45, seed], np.float32),
+    }
+
+
+def train(own: Weights, step: int) -> None:
+    own["rows"][step] *= 1.001
+    own["long rows"][1, 2, step] += 1
+    own["transposed"][1, step] += 1
+    own["count"] += 1
+
+
+def bits(own: Any) -> dict[str, bytes]:
+    def raw(tensor: Any) -> bytes:
+        if isinstance(tensor, np.ndarray):
+            return tensor.tobytes()
+        return bytes(tensor.detach().cpu().contiguous().reshape(-1).view(torch.uint8).numpy())
+
+    return {name: raw(each) for name, each in (own if isinstance(own, dict) else own.state_dict()).items()}
+
+
+def published(place: Any, steps: int, **options: Any) -> tuple[Weights, Publisher]:
+    own = weights(0)
+    publisher = Publisher(own, place, **options)
+    publisher.publish()
+    advance(own, publisher, steps - 1)
+    return own, publisher
+
+
+def advance(own: Weights, publisher: Publisher, steps: int = 1) -> None:
+    for _ in range(steps):
+        train(own, publisher.version)
+        publisher.publish()
+
+
+@pytest.fixture(params=["folder", "file", "memory", "http"])
+def places(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[tuple[Any, Any]]:
+    """Where the publisher writes, and where followers read."""
+    if request.param != "http":
+        urls = {
+            "folder": tmp_path / "run [1]::é",
+            "file": f"file://{tmp_path}/",
+            "memory": f"memory:/{tmp_path}",
+        }
+        yield urls[request.param], urls[request.param]
+        return
+    pytest.importorskip("aiohttp")
+    with ThreadingHTTPServer(
+        ("127.0.0.1", 0), partial(SimpleHTTPRequestHandler, directory=tmp_path)
+    ) as server:
+        threading.Thread(target=server.serve_forever, args=(0.01,), daemon=True).start()
+        yield tmp_path, f"http://127.0.0.1:{server.server_port}"
+        server.shutdown()
+
+
+def test_followers_join_lag_and_catch_up(places: tuple[Any, Any]) -> None:
+    to, source = places
+    starts = {
+        "prompt": weights(1),
+        "lagging": weights(2),
+        "pruned away": weights(3),
+        "same start": weights(0),
+    }
+    followers = {name: Follower(own, source) for name, own in starts.items()}
+    assert not followers["prompt"].update(timeout=0.02)
+    assert followers["prompt"].version is None
+    own, publisher = published(to, 1, full_every=4)
+    full = publisher.bytes_sent
+    for follower in followers.values():
+        assert follower.update()
+    for version in range(2, 15):
+        advance(own, publisher)
+        for name, period in {"prompt": 1, "lagging": 7, "pruned away": 14, "same start": 2}.items():
+            if version % period == 0:
+                assert followers[name].update()
+                assert (followers[name].version, bits(starts[name])) == (version, bits(own))
+    assert not followers["prompt"].update()
+    fulls = {name: round(follower.bytes_received / full - 0.2) for name, follower in followers.items()}
+    assert fulls == {"prompt": 1, "lagging": 2, "pruned away": 2, "same start": 0}
+
+
+def test_a_prompt_follower_needs_one_full_version_however_little_is_kept(tmp_path: Path) -> None:
+    own, publisher = published(tmp_path, 1, full_every=1, keep=1)
+    full, follower = publisher.bytes_sent, Follower(weights(1), tmp_path)
+    for _ in range(4):
+        follower.update()
+        advance(own, publisher)
+    assert follower.bytes_received < 1.2 * full
+    assert len(list(tmp_path.glob("*.full"))) == 1
+
+
+def test_pruning_keeps_what_the_index_names_and_foreign_files(tmp_path: Path) -> None:
+    (tmp_path / "notes.patch").write_text("mine")
+    published(tmp_path, 11, full_every=4, keep=2)
+    numbers = {
+        kind: sorted(int(path.name[:8]) for path in tmp_path.glob(f"0*.{kind}")) for kind in ("full", "patch")
+    }
+    assert numbers == {"full": [5, 9], "patch": list(range(5, 12))}
+    assert (tmp_path / "notes.patch").read_text() == "mine"
+
+
+@pytest.mark.parametrize("restart", [False, True])
+@pytest.mark.parametrize("moment", range(5))
+def test_a_publisher_that_stops_at_any_write(
+    moment: int, restart: bool, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The writes of a version are its patch, its full form and the index; the last stop is in pruning."""
+    own, publisher = published(tmp_path, 2, full_every=1, keep=1)
+    before, other = bits(own), weights(1)
+    calls = iter(range(100))
+
+    def stopping(real: Any) -> Any:
+        def call(*arguments: Any, **options: Any) -> Any:
+            if next(calls) == moment:
+                raise KeyboardInterrupt
+            return real(*arguments, **options)
+
+        return call
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "fsync", stopping(os.fsync))
+        patched.setattr(os, "remove", stopping(os.remove))
+        with pytest.raises(KeyboardInterrupt):
+            advance(own, publisher)
+    follower = Follower(other, tmp_path)
+    follower.update()
+    assert bits(other) == {2: before, 3: bits(own)}[follower.version or 0]
+    publisher = Publisher(own, tmp_path, keep=1) if restart else publisher
+    seen = follower.version or 0
+    for _ in range(2):
+        advance(own, publisher)
+        assert follower.update()
+        assert bits(other) == bits(own)
+        assert follower.version == publisher.version > seen
+        seen = publisher.version
+    named = {each.name for each in stores.Store(tmp_path, None).versions()}
+    assert {path.name.split(".")[0] for path in tmp_path.glob("0000*")} <= named
+
+
+def test_a_restarted_publisher_may_resume_from_older_or_other_weights(tmp_path: Path) -> None:
+    published(tmp_path, 3)
+    follower = Follower(other := weights(1), tmp_path)
+    follower.update()
+    own = dict(reversed(weights(0).items()))
+    assert Publisher(own, tmp_path).publish() == 4
+    assert follower.update()
+    assert bits(other) == bits(own)
+    received = follower.bytes_received
+    Publisher(own, tmp_path).publish()
+    assert follower.update()
+    assert (follower.version, follower.bytes_received) == (5, received)
+
+
+def test_a_second_publisher_stops_the_first(tmp_path: Path) -> None:
+    _, first = published(tmp_path, 2)
+    published(tmp_path, 1)
+    with pytest.raises(DanceError, match="another publisher has written version 3"):
+        first.publish()
+
+
+@pytest.mark.parametrize("harm", ["flip", "cut", "cut at a record", "delete"])
+def test_a_damaged_patch_changes_nothing_and_the_next_full_version_heals(harm: str, tmp_path: Path) -> None:
+    own, publisher = published(tmp_path, 1, full_every=3)
+    follower = Follower(other := weights(1), tmp_path)
+    follower.update()
+    before = bits(other)
+    advance(own, publisher)
+    (path,) = tmp_path.glob("*.patch")
+    data = path.read_bytes()
+    first = 8 + int.from_bytes(data[:8], "little")
+    path.write_bytes(
+        {"flip": data[:-9] + bytes([data[-9] ^ 1]) + data[-8:], "cut": data[:-3]}.get(harm, data[:first])
+    )
+    if harm == "delete":
+        path.unlink()
+    with pytest.raises((PatchError, FileNotFoundError), match="00000002"):
+        follower.update()
+    assert (follower.version, bits(other)) == (1, before)
+    advance(own, publisher, 2)
+    assert follower.update()
+    assert bits(other) == bits(own)
+
+
+@pytest.mark.parametrize("text", ["", "[]", '{"format": 1, "versions": []}', "outside"])
+def test_a_damaged_index_is_named(text: str, tmp_path: Path) -> None:
+    published(tmp_path, 1)
+    index = json.loads((tmp_path / "versions.json").read_text())
+    index["versions"][0]["token"] = "/../../x"
+    (tmp_path / "versions.json").write_text(json.dumps(index) if text == "outside" else text)
+    with pytest.raises(PatchError, match=r"versions\.json is damaged"):
+        Follower(weights(1), tmp_path).update()
+
+
+def test_weights_that_changed_at_the_follower_are_restored(tmp_path: Path) -> None:
+    own, publisher = published(tmp_path, 2)
+    follower = Follower(other := weights(1), tmp_path)
+    follower.update()
+    other["special"][1] = 0.0
+    advance(own, publisher)
+    follower.update()
+    assert bits(other) == bits(own)
+
+
+def test_files_pruned_during_an_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    own, publisher = published(tmp_path, 2, full_every=2, keep=1)
+    records, steps = stores.Store.records, iter([3])
+
+    def late(*arguments: Any) -> Any:
+        advance(own, publisher, next(steps, 0))
+        return records(*arguments)
+
+    monkeypatch.setattr(stores.Store, "records", late)
+    follower = Follower(other := weights(1), tmp_path)
+    assert follower.update()
+    assert (follower.version, bits(other)) == (5, bits(own))
+
+
+def model(seed: int, tied: bool = True) -> Any:
+    torch.manual_seed(seed)
+    nn = torch.nn
+    net = nn.Sequential(nn.Embedding(301, 40), nn.BatchNorm1d(40), nn.Linear(40, 301), nn.Linear(301, 1))
+    if tied:
+        net[2].weight = net[0].weight
+    return net
+
+
+def step(net: Any) -> None:
+    net.zero_grad()
+    net(torch.arange(8)).square().mean().backward()
+    with torch.no_grad():
+        for parameter in net.parameters():
+            parameter -= 1e-3 * parameter.grad
+
+
+@pytest.mark.parametrize("form", ["tied", "untied", "without the head", "parameters", "wrapped"])
+def test_models_in_bfloat16_from_float32(form: str, tmp_path: Path) -> None:
+    from torch.distributed.algorithms._checkpoint.checkpoint_wrapper import checkpoint_wrapper
+
+    net, other = model(0), model(1, tied=form != "untied").bfloat16()
+    given = {
+        "without the head": {name: each for name, each in other.state_dict().items() if name != "0.weight"},
+        "parameters": other.state_dict(keep_vars=True),
+        "wrapped": torch.nn.ModuleDict({"module": checkpoint_wrapper(other)}),
+    }.get(form, other)
+    publisher, follower = Publisher(net, tmp_path, dtype=torch.bfloat16), Follower(given, tmp_path)
+    for _ in range(3):
+        step(net)
+        publisher.publish()
+        follower.update()
+        assert bits(other) == bits(copy.deepcopy(net).bfloat16())
+
+
+def test_other_models_are_refused_unchanged(tmp_path: Path) -> None:
+    publisher = Publisher(net := model(0, tied=False), tmp_path)
+    publisher.publish()
+    state = model(1, tied=False).state_dict()
+    for given, message in [
+        (model(1), "'2.weight' is tied to '0.weight' here"),
+        (
+            model(1, tied=False).bfloat16(),
+            r"'0.weight' is bfloat16\[301, 40\] here, but published as float32",
+        ),
+        ({**state, "more": torch.ones(1)}, "'more' is not published"),
+        (dict(list(state.items())[1:]), "'0.weight' is published but missing here"),
+    ]:
+        before = bits(given)
+        with pytest.raises(ValueError, match=message):
+            Follower(given, tmp_path).update()
+        assert bits(given) == before
+    net[3] = torch.nn.Linear(301, 2)
+    with pytest.raises(ValueError, match=r"'3\.weight' was added, removed, resized"):
+        publisher.publish()
+    for wrong, message in [
+        ({"keep": 0}, "keep"),
+        ({"to": None}, "a path, a URL"),
+        ({"weights": []}, "a module"),
+    ]:
+        with pytest.raises(ValueError, match=message):
+            Publisher(**{"weights": net, "to": tmp_path, **wrong})
+
+
+def _sharded(rank: int, folder: str) -> Any:
+    """Ranks 0 and 1 train and publish; rank 2 follows, through the group and through the folder."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+
+    layout.BATCH_NUMEL = 5000
+    mesh, places = DeviceMesh("cpu", [0, 1]), (dist.group.WORLD, folder)
+    others = [{**model(1).state_dict(), "columns": torch.zeros(9, 7), "all": torch.zeros(3)} for _ in places]
+    seen = []
+    if rank == 2:
+        followers = [Follower(other, place) for other, place in zip(others, places, strict=True)]
+        for _ in range(3):
+            for follower in followers:
+                assert follower.update(timeout=600)
+            assert bits(others[0]) == bits(others[1])
+            seen.append(bits(others[0]))
+        return seen, followers[1].bytes_received
+    net = fully_shard(model(0), mesh=mesh)
+    own = dict(net.state_dict())
+    own["columns"] = distribute_tensor(torch.randn(9, 7), mesh, [Shard(1)])
+    own["all"] = distribute_tensor(torch.randn(3), mesh, [Replicate()])
+    publishers = [Publisher(own, place) for place in places]
+    for _ in range(3):
+        step(net)
+        own["columns"] += 1
+        for publisher in publishers:
+            publisher.publish()
+        seen.append(bits({k: v.full_tensor() if hasattr(v, "full_tensor") else v for k, v in own.items()}))
+    with pytest.raises(ValueError, match="sharded"):
+        Follower(net, folder)
+    if rank == 1:
+        own["more"] = torch.ones(1)
+    with pytest.raises(ValueError if rank else DanceError, match="'more' was added"):
+        publishers[1].publish()
+    return seen, publishers[1].bytes_sent
+
+
+@pytest.mark.processes
+def test_fsdp2_ranks_publish_their_own_shards(tmp_path: Path) -> None:
+    (first, sent_0), (_, sent_1), (followed, received) = run_ranks(_sharded, 3, str(tmp_path))
+    assert followed == first
+    assert first[0] != first[2]
+    assert 0.4 < sent_0 / received < 0.6
+    assert 0.4 < sent_1 / received < 0.6
+
+
+def _killed(rank: int, path: Path, results: Any) -> None:
+    """Rank 1 publishes. Follower 0 is killed after two versions, and the publisher after four."""
+    store = dist.FileStore(str(path), 3)
+    dist.init_process_group("gloo", store=store, rank=rank, world_size=3)
+    own = weights(0 if rank else 5)
+    if rank == 1:
+        publisher = Publisher(own, dist.group.WORLD)
+        publisher.publish()
+        with warnings.catch_warnings(record=True) as caught:
+            warnings.simplefilter("always")
+            advance(own, publisher, 3)
+        results.put((rank, (bits(own), publisher.followers, [str(each.message) for each in caught])))
+    else:
+        follower = Follower(own, dist.group.WORLD, src=1)
+        for _ in range(4 if rank else 2):
+            follower.update()
+        if rank == 2:
+            with pytest.raises(PeerError, match="rank 1 has ended"):
+                follower.update()
+        results.put((rank, (bits(own), follower.version, follower.bytes_received)))
+    os.kill(os.getpid(), signal.SIGKILL)
+
+
+@pytest.mark.processes
+def test_either_side_of_a_process_group_is_killed(tmp_path: Path) -> None:
+    context = forkserver()
+    results: Any = context.SimpleQueue()
+    workers = [context.Process(target=_killed, args=(rank, tmp_path / "store", results)) for rank in range(3)]
+    for worker in workers:
+        worker.start()
+    found = dict(results.get() for _ in workers)
+    for worker in workers:
+        worker.join()
+    last, followers, (warning,) = found[1]
+    assert followers == [2]
+    assert "ranks [0] do not answer" in warning
+    assert found[2][:2] == (last, 4)
+    assert found[0][1] == 2
+    assert found[2][2] < found[0][2] / 10  # it began with the publisher's weights
+
+
+def _on_a_gpu(rank: int, library: Path, folder: Path) -> None:
+    simulated_gpu.start(library)
+    layout.BATCH_NUMEL = 5000
+    net = model(0)
+    own = {name: each.cuda() for name, each in net.state_dict().items()}
+    other = {name: each.cuda() for name, each in model(1).bfloat16().state_dict().items()}
+    publisher, follower = Publisher(own, folder, dtype=torch.bfloat16), Follower(other, folder)
+    for _ in range(3):
+        step(net)
+        for name, each in net.state_dict().items():
+            own[name].copy_(each)
+        publisher.publish()
+        follower.update()
+        assert bits(other) == bits(copy.deepcopy(net).bfloat16())
+    assert all(each.is_cuda for each in other.values())
+    assert simulated_gpu.faults() == []
+
+
+@pytest.mark.processes
+def test_weights_on_a_simulated_gpu(tmp_path: Path) -> None:
+    if reason := simulated_gpu.missing():
+        pytest.skip(reason)
+    run_ranks(_on_a_gpu, 1, simulated_gpu.build(), tmp_path)
