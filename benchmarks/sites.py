@@ -113,7 +113,7 @@ def running(testbed: Testbed, arguments: Sequence[str]) -> Iterator[Run]:
                 run.kill(node)
 
 
-def rate(megabytes: int = 60, delay_s: float = 0.0) -> dict[str, float]:
+def rate(megabytes: int = 40, delay_s: float = 0.0) -> dict[str, float]:
     """Returns MB/s from a site to the hub and to another site, and their ratios to plain gloo's."""
     rates = []
     for kind in (Testbed, NatTestbed):

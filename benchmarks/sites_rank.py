@@ -20,13 +20,13 @@ def send(megabytes: float) -> None:
     rank, receipt = dist.get_rank(), torch.zeros(1)
     message = torch.randint(256, (int(megabytes * 1e6),), dtype=torch.uint8)
     for other in (0, 2):
-        for part in (message[: len(message) // 8], message):  # the first lets TCP's window grow
+        for _ in range(2):  # the first lets TCP's window grow
             start_s = time.monotonic()
             if rank == 1:
-                dist.send(part, other)
+                dist.send(message, other)
                 dist.recv(receipt, other)
             elif rank == other:
-                dist.recv(part, 1)
+                dist.recv(message, 1)
                 dist.send(receipt, 1)
         if rank == 1:
             tell(to=other, megabytes_per_s=megabytes / (time.monotonic() - start_s))

@@ -94,7 +94,7 @@ def launch(
     rank, code = next(iter(failed.items()))
     text = f"failed with exit code {code}; its message is above"
     if code == -signal.SIGKILL:
-        text = "was killed, perhaps out of memory; take fewer --d-nodes, a smaller network or --simulate"
+        text = "was killed, perhaps out of memory; use fewer --d-nodes, a smaller network or --simulate"
     raise DanceError(f"node {rank} of {num_processes} {text}")
 
 

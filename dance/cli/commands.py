@@ -123,11 +123,11 @@ def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str
 def _print_commands(program: str, commands: Mapping[str, Command]) -> None:
     print(f"usage: {program} COMMAND [OPTIONS]\n")
     if program == "dance":
-        print("Compress what distributed training sends, and train GANs where the data is.\n")
+        print("Compressed communication for PyTorch training, and GANs trained across sites.\n")
     print("commands:")
     for name, command in commands.items():
         print(f"  {name:<12}{command.summary}")
-    print(f"\n`{program} COMMAND --help` explains one of them.")
+    print(f"\n`{program} COMMAND --help` lists the options of a command.")
     if program == "dance":
         print(_EXAMPLES)
 
@@ -155,14 +155,16 @@ class NoConfig:
 
 
 def _data_list(arguments: list[str]) -> int:
-    parse(NoConfig, "dance data list", "List the data sets known by name and where they are.", arguments)
+    parse(NoConfig, "dance data list", "List the built-in data sets and their folders.", arguments)
     from dance.data import available
 
     for entry in available():
         print(f"{entry.name:<15}{entry.title}")
-        place = entry.folder if entry.folder is not None else f"not here; `dance data fetch {entry.name}`"
+        place = (
+            entry.folder if entry.folder is not None else f"not downloaded; `dance data fetch {entry.name}`"
+        )
         print(f"{'':<15}{place}")
-    print("\nYour own: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
+    print("\nYour own data: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
     print("(.npz, .npy, .pt ...); docs/data.md has all forms. --partition folders: one folder per node.")
     return 0
 
@@ -174,8 +176,8 @@ class FetchConfig:
 
 
 def _data_fetch(arguments: list[str]) -> int:
-    description = """Download a data set from its public home, checked by SHA-256, into $DANCE_DATA/NAME or
-the cache folder. A download that broke off is continued.
+    description = """Download a data set into $DANCE_DATA/NAME or the cache folder, and verify its SHA-256.
+An interrupted download is resumed.
 
 example:
   dance data fetch fashion-mnist"""
@@ -189,11 +191,11 @@ example:
 @dataclass(frozen=True, kw_only=True)
 class CompletionConfig:
     shell: Literal["bash", "fish", "tcsh", "zsh"]
-    """Shell that completes."""
+    """Shell to print the script for."""
 
 
 def _completion(arguments: list[str]) -> int:
-    description = """Print a script by which your shell completes commands, flags and their values.
+    description = """Print a shell completion script for commands, flags and their values.
 
 examples:
   source <(dance completion bash)    # in this shell; as a line of ~/.bashrc, in all
@@ -240,29 +242,29 @@ def _data_spent(arguments: list[str]) -> int:
 
 
 _DATA_COMMANDS = {
-    "list": Command(summary="the data sets known by name, and where they are", run=_data_list),
+    "list": Command(summary="list the built-in data sets and their folders", run=_data_list),
     "fetch": Command(summary="download mnist, fashion-mnist or cifar10", run=_data_fetch),
-    "spent": Command(summary="what private runs have told of images, and may", run=_data_spent),
+    "spent": Command(summary="show or limit the privacy budget of images", run=_data_spent),
 }
 
 COMMANDS = {
-    "info": Command(summary="what this build and this machine offer", run=measuring.info),
-    "bench": Command(summary="measure the codecs on this machine", run=measuring.bench),
+    "info": Command(summary="show the version, CPU features and GPU support", run=measuring.info),
+    "bench": Command(summary="benchmark the codecs on this machine", run=measuring.bench),
     "codecs": Command(
-        summary="compare what the codecs cost and lose, also on your tensors", run=measuring.codecs
+        summary="compare the size and error of codecs, also on your tensors", run=measuring.codecs
     ),
     "calibrate": Command(
-        summary="find the best codec for each kind of link, from codec speeds here", run=measuring.calibrate
+        summary="find the best codec for each bandwidth on this machine", run=measuring.calibrate
     ),
-    "train": Command(summary="train a GAN over several nodes", run=gans.train),
-    "sample": Command(summary="draw images from the generator of a run", run=gans.sample),
+    "train": Command(summary="train a GAN across nodes or sites", run=gans.train),
+    "sample": Command(summary="generate images with a trained generator", run=gans.sample),
     "invite": Command(summary="write invitations for a hub and sites behind NAT", run=sites.invite),
     "join": Command(summary="run a torch.distributed program with an invitation", run=sites.join),
-    "by-hand": Command(summary="train by files that people send, without open ports", run=_by_hand),
-    "compare": Command(summary="train with several algorithms, one table at the end", run=gans.compare),
+    "by-hand": Command(summary="train offline, by exchanging files", run=_by_hand),
+    "compare": Command(summary="train several algorithms and compare their results", run=gans.compare),
     "race": Command(summary="simulate training strategies over a slow link", run=_race),
     "data": Command(
-        summary="list or fetch data sets; see what was told of private ones",
+        summary="list or download data sets; show privacy budgets",
         run=lambda arguments: _dispatch("dance data", _DATA_COMMANDS, arguments),
     ),
     "completion": Command(summary="complete commands and flags in your shell", run=_completion),

@@ -24,22 +24,22 @@ from dance.gan.config.specs import CODEC_KINDS, Algorithm
 _OWN, _FIRST, _LAST = "options", "most used", "for experiments"
 # Flags that the help only names, at its end.
 _NAMED = {
-    "earlier": "Earlier flags go on working; --codecs and --d-optimizer replace them",
-    "unused": "Flags of dance train that have no use here",
+    "earlier": "Flags of earlier versions, which still work; prefer --codecs and --d-optimizer",
+    "unused": "Flags of dance train that have no effect here",
 }
-_LAYOUTS = """Layouts that make sense; other combinations of these flags are for experiments:
+_LAYOUTS = """Recommended layouts; other combinations of these flags are experimental:
   --layout adaptive (the default)
-      few bytes, also if nodes have different classes
+      little traffic, also with non-IID data
   --layout model-parallel
-      the generator away from the data; discriminators gossip through it
+      the generator on the hub; discriminators gossip through the hub
   --layout model-parallel --topology ring
       the same, but gossip between neighbours
   --layout model-parallel --acgan.aggregation low-rank
       the same, with averaged gradients instead of gossip
   --layout data-parallel
-      a whole GAN at every worker, averaged now and then
+      a whole GAN on every node, averaged periodically
   --layout data-parallel --acgan.g-sync choco --topology ring
-      the same without a server"""
+      the same without a hub"""
 
 # What the help calls the value of a flag, and values that the type of its field does not name.
 _CODECS = ["auto", *(codec.name for codec in CODECS)]

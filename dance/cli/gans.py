@@ -23,8 +23,8 @@ from dance.gan.config.named_settings import config_file, named_in
 @dataclass(frozen=True, kw_only=True)
 class TrainConfig:
     config: str | None = None
-    """Settings in a file: TOML, or config.json of a run, which begins another one like it. Flags beside it
-    win."""
+    """Read settings from a TOML file, or from the config.json of a run to repeat it. Flags take
+    precedence."""
     invitation: str | None = None
     """File from `dance invite`: train across sites through the hub's one open port. The hub gives the
     settings; a site gives --data (docs/sites.md)."""
@@ -32,10 +32,10 @@ class TrainConfig:
 
 
 def train(arguments: list[str]) -> int:
-    description = """Train a GAN over generator nodes (G-Nodes) and discriminator nodes (D-Nodes) that
-exchange compressed packets. Each node is a process of its own, started here or by torchrun; with --simulate
-all live in this process, with the same results. The folder of --out gets pictures (latest.png is new at every
-evaluation), figures, checkpoints and the generator; Ctrl-C leaves them usable.
+    description = """Train a GAN on nodes that keep their own images and exchange compressed messages. Each
+node is a process: on this machine, at a site (--invitation) or under torchrun; --simulate runs all in one
+process, with the same results. The --out folder receives samples (latest.png at every evaluation), metrics,
+checkpoints and the generator. Ctrl-C saves the run.
 
 examples:
   dance train --rounds 2000 --d-nodes 4 --out runs/first
@@ -43,6 +43,7 @@ examples:
   dance train --data fashion-mnist --partition classes:2 --d-nodes 8 --simulate
   dance train --data photos --image-size 32 --model dcgan --d-nodes 4
   dance train --config runs/first/config.json --seed 1 --out runs/second
+  dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
     arguments = joined(arguments, ("--codecs", "--lose"))
     flags = [word.partition("=")[0] for word in arguments if word.startswith("--")]
@@ -65,9 +66,13 @@ examples:
     if result.summary:  # under torchrun only node 0 has it
         _print_end(result.summary, result.folder, result.interrupted)
     elif result.interrupted and os.environ.get("LOCAL_RANK", "0") == "0":  # of every machine
-        print(f"stopped after {result.rounds} rounds" if result.rounds else "stopped before a round was done")
+        print(
+            f"stopped after {result.rounds} rounds"
+            if result.rounds
+            else "stopped before the first round ended"
+        )
         if result.rounds:
-            _print_how_to_go_on(result.folder)
+            _print_resume(result.folder)
     return INTERRUPTED if result.interrupted else 0
 
 
@@ -98,21 +103,21 @@ def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> N
     print(f"\n{state} after {summary['rounds']} rounds, {summary['seconds']:.0f} s of training")
     if summary.get("score") is not None:
         drawn = sum(share > 0.02 for share in summary["class_histogram"])
-        classes = f"; {drawn} of {len(summary['class_histogram'])} classes drawn"
+        classes = f"; {drawn} of {len(summary['class_histogram'])} classes generated"
         print(f"  score     {summary['score']:.2f} ({_fid_text(summary)}{classes})")
     elif summary.get("fid") is not None:
         print(f"  quality   {_fid_text(summary)}")
     if summary.get("accuracy") is not None:
         print(
-            f"  accuracy  {summary['accuracy']:.1%} of a classifier that learned from generated images alone "
-            f"({summary['accuracy_real']:.1%} from real ones)"
+            f"  accuracy  {summary['accuracy']:.1%} of a classifier trained on generated images "
+            f"({summary['accuracy_real']:.1%} on real ones)"
         )
     if summary.get("modes") is not None:
         total = len(summary["class_histogram"])
         print(f"  modes     {summary['modes']} of {total}; {summary['near']:.0%} of the points are near one")
     if "epsilon" in summary:
         promise = f"epsilon {summary['epsilon']:g}, delta {summary['delta']:g} for each image"
-        print(f"  privacy   {promise}; summary.json says what it means")
+        print(f"  privacy   {promise}; summary.json lists the assumptions")
     if summary["bytes_sent"]:
         factor = summary["raw_bytes"] / summary["bytes_sent"]
         print(
@@ -122,7 +127,7 @@ def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> N
     if "generators_bytes" in summary:  # experts, which send nothing while they train
         every = megabytes(summary["generators_bytes"] * summary["rounds"])
         print(f"            the generators of all nodes, uncompressed after every round, would be {every}")
-    gaps = dict.fromkeys(map(str, summary.get("lost_nodes", ())), "its images were not learned since")
+    gaps = dict.fromkeys(map(str, summary.get("lost_nodes", ())), "it has not trained since")
     gaps |= {str(node): "its generator is missing" for node in summary.get("missing_experts", ())}
     for node, done in summary.get("outdated_experts", {}).items():
         gaps[node] = f"its generator is that of round {done}"
@@ -136,10 +141,10 @@ def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> N
         else:
             layout = "data parallel without an exchange: the generator is untrained"
         print(f"  layout    {layout}")
-    print(visible(f"  pictures  {folder / 'samples.png'}  {folder / 'curves.png'}"))
-    print(visible(f"  draw more dance sample {in_shell(folder)} -n 1000 --out drawn"))
+    print(visible(f"  images    {folder / 'samples.png'}  {folder / 'curves.png'}"))
+    print(visible(f"  sample    dance sample {in_shell(folder)} -n 1000 --out samples"))
     if interrupted:
-        _print_how_to_go_on(folder)
+        _print_resume(folder)
 
 
 def _fid_text(summary: Mapping[str, Any]) -> str:
@@ -147,7 +152,7 @@ def _fid_text(summary: Mapping[str, Any]) -> str:
     return f"FID {summary['fid']:.3g}" + ("" if anchor is None else f", real images {anchor:.2g}")
 
 
-def _print_how_to_go_on(folder: Path) -> None:
+def _print_resume(folder: Path) -> None:
     text = f"--resume {in_shell(folder)}"
     if is_invited():
         text = f"the same command with {text}" if os.environ["RANK"] == "0" else "the same command"
@@ -159,21 +164,21 @@ def _print_how_to_go_on(folder: Path) -> None:
 @dataclass(frozen=True, kw_only=True)
 class SampleConfig:
     run: str
-    """Folder of a run, or of one of its rounds (RUN/checkpoints/round-00000500)."""
+    """Folder of a run, or of one of its checkpoints (RUN/checkpoints/round-00000500)."""
     number: int = 100
-    """Images to draw; -n for short."""
+    """Number of images; -n for short."""
     out: str | None = None
-    """Place to write to: a folder for PNG files (each class in one of its own), FILE.npz for an array,
-    FILE.png for one picture of all, or FILE.pt2 for the generator itself; None: RUN/generated."""
+    """Output: a folder for PNG files (a subfolder per class), FILE.npz for an array, FILE.png for a
+    grid, or FILE.pt2 for the generator itself; None: RUN/generated."""
     seed: int = 0
-    """Seed of the noise: the same one gives the same images."""
+    """Random seed; the same seed gives the same images."""
     classes: tuple[str, ...] = ()
-    """Classes to draw, by name or number, from a run with --conditional; none given: all, equally often."""
+    """Classes to generate, by name or number, from a run with --conditional; if not given, all equally."""
 
 
 def sample(arguments: list[str]) -> int:
-    description = """Draw images from the generator of a run, as good as its newest checkpoint, also while it
-trains. They have the size, the colours and the range of values of the images that it learned from.
+    description = """Generate images from the newest checkpoint of a run, also while it trains. They have the
+size, channels and value range of the training images.
 
 examples:
   dance sample runs/first -n 1000 --out digits
@@ -193,7 +198,7 @@ examples:
     generator = load_generator(config.run)
     classes = [_class_number(text, generator.class_names) for text in config.classes]
     with Progress(console=Console(stderr=True), transient=True) as progress:
-        task = progress.add_task("drawing", total=config.number)
+        task = progress.add_task("sampling", total=config.number)
         written = write_sample(
             generator,
             out,
@@ -211,7 +216,7 @@ examples:
 
 def _class_number(text: str, names: Sequence[str]) -> int:
     if not names:
-        raise ValueError("--classes: the generator knows no classes; train with --conditional, or drop it")
+        raise ValueError("--classes: the generator is unconditional; train with --conditional, or drop it")
     if text in names:
         return names.index(text)
     if text.isdecimal() and int(text) < len(names):
