@@ -15,7 +15,7 @@ from dance.base.launch import INTERRUPTED as _INTERRUPTED
 from dance.base.launch import interruptible
 from dance.base.site_names import named
 from dance.base.write_text import print_anything, visible
-from dance.cli import gans, measuring, sites
+from dance.cli import gans, measuring, patches, sites
 from dance.cli.parsing import joined, parse
 from dance.errors import DanceError, remedy
 
@@ -214,6 +214,8 @@ examples:
         "codecs": codecs.CodecsConfig,
         "calibrate": calibrate.CalibrateConfig,
         "calibrate gan": calibrate_gan.CalibrateGanConfig,
+        "diff": patches.DiffConfig,
+        "patch": patches.PatchConfig,
         "train": gans.TrainConfig,
         "sample": gans.SampleConfig,
         "invite": sites.InviteConfig,
@@ -256,6 +258,8 @@ COMMANDS = {
     "calibrate": Command(
         summary="find the best codec for each bandwidth on this machine", run=measuring.calibrate
     ),
+    "diff": Command(summary="write a lossless patch between two checkpoints", run=patches.diff),
+    "patch": Command(summary="restore a checkpoint from an older one and a patch", run=patches.patch),
     "train": Command(summary="train a GAN across nodes or sites", run=gans.train),
     "sample": Command(summary="generate images with a trained generator", run=gans.sample),
     "invite": Command(summary="write invitations for a hub and sites behind NAT", run=sites.invite),
