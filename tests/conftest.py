@@ -39,6 +39,29 @@ def one_thread() -> Iterator[None]:
     torch.set_num_threads(threads)
 
 
+_CURVES: dict[frozenset[str], bytes] = {}
+
+
+@pytest.fixture(autouse=True)
+def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
+    """Runs with the same kinds of metrics share a curves.png: drawing it is a third of a short run."""
+    report = sys.modules.get("dance.gan.output.report")
+    if report is None or request.path.stem.startswith(("test_report", "test_moments")):  # they look at it
+        yield
+        return
+    draw = report.curves_png
+
+    def drawn(lines: list[dict[str, object]]) -> bytes:
+        kinds = frozenset(name for line in lines for name, value in line.items() if value)
+        if kinds not in _CURVES:
+            _CURVES[kinds] = draw(lines)
+        return _CURVES[kinds]
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(report, "curves_png", drawn)
+        yield
+
+
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of a parametrised test")
 

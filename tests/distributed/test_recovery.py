@@ -76,6 +76,7 @@ def _reset_connections() -> None:
 
 def _before_round(folder: Path, faults: Sequence[Fault], done: int, recovery: Recovery) -> None:
     """Sets off this node's faults, each once, and keeps the run from ending before all are over."""
+    assert not recovery.members.joins, "a node that trains must count as one that has the model"
     for fault in faults:
         mark = folder / f"fault-{fault.round}"
         if fault.node == recovery.members.node and done >= fault.round and not mark.exists():
