@@ -59,6 +59,7 @@ MODULES = [
     "dance.gossip",
     "dance.elastic",
     "dance.integrations",
+    "dance.patches",
     "dance.policy",
     "dance.plan",
     "dance.topology",

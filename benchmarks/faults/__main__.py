@@ -10,7 +10,6 @@ there are no cables, and those faults are left out.
 from __future__ import annotations
 
 import contextlib
-import math
 import statistics
 import sys
 import time
@@ -41,7 +40,7 @@ class Config(Trial):
     faults: tuple[str, ...] = tuple(each.name for each in FAULTS)
     """Names of faults, as the table has them."""
     tries: int = 10
-    """How often each fault is injected; a process is killed ten times as often."""
+    """How often each fault is injected."""
     nodes: int = 4
     """Nodes of a run."""
     quick: bool = False
@@ -72,11 +71,7 @@ def main() -> int:
 
 
 def _try_all(mode: str, faults: Sequence[Fault], config: Config, cables: bool, found: Findings) -> None:
-    left = [
-        (fault, number)
-        for fault in faults
-        for number in range(1 if config.quick else config.tries * fault.times)
-    ]
+    left = [(fault, number) for fault in faults for number in range(1 if config.quick else config.tries)]
     while left:
         with _running(mode, config.nodes, cables) as (run, bed):
             usable = True
@@ -113,8 +108,8 @@ def shown(found: Findings) -> str:
         "fault",
         "tries",
         "survived",
-        "goes on after (p50)",
-        "p99",
+        "goes on after (median)",
+        "at most",
         "rounds lost",
         "all back after",
     ]
@@ -129,7 +124,7 @@ def _row(tried: Sequence[dict[str, Any]]) -> list[str]:
         str(len(tried)),
         str(len(good)),
         f"{statistics.median(seconds):.1f} s" if seconds else "never",
-        f"{seconds[math.ceil(0.99 * len(seconds)) - 1]:.1f} s" if seconds else "",
+        f"{seconds[-1]:.1f} s" if seconds else "",
         str(max(each["lost"] for each in good)) if good else "all",
         f"{statistics.median(back):.1f} s" if back else "",
     ]

@@ -26,7 +26,6 @@ class Fault:
     heal: Callable[[Run, Testbed | None, int], None] = lambda run, bed, node: None
     needs_cables: bool = False
     ends_run: bool = False  # nothing of the run can be used again
-    times: int = 1  # as often as the others
     limit_s: float = LIMIT_S
 
 
@@ -139,7 +138,7 @@ def _kill_store(run: Run, bed: Testbed | None, node: int) -> Collection[int]:
 
 
 FAULTS = [
-    Fault(name="process killed", inject=_kill, heal=_restart, times=10),
+    Fault(name="process killed", inject=_kill, heal=_restart),
     Fault(name="process frozen", inject=_freeze, heal=_thaw),
     Fault(name="cable out for 4 s", inject=_unplug_4_s, needs_cables=True),
     Fault(name="cable out for good", inject=_unplug, heal=_plug, needs_cables=True),
