@@ -1,0 +1,69 @@
+// Binds the fused passes of local SGD.
+#include <pybind11/stl.h>
+
+#include <tuple>
+#include <utility>
+
+#include "bindings/bindings.h"
+#include "cpu/outer_step.h"
+
+namespace py = pybind11;
+
+namespace dance {
+namespace {
+
+using Tensors = std::vector<std::pair<uintptr_t, uint64_t>>;           // address and elements
+using Payload = std::tuple<CodecSpec, uint64_t, uintptr_t, uint64_t>;  // codec, seed, address and bytes
+
+cpu::Runs runs_of(const Tensors& tensors) {
+  cpu::Runs runs;
+  for (const auto& [address, numel] : tensors) runs.push_back({reinterpret_cast<float*>(address), numel});
+  return runs;
+}
+
+int64_t encode_update(const Payload& packet, uintptr_t start, uintptr_t residual, uint64_t numel,
+                      const Tensors& weights) {
+  EncodeRequest request;
+  uintptr_t payload = 0;
+  std::tie(request.codec, request.seed, payload, request.payload_size) = packet;
+  request.operation = residual == 0 ? Operation::encode : Operation::feedback;
+  request.x = reinterpret_cast<const void*>(start);
+  request.state = reinterpret_cast<void*>(residual);
+  request.numel = numel;
+  request.payload = reinterpret_cast<uint8_t*>(payload);
+  return cpu::encode_update(request, runs_of(weights));
+}
+
+void outer_step(const std::vector<Payload>& payloads, float weight, float rate, float lr, uintptr_t start,
+                uint64_t numel, const Tensors& weights) {
+  std::vector<DecodeRequest> packets;
+  for (const auto& [codec, seed, address, size] : payloads) {
+    packets.push_back({codec,
+                       Dtype::float32,
+                       seed,
+                       reinterpret_cast<const uint8_t*>(address),
+                       size,
+                       nullptr,
+                       Dtype::float32,
+                       numel,
+                       false,
+                       1.0f,
+                       {}});
+  }
+  ReduceRequest request;
+  request.packets = packets.data();
+  request.num_packets = static_cast<uint32_t>(packets.size());
+  request.numel = numel;
+  request.weight = weight;
+  request.out = reinterpret_cast<void*>(start);
+  cpu::outer_step(request, rate, lr, runs_of(weights));
+}
+
+}  // namespace
+
+void bind_outer_step(py::module_& module) {
+  module.def("encode_update", encode_update, py::call_guard<py::gil_scoped_release>());
+  module.def("outer_step", outer_step, py::call_guard<py::gil_scoped_release>());
+}
+
+}  // namespace dance
