@@ -59,6 +59,7 @@ PACKAGES = {
     "matplotlib": ("matplotlib", "gan"),
     "pooch": ("pooch", "gan"),
     "jinja2": ("jinja2", "gan"),
+    "fsspec": ("fsspec", "patches"),
     "asyncssh": ("asyncssh", "sites"),
     "filelock": ("filelock", "gan"),
     "transformers": ("transformers", "transformers"),
