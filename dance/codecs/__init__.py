@@ -10,6 +10,7 @@ from dance.codecs import _native, dense, sparse
 from dance.codecs.base import DTYPES, HEADER_NBYTES, Codec, Layout, dtype_number, parse
 from dance.codecs.dense import *  # noqa: F403
 from dance.codecs.dense import DENSE
+from dance.codecs.lossless import Lossless
 from dance.codecs.sparse import *  # noqa: F403
 from dance.codecs.sparse import SPARSE
 from dance.errors import FrameError
@@ -23,6 +24,7 @@ __all__ = [
     "Codec",
     "Layout",
     "Like",
+    "Lossless",
     "codec",
     "dtype_number",
     "from_header",
@@ -33,9 +35,9 @@ __all__ += sparse.__all__
 
 Like: TypeAlias = "Codec | str"  # every codec argument takes the value or its text
 
-CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE)
-_BY_NAME: dict[str, type[Codec]] = {kind.name: kind for kind in CODECS}
-_BY_ID: dict[int, type[Codec]] = {kind.id: kind for kind in CODECS}
+CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE)  # those of csrc/codecs/list.h: all but Lossless
+_BY_NAME: dict[str, type[Codec]] = {kind.name: kind for kind in (*CODECS, Lossless)}
+_BY_ID: dict[int, type[Codec]] = {kind.id: kind for kind in (*CODECS, Lossless)}
 
 
 def codec(text: Like) -> Codec:

@@ -42,11 +42,11 @@ header_write = _core.header_write
 header_parse = _core.header_parse
 payload_check = _core.payload_check
 crc32c = _core.crc32c
-lossless_digest = getattr(_core, "lossless_digest", _core.crc32c)
-lossless_encode = getattr(_core, "lossless_encode", _core.crc32c)
-lossless_decode = getattr(_core, "lossless_decode", _core.crc32c)
-lossless_check = getattr(_core, "lossless_check", _core.crc32c)
-lossless_apply = getattr(_core, "lossless_apply", _core.crc32c)
+lossless_digest = _core.lossless_digest
+lossless_encode = _core.lossless_encode
+lossless_decode = _core.lossless_decode
+lossless_check = _core.lossless_check
+lossless_apply = _core.lossless_apply
 version = _core.version
 
 # With fewer elements (in a reduce: times packets) the core uses one thread, however many are allowed.

@@ -3,19 +3,31 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from operator import index
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
 
-from dance.codecs import Codec, Like, _native, codec, of_text
-from dance.codecs.arrays import CPU, KINDS, SMALL_PAYLOAD, Kind, Memory, kind_of
-from dance.codecs.packet import Packet, nonfinite_error, place_text
+from dance.codecs import Codec, Like, Lossless, _native, codec, of_text
+from dance.codecs.arrays import CPU, KINDS, SMALL_PAYLOAD, Kind, kind_of
+from dance.codecs.checks import (
+    FLT_MAX,
+    SIZES,
+    check_apart,
+    check_packets,
+    check_same,
+    checked,
+    finite,
+    meet,
+    open_state,
+    overlap,
+    refused_out,
+)
+from dance.codecs.packet import Packet, nonfinite_error
+from dance.codecs.recoding import NONE, expanded, read_lossless, recoded, write_lossless
 
 _ENCODE, _FEEDBACK, _DIFFERENCE = 0, 1, 2
 _STATE = ("", "residual", "reference")
-_SIZES = (4, 2, 2)  # bytes of an element, by dtype
-_FLT_MAX = float(np.finfo(np.float32).max)
 
 _Options: TypeAlias = "tuple[int, str, Packet | None]"  # seed, nonfinite, out
 
@@ -31,7 +43,7 @@ def encode(
         codec: A codec or its string.
         seed: Seed of stochastic codecs; see `derive_seed`.
         nonfinite: "raise" or "zero". Either way, a block with NaN or infinity is sent as zeros (none, fp16,
-            bf16 and sparse codecs: only the element).
+            bf16 and sparse codecs: only the element). ``lossless`` keeps them.
         out: A packet on the same device whose memory is reused. It must not overlap ``x``.
 
     Returns:
@@ -113,13 +125,13 @@ def _encode(
     c = of_text(like) if type(like) is str else codec(like)
     seed, nonfinite, out = options
     if nonfinite != "raise" or type(seed) is not int or seed >> 64:
-        seed = _checked(c.name, seed, nonfinite)
+        seed = checked(c.name, seed, nonfinite)
     kind = KINDS.get(type(x)) or kind_of(x, c.name)
     memory = kind.read(x, c.name)
     address, numel, device, _, dtype = memory
     state_address = state_dtype = 0
     if operation:
-        state_address, state_dtype = _open_state(_STATE[operation], state, memory)
+        state_address, state_dtype = open_state(_STATE[operation], state, memory)
     layout = c._layouts[dtype].get(numel) or c.layout(numel, dtype)
     spec, num_bytes, fixed = layout
     if out is None:
@@ -133,7 +145,7 @@ def _encode(
         out = Packet(c, shape, spec, kind, (payload_address, num_bytes, device, payload, 0), numel)
     else:
         if not isinstance(out, Packet):
-            raise _refused_out(c.name, out)
+            raise refused_out(c.name, out)
         shape = x.shape
         out._reuse(c, out.shape if shape == out.shape else tuple(shape), (kind, numel, device), layout)
         payload_address = out._memory[0]
@@ -142,6 +154,10 @@ def _encode(
     if prepare is not None:
         state = prepare()
         state_address = kind.write(state, _STATE[operation])[0]
+    if not fixed and isinstance(c, Lossless):
+        if operation:
+            return recoded(out, partial(_encode, operation, x, state, NONE, (seed, nonfinite, None)))
+        return write_lossless(out, address)
     if device >= 0:
         _launch(operation, out, (address, dtype, state_address, state_dtype), nonfinite == "raise")
         return out
@@ -168,26 +184,6 @@ def _encode(
     if bad >= 0 and nonfinite == "raise":
         raise nonfinite_error(out, bad)
     return out
-
-
-def _open_state(name: str, state: Any, x: Memory) -> tuple[int, int]:
-    kind = KINDS.get(type(state)) or kind_of(state, name)
-    memory = kind.write(state, name)
-    address, numel, device, _, dtype = memory
-    if numel != x[1] or device != x[2]:
-        _check_same(name, memory, x[1], x[2])
-    if -4 * numel < address - x[0] < 4 * numel and _overlap(memory, x):  # 4 is the largest of _SIZES
-        what = "is the input itself" if address == x[0] else "overlaps the input"
-        raise ValueError(f"{name}: {what}; pass an array of its own")
-    return address, dtype
-
-
-def _overlap(a: Memory, b: Memory) -> bool:
-    return _meet(a[0], _SIZES[a[4]] * a[1], b[0], _SIZES[b[4]] * b[1])
-
-
-def _meet(a: int, a_nbytes: int, b: int, b_nbytes: int) -> bool:
-    return a < b + b_nbytes and b < a + a_nbytes
 
 
 def _launch(operation: int, packet: Packet, arrays: tuple[int, int, int, int], report: bool) -> None:
@@ -256,8 +252,8 @@ def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0
     if p._flags is not None:
         p._size()
     address, num_bytes, device, _, _ = p._memory
-    if type(weight) is not float or not abs(weight) <= _FLT_MAX:  # skips the call in the usual case
-        weight = _finite("decode", "weight", weight)
+    if type(weight) is not float or not abs(weight) <= FLT_MAX:  # skips the call in the usual case
+        weight = finite("decode", "weight", weight)
     if out is None:
         if add:
             raise ValueError("decode: add needs out, the array to add to")
@@ -266,9 +262,15 @@ def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0
     else:
         kind = KINDS.get(type(out)) or kind_of(out, "out")
         target = kind.write(out, "out")
-        _check_same("out", target, p.numel, device)
+        check_same("out", target, p.numel, device)
     stream = scratch_address = 0
     scratch = None
+    if type(p.codec) is Lossless:
+        if not add and weight == 1.0 and target[4] == p._dtype:
+            read_lossless(p, target[0])
+            return kind.result(target[3]) if out is None else out
+        p = expanded(p)
+        address, num_bytes, _, _, _ = p._memory
     if device >= 0:
         current, stream = kind.stream(device)
         p._order_behind_encode(kind, current)
@@ -327,8 +329,9 @@ def reduce(
         >>> mean = dance.reduce([dance.encode(x, "int8") for x in torch.randn(4, 1024)], mean=True)
     """
     if type(packets) is not list or not packets or not all(type(p) is Packet for p in packets):
-        _check_packets(packets)
-    seed = _checked("reduce", seed, nonfinite)
+        check_packets(packets)
+    seed = checked("reduce", seed, nonfinite)
+    packets = [expanded(p) if type(p.codec) is Lossless else p for p in packets]
     first = packets[0]
     place = first._kind, first.numel, first._memory[2]
     kind, numel, device = place
@@ -343,7 +346,7 @@ def reduce(
         if p.codec.parallel_numel < least:
             least = p.codec.parallel_numel
         address, num_bytes, _, _, _ = p._memory
-        _check_same(f"packet {k}", (address, p.numel, p._memory[2], None, 0), numel, device)
+        check_same(f"packet {k}", (address, p.numel, p._memory[2], None, 0), numel, device)
         task.add(p._spec, p._dtype, p.seed, address, num_bytes, p.numel)
     if device < 0 and numel * len(packets) >= least:
         _native.sync_threads_with_torch(numel * len(packets))
@@ -360,8 +363,8 @@ def reduce(
     else:
         # Stream and scratch memory are still those of the packets' library.
         target = (KINDS.get(type(out)) or kind_of(out, "out")).write(out, "out")
-        _check_same("out", target, numel, device)
-        _check_apart("out", target[0], _SIZES[target[4]] * numel, packets)
+        check_same("out", target, numel, device)
+        check_apart("out", target[0], SIZES[target[4]] * numel, packets)
     task.store(target[0], target[4])
     _run(task, kind, device)
     return kind.result(target[3]) if out is None else out
@@ -373,15 +376,15 @@ def _reduce_encode(
     c = like if isinstance(like, Codec) else codec(like)
     seed, nonfinite, out = options
     if out is not None and not isinstance(out, Packet):
-        raise _refused_out("reduce: with codec", out)
+        raise refused_out("reduce: with codec", out)
     first = packets[0]
     kind, numel, device = first._kind, first.numel, first._memory[2]
     residual_address = residual_dtype = 0
     if residual is not None:
         state = (KINDS.get(type(residual)) or kind_of(residual, "residual")).write(residual, "residual")
-        _check_same("residual", state, numel, device)
+        check_same("residual", state, numel, device)
         residual_address, residual_dtype = state[0], state[4]
-        _check_apart("residual", state[0], _SIZES[state[4]] * numel, packets)
+        check_apart("residual", state[0], SIZES[state[4]] * numel, packets)
     layout = c.layout(numel, first._dtype)
     if out is None:
         payload, payload_address = kind.new_payload(layout[1], device)
@@ -389,11 +392,13 @@ def _reduce_encode(
         out = Packet(c, first.shape, layout[0], kind, memory, numel)
     else:
         room = out._memory[0], (out._buffer or out._memory[1:])[0]  # the whole buffer
-        _check_apart("out", *room, packets)
-        if residual is not None and _meet(*room, residual_address, _SIZES[residual_dtype] * numel):
+        check_apart("out", *room, packets)
+        if residual is not None and meet(*room, residual_address, SIZES[residual_dtype] * numel):
             raise ValueError("reduce: residual lies in the memory of out; pass an array of its own")
         out._reuse(c, first.shape, (kind, numel, device), layout)
     out.seed, out._dtype = seed, first._dtype
+    if isinstance(c, Lossless):
+        return recoded(out, partial(_reduce_encode, task, packets, NONE, residual, (seed, nonfinite, None)))
     address, num_bytes, _, _, _ = out._memory
     out._report = device >= 0 and nonfinite == "raise"
     out._flags, flags_address = _new_flags(out) if device >= 0 else (None, 0)
@@ -408,33 +413,6 @@ def _reduce_encode(
     if bad >= 0 and nonfinite == "raise":
         raise nonfinite_error(out, bad)
     return out
-
-
-def _check_packets(packets: Any) -> None:
-    if isinstance(packets, Packet):
-        raise ValueError("reduce: expected a list of at least one Packet, got a single one; pass [packet]")
-    if not isinstance(packets, Sequence) or isinstance(packets, (str, bytes)):
-        raise ValueError(
-            f"reduce: expected a list of at least one Packet, got {type(packets).__name__}; "
-            "pass list(...) of it"
-        )
-    if not packets:
-        raise ValueError("reduce: expected a list of at least one Packet, got an empty one")
-    for k, p in enumerate(packets):
-        if not isinstance(p, Packet):
-            raise ValueError(
-                f"reduce: expected a list of at least one Packet, got {type(p).__name__} at {k}; "
-                "see Packet.from_bytes"
-            )
-
-
-def _check_apart(name: str, address: int, num_bytes: int, packets: Sequence[Packet]) -> None:
-    """Raises ValueError if memory to be written overlaps a packet that is read."""
-    for k, p in enumerate(packets):
-        if _meet(address, num_bytes, p._memory[0], p._memory[1]):
-            own = "a packet" if name == "out" else "an array"
-            what = f"is packet {k}" if address == p._memory[0] else f"lies in the memory of packet {k}"
-            raise ValueError(f"reduce: {name} {what}; pass {own} of its own")
 
 
 def _run(task: _native.Reduction, kind: Kind, device: int) -> tuple[int, int]:
@@ -459,17 +437,17 @@ def mix(x: Any, neighbour_sum: Any, reference: Any, step_size: float) -> None:
     Example:
         >>> dance.mix(torch.randn(8), torch.ones(8), torch.zeros(8), 0.5)
     """
-    step_size = _finite("mix", "step_size", step_size)
+    step_size = finite("mix", "step_size", step_size)
     kind = KINDS.get(type(x)) or kind_of(x, "x")
     moved = kind.write(x, "x")
     address, numel, device, _, dtype = moved
     others = []  # keeps copies of arrays that were not contiguous alive
     for name, y in (("neighbour_sum", neighbour_sum), ("reference", reference)):
         memory = (KINDS.get(type(y)) or kind_of(y, name)).read(y, name)
-        _check_same(name, memory, numel, device)
+        check_same(name, memory, numel, device)
         if memory[4] != dtype:
             raise ValueError(f"{name}: expected the dtype of x; cast one of the two")
-        if memory[0] != address and _overlap(memory, moved):
+        if memory[0] != address and overlap(memory, moved):
             raise ValueError(f"{name}: overlaps x; pass an array of its own")
         others.append(memory)
     if device < 0 and numel >= _native.PARALLEL_NUMEL:
@@ -483,43 +461,4 @@ def mix(x: Any, neighbour_sum: Any, reference: Any, step_size: float) -> None:
         numel,
         device,
         kind.stream(device)[1] if device >= 0 else 0,
-    )
-
-
-def _check_same(name: str, memory: Memory, numel: int, device: int) -> None:
-    if memory[1] != numel:
-        raise ValueError(f"{name}: expected {numel} elements, got {memory[1]}")
-    if memory[2] != device:
-        raise ValueError(
-            f"{name}: expected {place_text(device)}, got {place_text(memory[2])}; move one of the two"
-        )
-
-
-def _checked(who: str, seed: int, nonfinite: str) -> int:
-    """Returns the seed as int. Raises ValueError for an invalid seed or ``nonfinite``."""
-    if nonfinite != "raise" and nonfinite != "zero":
-        raise ValueError(f"{who}: expected nonfinite 'raise' or 'zero', got {nonfinite!r}")
-    try:
-        number = seed if type(seed) is int else index(seed)  # index accepts NumPy's integers
-    except TypeError:
-        number = -1
-    if number >> 64:
-        raise ValueError(f"{who}: expected an integer seed in [0, 2^64), got {seed!r}")
-    return number
-
-
-def _finite(who: str, name: str, value: Any) -> float:
-    try:
-        number = float("nan") if isinstance(value, (str, bytes)) else float(value)
-    except (TypeError, ValueError, OverflowError):
-        number = float("nan")
-    if not abs(number) <= _FLT_MAX:
-        raise ValueError(f"{who}: expected a finite {name} of float32, got {value!r}")
-    return number
-
-
-def _refused_out(who: str, out: Any) -> ValueError:
-    return ValueError(
-        f"{who}: out is a Packet to use again, got {type(out).__name__}; "
-        "pass a Packet, or decode into an array"
     )

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 import numpy as np
 
-from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Layout, _native
+from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Layout, Lossless, _native, lossless
 from dance.codecs.arrays import CPU, Kind, Memory, kind_of
 from dance.codecs.header import Expect, Header, parse_header
 from dance.errors import NonFiniteError
@@ -215,6 +215,8 @@ class Packet:
             _native.payload_check(fields.raw, _native.address(host), host.size)
         packet = cls(codec, shape, fields.spec, kind, memory, fields.numel)
         packet._dtype = DTYPES.index(fields.dtype)
+        if isinstance(codec, Lossless) and memory[2] < 0:
+            lossless.check(fields.numel, packet._dtype, memory[0], memory[1])
         packet.seed, packet.round, packet.sender = fields.seed, fields.round, fields.sender
         return packet
 
@@ -248,10 +250,12 @@ class Packet:
 
     def _trim(self, count: int) -> None:
         """Cuts the payload after ``count`` values; for codecs of varying size."""
+        self._spec = self._spec.with_count(count)
+        self._cut(_native.payload_nbytes(self._spec, self._dtype, self.numel))
+
+    def _cut(self, num_bytes: int) -> None:
         address, capacity, device, payload, _ = self._memory
         self._buffer = self._buffer or (capacity, payload)
-        self._spec = self._spec.with_count(count)
-        num_bytes = _native.payload_nbytes(self._spec, self._dtype, self.numel)
         self._memory = (address, num_bytes, device, self._kind.slice(payload, num_bytes), 0)
 
     def _size(self) -> None:

@@ -15,13 +15,13 @@ from typing import IO, Any, NamedTuple, TypeAlias
 import numpy as np
 
 from dance.codecs import _native
+from dance.codecs.lossless import CHUNK, payload_bound
 from dance.errors import DanceError
 from dance.patches.elements import DTYPES, PIECE, Job, View, itemsize, job
 
 _HEAD = b"DNCP\x01"  # the magic and the version
 _TAIL = struct.Struct("<III")  # bytes of the index's text and of its numbers, and the checksum of all three
 _MOST_INDEX_NBYTES = 100_000_000  # as safetensors has it for headers
-_CHUNK, _CHUNK_OVERHEAD = 1 << 16, 7  # csrc/patches/format.h
 _MASK = (1 << 64) - 1
 
 # dtype, shape, and the bytes of each PIECE elements
@@ -299,7 +299,7 @@ def encoded(jobs: Sequence[Job]) -> list[tuple[Payload, list[int]]]:
     """Returns the payload of each job, and its (bytes, base, result, changed words)."""
     _native.sync_threads_with_torch()
     # Pages behind the payloads are never touched.
-    buffer = np.empty(sum(_bound(each[2], each[4]) for each in jobs) + 1, np.uint8)
+    buffer = np.empty(sum(payload_bound(each[2], each[4]) for each in jobs) + 1, np.uint8)
     results = _native.lossless_encode(jobs, _native.address(buffer), buffer.size)
     buffer.resize(sum(found[0] for found in results) + 1, refcheck=False)
     payloads, start, data = [], 0, buffer.data
@@ -334,10 +334,6 @@ def verify(name: str, entry: Entry, found: Sequence[Sequence[int]]) -> None:
         )
     if entry.new is not None and result != entry.new.digest:
         raise _damaged(f"{name} does not come out as it says")
-
-
-def _bound(words: int, width: int) -> int:
-    return words * width + -(-words // _CHUNK) * _CHUNK_OVERHEAD
 
 
 def _cut(name: str, dtype: str, numel: int, pieces: Iterable[Any]) -> Iterator[Any]:
@@ -415,7 +411,7 @@ def _entries(columns: Any, numbers: bytes, source: Any, end: int) -> dict[str, E
         numel, payloads = math.prod(new.shape) if new else 0, []
         for start, nbytes in zip(range(0, numel, PIECE), sizes, strict=True):
             some = min(PIECE, numel - start) * words
-            if type(nbytes) is not int or not some / _CHUNK <= nbytes <= _bound(some, width):
+            if type(nbytes) is not int or not some / CHUNK <= nbytes <= payload_bound(some, width):
                 raise ValueError(f"{name} cannot have a piece of {nbytes!r} bytes")
             payloads.append(Payload(source, offset, nbytes, checksums.pop()))
             offset += nbytes
