@@ -22,6 +22,7 @@ add_library(
   csrc/cpu/dense.cpp
   csrc/cpu/dispatch.cpp
   csrc/cpu/elias_fano.cpp
+  csrc/cpu/outer_step.cpp
   csrc/cpu/parallel.cpp
   csrc/cpu/select.cpp
   csrc/cpu/sparse.cpp
@@ -43,6 +44,7 @@ pybind11_add_module(
   csrc/bindings/bind_codec.cpp
   csrc/bindings/bind_header.cpp
   csrc/bindings/bind_info.cpp
+  csrc/bindings/bind_outer_step.cpp
   csrc/bindings/bind_patches.cpp)
 target_compile_definitions(_core PRIVATE DANCE_VERSION="${SKBUILD_PROJECT_VERSION}")
 set_target_properties(_core PROPERTIES CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)

@@ -139,6 +139,24 @@ def mix(
     device: int,
     stream: int,
 ) -> None: ...
+def encode_update(
+    packet: tuple[Spec, int, int, int],
+    start: int,
+    residual: int,
+    numel: int,
+    weights: list[tuple[int, int]],
+    /,
+) -> int: ...
+def outer_step(
+    packets: list[tuple[Spec, int, int, int]],
+    weight: float,
+    rate: float,
+    lr: float,
+    start: int,
+    numel: int,
+    weights: list[tuple[int, int]],
+    /,
+) -> None: ...
 def cuda_scratch_nbytes(codec: Spec, dtype: int, numel: int) -> int: ...
 def header_write(
     codec: Spec,

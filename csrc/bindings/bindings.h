@@ -27,6 +27,7 @@ inline uint32_t* count_of(uintptr_t flags) {
 void set_error(const std::exception_ptr& pointer);
 
 void bind_calls(pybind11::module_& module);
+void bind_outer_step(pybind11::module_& module);
 void bind_codec(pybind11::module_& module);
 void bind_header(pybind11::module_& module);
 void bind_info(pybind11::module_& module);

@@ -42,6 +42,7 @@ PYBIND11_MODULE(_core, module, py::mod_gil_not_used()) {
   // NOLINTNEXTLINE(performance-unnecessary-value-param): the signature is pybind11's
   py::register_local_exception_translator([](std::exception_ptr pointer) { dance::set_error(pointer); });
   dance::bind_calls(module);
+  dance::bind_outer_step(module);
   dance::bind_codec(module);
   dance::bind_header(module);
   dance::bind_info(module);
