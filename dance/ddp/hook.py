@@ -202,9 +202,12 @@ def _encode(state: CompressionState, batch: Batch, parts: Sequence[BucketPart]) 
             Bundle(part.codec, each, part.names if keeps else (None,) * len(part.names), part.shapes)
             for part, each in zip(some, taken, strict=True)
         ]
-        options = state.module.group, True, state.residuals if keeps else None, state.min_bytes, state.seed
         work = all_reduce_bundles(
-            bundles, dist.ReduceOp.SUM, *options, "zero", two_hops=keeps, window_nbytes=_WINDOW_NBYTES
+            *(bundles, dist.ReduceOp.SUM, state.sites or state.module.group, True),
+            *(state.residuals if keeps else None, state.min_bytes, state.seed, "zero"),
+            hierarchical=state.hierarchical,
+            two_hops=keeps,
+            window_nbytes=_WINDOW_NBYTES,
         )
         assert work is not None
         done = work.get_future()
@@ -264,6 +267,7 @@ def _factor(state: CompressionState, batch: Batch, settings: PowerSGD) -> list[F
     futures = _encode(state, batch, [part for part in parts if isinstance(part.codec, Codec)])
     if taken:
         state.factors.settings, state.factors.group = settings, state.module.group
+        state.factors.sites, state.factors.hierarchical = state.sites, state.hierarchical
 
         def end() -> None:
             for part, each in taken:

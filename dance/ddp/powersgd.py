@@ -2,8 +2,8 @@
 
 The sum of all ranks' matrices V is approximated by its projection on r directions that follow its largest
 singular vectors from step to step: P = V Q, reduced and made orthonormal, then Q = V' P, reduced. The result
-is P Q'. Both products are linear in V, so torch's own uncompressed all_reduce adds them up. A rank's residual
-is the difference between its V and P Q'.
+is P Q'. Both products are linear in V, so torch's own uncompressed all_reduce adds them up, between sites
+in two levels. A rank's residual is the difference between its V and P Q'.
 
 The magnitudes of both factors do not depend on those of the gradient: P is orthonormal, and Q is kept in
 units of a power of two. So their sums leave the range of float32 only if the gradient does.
@@ -18,12 +18,12 @@ from __future__ import annotations
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
-from dance.errors import needed_by
+from dance.errors import PeerError, needed_by
 
 with needed_by(__name__):
     import torch
@@ -34,7 +34,10 @@ from dance.base.snapshot import Copyable
 from dance.codecs.base import parse
 from dance.codecs.packet import derive_seed
 from dance.ddp.parameters import GroupRef
+from dance.ddp.stacks import Stacks
+from dance.distributed import all_reduce
 from dance.distributed.buffers import Spikes
+from dance.distributed.hierarchy import Hierarchy, Sites, hierarchy_of
 from dance.distributed.streams import Download
 from dance.plan import plan
 
@@ -137,69 +140,6 @@ class _Underway:
     result: Future[Any]
 
 
-class Stacks:
-    """Tensors by name; those that are used together are stored as one tensor.
-
-    `of` returns several of one shape as (len(names), *shape). The next time it finds them without a look at
-    each name. Nothing is changed in place, so a `copy` costs next to nothing.
-    """
-
-    def __init__(self, tensors: Mapping[str, torch.Tensor] | None = None) -> None:
-        self._stacks: dict[tuple[str, ...], torch.Tensor] = {}
-        self._places: dict[str, tuple[tuple[str, ...], int]] = {}
-        for name, each in (tensors or {}).items():
-            self._stacks[name,], self._places[name] = each[None], ((name,), 0)
-
-    def copy(self) -> Stacks:
-        copied = Stacks()
-        copied._stacks, copied._places = dict(self._stacks), dict(self._places)
-        return copied
-
-    def items(self) -> Iterator[tuple[str, torch.Tensor]]:
-        """Yields names and their tensors, which are views into stacks."""
-        return ((name, self._stacks[names][k]) for name, (names, k) in self._places.items())
-
-    def of(
-        self,
-        names: tuple[str, ...],
-        shape: tuple[int, ...],
-        device: torch.device,
-        make: Callable[[int], torch.Tensor],
-    ) -> torch.Tensor:
-        """Returns the tensors of ``names`` on ``device``.
-
-        ``make(k)`` returns the tensor of the k-th name if it is new or had another shape.
-        """
-        found = self._stacks.get(names)
-        if found is None or found.shape[1:] != shape or found.device != device:
-            rows = []
-            for k, name in enumerate(names):
-                known, place = self._places.get(name, ((), 0))
-                row = self._stacks[known][place] if known else None
-                rows.append((make(k) if row is None or row.shape != shape else row).to(device))
-            found = torch.stack(rows)
-            self.put(names, found)
-        return found
-
-    def put(self, names: tuple[str, ...], stack: torch.Tensor) -> None:
-        """Replaces the tensors of ``names`` by those in ``stack``."""
-        if names not in self._stacks:
-            for name in names:
-                known, _ = self._places.get(name, ((), 0))
-                if len(known) > 1:
-                    self._take_apart(known)
-            for name in names:
-                self._stacks.pop((name,), None)
-            self._places |= {name: (names, k) for k, name in enumerate(names)}
-        self._stacks[names] = stack
-
-    def _take_apart(self, names: tuple[str, ...]) -> None:
-        stack = self._stacks.pop(names)
-        for k, name in enumerate(names):
-            self._stacks[name,] = stack[k : k + 1]
-            self._places[name] = ((name,), 0)
-
-
 class LowRank(Copyable):
     """Reduces gradients to their approximate mean over ``group``; `state_dict` holds the factors by name.
 
@@ -211,11 +151,14 @@ class LowRank(Copyable):
     """
 
     _recreated: ClassVar = {"_lock": threading.Lock, "_group": GroupRef, "_underway": list, "_finite": list}
+    hierarchical = True
+    sites: Sites | None = None  # None: the machines of torchrun
 
     def __init__(self, settings: PowerSGD, group: dist.ProcessGroup | None = None, *, seed: int = 0) -> None:
         self.settings = settings
         self.group = group
         self._share = 1.0  # 1 / world size
+        self._device = torch.device("cpu")  # of the latest gradients
         self._lock = threading.Lock()
         self._stats: dict[str, float] = dict.fromkeys(_STATS, 0)
         self._seed = seed
@@ -242,7 +185,7 @@ class LowRank(Copyable):
         """
         begun_s = time.perf_counter()
         share = self._share = 1.0 / dist.get_world_size(self.group)
-        device = (matrices[0].gradient if matrices else dense[0]).device
+        device = self._device = (matrices[0].gradient if matrices else dense[0]).device
         values = [_value(each, share) for each in matrices]
         rights = [self._right(each.names, value) for each, value in zip(matrices, values, strict=True)]
         lefts = [(*right.shape[:2], each.rows) for each, right in zip(matrices, rights, strict=True)]
@@ -267,7 +210,7 @@ class LowRank(Copyable):
         """Drops a step that will not end; residuals and factors stay as they were before it."""
         underway, self._underway = self._underway, []
         for each in underway:
-            with suppress(RuntimeError):  # the error that ended the step
+            with suppress(RuntimeError, PeerError):  # the error that ended the step
                 each.work.wait()
 
     def finish(self) -> None:
@@ -339,10 +282,21 @@ class LowRank(Copyable):
                 self._finite.append(Download(torch.cat(finites)))
 
     def _all_reduce(self, message: torch.Tensor) -> Any:
-        world = dist.get_world_size(self.group)
-        ring = plan("all_reduce", "none", message.numel(), world).bytes_sent
+        ring = self.ring_nbytes(message.numel())
         self._count(bytes_sent=ring, bytes_received=ring)
-        return dist.all_reduce(message, group=self.group, async_op=True)
+        if self._levels() is None:
+            return dist.all_reduce(message, group=self.group, async_op=True)
+        return all_reduce(message, group=self.sites or self.group, async_op=True, codec="none", min_bytes=0)
+
+    def _levels(self) -> Hierarchy | None:
+        return hierarchy_of(self.sites or self.group, self._device) if self.hierarchical else None
+
+    def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
+        """Returns what this rank sends in an uncompressed all-reduce; with sites, to other sites."""
+        levels, world = self._levels(), dist.get_world_size(self.group)
+        if levels is not None:
+            numel, world = numel * len(levels.lanes) // levels.num_lanes, len(levels.sites)
+        return plan("all_reduce", "none", numel, world, dtype=dtype).bytes_sent
 
     def _count(self, **more: float) -> None:
         with self._lock:

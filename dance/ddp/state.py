@@ -24,9 +24,9 @@ from dance.ddp.buckets import Layout, strides_in_bucket
 from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_parameters
 from dance.ddp.powersgd import LowRank, PowerSGD
 from dance.distributed import CallStats, Work
+from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.same import codec_in_words
 from dance.distributed.work import NonFiniteCalls, Totals
-from dance.plan import plan
 from dance.policy import Auto
 from dance.policy.per_layer import for_tensor
 
@@ -52,6 +52,9 @@ class CompressionState(HasRankState):
         seed: Seed of the run, for stochastic codecs.
         undo: False saves 4 bytes per parameter, but `forget_step` then drops all residuals.
         residual_dtype: "bfloat16" halves the memory of residuals. It suits dense codecs, but not PowerSGD.
+        hierarchical: Reduce exactly within each site, and compress only between sites.
+        group: The sites, one in each row, as a 2-D `DeviceMesh` or as lists of the module's ranks. By default
+            they are the machines of torchrun.
 
     Example:
         >>> ddp.register_comm_hook(dance.ddp.CompressionState("int8"), dance.ddp.compress_hook)
@@ -68,7 +71,15 @@ class CompressionState(HasRankState):
         seed: int = 0,
         undo: bool = True,
         residual_dtype: str = "float32",
+        hierarchical: bool = True,
+        group: GroupLike = None,
     ) -> None:
+        self.hierarchical, self.sites = hierarchical, sites_of(group)
+        if group is not None and self.sites is None:
+            raise ValueError(
+                "CompressionState: expected as group a 2-D DeviceMesh or a list of the ranks of each site, "
+                f"got {group}; a process group is passed to DistributedDataParallel"
+            )
         for name, value in (("start_step", start_step), ("min_bytes", min_bytes)):
             if isinstance(value, bool) or not isinstance(value, int) or value < 0:
                 raise ValueError(f"CompressionState: expected {name} to be a count, got {value!r}")
@@ -99,7 +110,9 @@ class CompressionState(HasRankState):
     def settings(self) -> dict[str, str]:
         """Returns the settings that must be equal at all ranks, as texts."""
         codec = codec_in_words(str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec)
-        return {"codec": codec, "start_step": str(self.start_step), "min_bytes": str(self.min_bytes)}
+        others: dict[str, Any] = {"start_step": self.start_step, "min_bytes": self.min_bytes}
+        others |= {"hierarchical": self.hierarchical, "group": self.sites}
+        return {"codec": codec} | {name: str(value) for name, value in others.items()}
 
     def __repr__(self) -> str:
         codec = str(self._codec) if isinstance(self._codec, (Codec, PowerSGD)) else self._codec
@@ -115,6 +128,8 @@ class CompressionState(HasRankState):
             "seed": self.seed,
             "undo": self.residuals.undo,
             "residual_dtype": self.residuals.residual_dtype,
+            "hierarchical": self.hierarchical,
+            "group": self.sites,
         }
         snapshot = restored(self.state_dict())
         # On the CPU, because copies that only average a model never use them.
@@ -209,7 +224,12 @@ class CompressionState(HasRankState):
         return self.module.names_of(parameters)
 
     def check_loaded(self, ddp: DistributedDataParallel) -> None:
-        """Raises ValueError where a loaded snapshot is of another model, or of another rank in its group."""
+        """Raises ValueError where the sites or a loaded snapshot do not fit the model, or its group."""
+        members = dist.get_process_group_ranks(ddp.process_group)
+        if self.sites is not None and sorted(sum(self.sites, ())) != sorted(members):
+            raise ValueError(
+                f"CompressionState: expected sites of the DDP module's ranks {members}, got {self.sites}"
+            )
         if self._unchecked is None:
             return
         here = rank_and_world(ddp.process_group)
@@ -284,7 +304,7 @@ class CompressionState(HasRankState):
         """Adds a call for ``numel`` elements that are sent as `factors`, which count bytes and seconds."""
         call = CallStats(collective="all_reduce", algorithm="powersgd", world=self._world, numel=numel)
         call.codec = str(self._codec)
-        call.raw_bytes = plan("all_reduce", "none", numel, self._world, dtype=dtype).bytes_sent
+        call.raw_bytes = self.factors.ring_nbytes(numel, dtype)
         self._totals.add(call, failed=False)
 
     def stats(self) -> dict[str, Any]:

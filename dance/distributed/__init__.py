@@ -17,6 +17,8 @@ That call passes through these modules:
 nothing up, and `device` takes the place of the last three modules in groups without gloo (NCCL). Uncompressed
 calls end in `execution`, with torch's own collective. `same` compares settings between ranks.
 
+Where ranks form sites (`hierarchy`), `two_level` wraps the `Request`: the algorithm then runs between sites.
+
 CONTRIBUTING.md says what a new collective needs.
 """
 
@@ -27,19 +29,15 @@ from dance.errors import needed_by
 with needed_by(__name__):
     import torch.distributed
 
+    from dance.distributed.measured import links, policy, probe, stats
+    from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
     from dance.distributed.verbs import (
         all_gather,
         all_gather_into_tensor,
         all_reduce,
         all_reduce_coalesced,
-        all_to_all_single,
         broadcast,
-        links,
-        neighbor_exchange,
-        policy,
-        probe,
         reduce_scatter_tensor,
-        stats,
     )
     from dance.distributed.work import CallStats, Work
 

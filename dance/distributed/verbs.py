@@ -1,4 +1,4 @@
-"""The public functions. Each collective checks its shapes, and passes one `Request` to `execution.run`.
+"""The public collectives of all ranks. Each checks its shapes, and passes one `Request` to `execution.run`.
 
 ``options`` are the first fields of `Request`, in its order, which all collectives share.
 """
@@ -12,39 +12,29 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.bandwidth import LinkMeter
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.all_reduce import AllReduce
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.device import DeviceCall, torch_all_gather, torch_reduce_scatter
+from dance.distributed.device import torch_all_gather, torch_reduce_scatter
 from dance.distributed.execution import run, sum_at_once
 from dance.distributed.group import group_and_state
-from dance.distributed.request import (
-    Bundle,
-    CodecLike,
-    Request,
-    check_op,
-    check_tensors,
-    one_bundle,
-    policy_of,
-)
+from dance.distributed.hierarchy import GroupLike, Hierarchy, hierarchy_of, process_group
+from dance.distributed.request import Bundle, CodecLike, Request, check_op, check_tensors, one_bundle
 from dance.distributed.spread import SendPlan, Spread
+from dance.distributed.two_level import in_two_levels
 from dance.distributed.wire_call import WireCall
 from dance.distributed.work import Work
-from dance.policy import Policy
 
 ReduceOp = dist.ReduceOp
 _SUM = ReduceOp.SUM
 MIN_BYTES = 65536
-_PROBES = 3  # of each size
-_PROBE_NUMELS = (1 << 14, 1 << 18)  # 64 KiB and 1 MiB: two sizes separate latency from rate
 Buffers = Sequence[EncodeBuffer]
 
 
 def all_reduce(
     tensor: torch.Tensor,
     op: Any = ReduceOp.SUM,
-    group: dist.ProcessGroup | None = None,
+    group: GroupLike = None,
     async_op: bool = False,
     *,
     codec: CodecLike = None,
@@ -53,6 +43,7 @@ def all_reduce(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    hierarchical: bool = True,
 ) -> Work | None:
     """Reduces ``tensor`` over all ranks in place; all ranks end with identical bits.
 
@@ -60,7 +51,8 @@ def all_reduce(
         tensor: A float32, float16 or bfloat16 tensor with any strides, on the CPU or a GPU.
         op: SUM or AVG; the average is taken after decoding. Other ops and dtypes need the codec "none" or a
             policy, and are sent uncompressed.
-        group: The process group; None is the default group.
+        group: The process group; None is the default group. Or the sites, one in each row, as a 2-D
+            `DeviceMesh` or as lists of ranks.
         async_op: Return a `Work` instead of waiting.
         codec: A codec, its string, a policy or "auto". None: the codec of ``feedback``, or int8.
         feedback: Keeps the residual, in units of the sum.
@@ -69,6 +61,8 @@ def all_reduce(
         seed: Seed of the run, from which stochastic codecs derive theirs. None: 0.
         nonfinite: "raise", or "zero" to only set `CallStats.nonfinite`. Either way, blocks with NaN or
             infinity count as zeros.
+        hierarchical: Reduce exactly within each site, and compress only between sites. Unless ``group`` names
+            them, sites are the machines of torchrun. False treats all links alike.
 
     Returns:
         A `Work` if ``async_op`` is set, otherwise None.
@@ -83,18 +77,19 @@ def all_reduce(
         >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
     usual = min_bytes is MIN_BYTES and seed is None and nonfinite == "raise" and feedback is None
-    if usual and codec == "none" and op is _SUM and not async_op and sum_at_once(tensor, group):
-        return None
+    if usual and codec == "none" and op is _SUM and not async_op and type(tensor) is torch.Tensor:
+        levels = _levels(group, [tensor], min_bytes, hierarchical)
+        if levels is None and sum_at_once(tensor, process_group(group)):
+            return None
     check_tensors("all_reduce", tensor)
-    return all_reduce_bundles(
-        [one_bundle(tensor, codec, key)], op, group, async_op, feedback, min_bytes, seed, nonfinite
-    )
+    options = group, async_op, feedback, min_bytes, seed, nonfinite
+    return all_reduce_bundles([one_bundle(tensor, codec, key)], op, *options, hierarchical=hierarchical)
 
 
 def all_reduce_coalesced(
     tensors: Sequence[torch.Tensor],
     op: Any = ReduceOp.SUM,
-    group: dist.ProcessGroup | None = None,
+    group: GroupLike = None,
     async_op: bool = False,
     *,
     codec: CodecLike | Sequence[CodecLike] = None,
@@ -103,6 +98,7 @@ def all_reduce_coalesced(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    hierarchical: bool = True,
 ) -> Work | None:
     """Reduces several tensors in the same messages. Options, result and errors are those of `all_reduce`.
 
@@ -129,13 +125,16 @@ def all_reduce_coalesced(
     check_tensors("all_reduce_coalesced", *tensors)
     names = [None] * len(tensors) if keys is None else keys
     bundles = [one_bundle(*each) for each in zip(tensors, codecs, names, strict=True)]
-    return all_reduce_bundles(bundles, op, group, async_op, feedback, min_bytes, seed, nonfinite)
+    options = group, async_op, feedback, min_bytes, seed, nonfinite
+    return all_reduce_bundles(bundles, op, *options, hierarchical=hierarchical)
 
 
 def all_reduce_bundles(
     bundles: Sequence[Bundle],
-    op: Any = ReduceOp.SUM,
+    op: Any,
+    group: GroupLike,
     *options: Any,
+    hierarchical: bool = True,
     two_hops: bool = False,
     window_nbytes: int | None = None,
 ) -> Work | None:
@@ -146,8 +145,10 @@ def all_reduce_bundles(
     algorithm = partial(AllReduce, two_hops=two_hops, window_nbytes=window_nbytes)
     check_op("all_reduce", op)
     plain = ReduceOp.SUM if op == ReduceOp.AVG else op  # gloo has no AVG
-    return run(
+    return _run(
+        _levels(group, [tensor for each in bundles for tensor in each.tensors], options[2], hierarchical),
         Request(
+            process_group(group),
             *options,
             collective="all_reduce",
             inputs=bundles,
@@ -157,7 +158,7 @@ def all_reduce_bundles(
             scattered=window_nbytes is not None,
             on_host=lambda call, buffers, out: algorithm(call, buffers).run(),
             on_device=lambda call, buffers, out: call.all_reduce(buffers),
-        )
+        ),
     )
 
 
@@ -165,7 +166,7 @@ def reduce_scatter_tensor(
     output: torch.Tensor,
     input: torch.Tensor,
     op: Any = ReduceOp.SUM,
-    group: dist.ProcessGroup | None = None,
+    group: GroupLike = None,
     async_op: bool = False,
     *,
     codec: CodecLike = None,
@@ -174,6 +175,7 @@ def reduce_scatter_tensor(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    hierarchical: bool = True,
 ) -> Work | None:
     """Reduces a tensor and scatters equal shards. Options, result and errors are those of `all_reduce`.
 
@@ -186,17 +188,17 @@ def reduce_scatter_tensor(
     """
     check_tensors("reduce_scatter_tensor", output, input)
     check_op("reduce_scatter_tensor", op)
-    world = group_and_state(group)[1].world
+    world = group_and_state(process_group(group))[1].world
     if output.numel() * world != input.numel():
         raise ValueError(
             f"reduce_scatter_tensor: expected {world} times {output.numel()} elements to reduce, "
             f"got {input.numel()}"
         )
     plain = ReduceOp.SUM if op == ReduceOp.AVG else op
-    options = group, async_op, feedback, min_bytes, seed, nonfinite
-    return run(
+    return _run(
+        _levels(group, [input], min_bytes, hierarchical),
         Request(
-            *options,
+            *(process_group(group), async_op, feedback, min_bytes, seed, nonfinite),
             collective="reduce_scatter",
             inputs=[one_bundle(input, codec, key)],
             outputs=[output],
@@ -204,14 +206,14 @@ def reduce_scatter_tensor(
             direct=lambda own, x, out, later: torch_reduce_scatter(out, x, plain, group=own, async_op=later),
             on_host=lambda call, buffers, out: AllReduce(call, buffers, out).run(),
             on_device=lambda call, buffers, out: call.reduce_scatter(buffers[0], out),
-        )
+        ),
     )
 
 
 def all_gather_into_tensor(
     output: torch.Tensor | None = None,
     input: torch.Tensor | None = None,
-    group: dist.ProcessGroup | None = None,
+    group: GroupLike = None,
     async_op: bool = False,
     *,
     output_tensor: torch.Tensor | None = None,
@@ -222,6 +224,7 @@ def all_gather_into_tensor(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    hierarchical: bool = True,
 ) -> Work | None:
     """Concatenates the inputs of all ranks. Options, result and errors are those of `all_reduce`.
 
@@ -236,13 +239,14 @@ def all_gather_into_tensor(
     output = _either(name, output=output, output_tensor=output_tensor)
     input = _either(name, input=input, input_tensor=input_tensor)
     check_tensors(name, output, input)
-    world = group_and_state(group)[1].world
+    world = group_and_state(process_group(group))[1].world
     if output.numel() != world * input.numel():
         raise ValueError(
             f"{name}: expected an output of {world} times {input.numel()} elements, got {output.numel()}"
         )
-    bundle = one_bundle(input, codec, key)
-    return _all_gather([output], bundle, group, async_op, feedback, min_bytes, seed, nonfinite)
+    options = process_group(group), async_op, feedback, min_bytes, seed, nonfinite
+    request = _all_gather([output], one_bundle(input, codec, key), *options)
+    return _run(_levels(group, [input], min_bytes, hierarchical), request)
 
 
 def _either(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
@@ -257,7 +261,7 @@ def _either(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
 def all_gather(
     tensor_list: Sequence[torch.Tensor],
     tensor: torch.Tensor,
-    group: dist.ProcessGroup | None = None,
+    group: GroupLike = None,
     async_op: bool = False,
     *,
     codec: CodecLike = None,
@@ -266,6 +270,7 @@ def all_gather(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    hierarchical: bool = True,
 ) -> Work | None:
     """Gathers a tensor from each rank. Options, result and errors are those of `all_reduce`.
 
@@ -277,17 +282,18 @@ def all_gather(
         >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
     """
     check_tensors("all_gather", tensor, *tensor_list)
-    world, sizes = group_and_state(group)[1].world, [each.numel() for each in tensor_list]
+    world, sizes = group_and_state(process_group(group))[1].world, [each.numel() for each in tensor_list]
     if sizes != [tensor.numel()] * world:
         raise ValueError(
             f"all_gather: expected {world} tensors of {tensor.numel()} elements for the results, "
             f"got {len(sizes)} of {sizes}"
         )
-    bundle = one_bundle(tensor, codec, key)
-    return _all_gather(tensor_list, bundle, group, async_op, feedback, min_bytes, seed, nonfinite)
+    options = process_group(group), async_op, feedback, min_bytes, seed, nonfinite
+    request = _all_gather(tensor_list, one_bundle(tensor, codec, key), *options)
+    return _run(_levels(group, [tensor], min_bytes, hierarchical), request)
 
 
-def _all_gather(outputs: Sequence[torch.Tensor], bundle: Bundle, *options: Any) -> Work | None:
+def _all_gather(outputs: Sequence[torch.Tensor], bundle: Bundle, *options: Any) -> Request:
     numel = bundle.numel
 
     def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
@@ -296,23 +302,21 @@ def _all_gather(outputs: Sequence[torch.Tensor], bundle: Bundle, *options: Any) 
         plan = SendPlan(span=(0, numel), targets=call.peers)
         Spread(call=call, buffer=buffers[0], plans=[plan], places=peers, own=places[call.rank]).run()
 
-    return run(
-        Request(
-            *options,
-            collective="all_gather",
-            inputs=[bundle],
-            outputs=outputs,
-            direct=lambda own, x, out, async_op: torch_all_gather(out, x, group=own, async_op=async_op),
-            on_host=on_host,
-            on_device=lambda call, buffers, out: call.all_gather(buffers[0], out),
-        )
+    return Request(
+        *options,
+        collective="all_gather",
+        inputs=[bundle],
+        outputs=outputs,
+        direct=lambda own, x, out, async_op: torch_all_gather(out, x, group=own, async_op=async_op),
+        on_host=on_host,
+        on_device=lambda call, buffers, out: call.all_gather(buffers[0], out),
     )
 
 
 def broadcast(
     tensor: torch.Tensor,
     src: int | None = None,
-    group: dist.ProcessGroup | None = None,
+    group: GroupLike = None,
     async_op: bool = False,
     group_src: int | None = None,
     *,
@@ -322,6 +326,7 @@ def broadcast(
     min_bytes: int = MIN_BYTES,
     seed: int | None = None,
     nonfinite: str = "raise",
+    hierarchical: bool = True,
 ) -> Work | None:
     """Sends a tensor from one rank to all. Options, result and errors are those of `all_reduce`.
 
@@ -334,7 +339,7 @@ def broadcast(
         >>> dd.broadcast(weights, src=0, codec="bf16")
     """
     check_tensors("broadcast", tensor)
-    of, state = group_and_state(group)
+    of, state = group_and_state(process_group(group))
     if (src is None) == (group_src is None):
         raise ValueError(f"broadcast: expected either src or group_src, got {src} and {group_src}")
     name, given, ranks = "group_src", group_src, list(range(state.world))
@@ -342,7 +347,8 @@ def broadcast(
         name, given, ranks = "src", src, dist.get_process_group_ranks(of)
     if given not in ranks:
         raise ValueError(f"broadcast: expected as {name} one of the ranks {ranks}, got {given!r}")
-    root = ranks.index(given)
+    source, levels = ranks.index(given), _levels(group, [tensor], min_bytes, hierarchical)
+    root = source if levels is None else levels.place(source)[0]  # between sites it is the source's site
 
     def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
         if call.rank != root:
@@ -351,233 +357,30 @@ def broadcast(
         plan = SendPlan(span=(0, out.numel()), targets=call.peers)
         Spread(call=call, buffer=buffers[0], plans=[plan], places={}, own=out).run()
 
-    options = group, async_op, feedback, min_bytes, seed, nonfinite
-    return run(
+    return _run(
+        levels,
         Request(
-            *options,
+            *(of, async_op, feedback, min_bytes, seed, nonfinite),
             collective="broadcast",
             inputs=[one_bundle(tensor, codec, key)],
-            source=root,
-            num_targets=None if state.rank == root else 0,
+            source=source,
+            num_targets=None if state.rank == source else 0,
             direct=lambda own, x, out, later: dist.broadcast(x, group=own, group_src=root, async_op=later),
             on_host=on_host,
             on_device=lambda call, buffers, out: call.broadcast(buffers[0], root),
-        )
+        ),
     )
 
 
-def all_to_all_single(
-    output: torch.Tensor,
-    input: torch.Tensor,
-    output_split_sizes: Sequence[int] | None = None,
-    input_split_sizes: Sequence[int] | None = None,
-    group: dist.ProcessGroup | None = None,
-    async_op: bool = False,
-    *,
-    codec: CodecLike = None,
-    min_bytes: int = MIN_BYTES,
-    seed: int | None = None,
-    nonfinite: str = "raise",
-) -> Work | None:
-    """Sends part r of ``input`` to rank r. Options, result and errors are those of `all_reduce`.
-
-    Args:
-        output: Receives one part from each rank. This rank's own part is not compressed.
-        input: Split along dimension 0.
-        output_split_sizes: Rows from each rank; None for equal parts.
-        input_split_sizes: Rows for each rank. If one rank passes split sizes, all must, and ``min_bytes`` is
-            ignored.
-
-    Raises:
-        ValueError: A policy is combined with split sizes; ranks could choose different codecs.
-
-    Example:
-        >>> dd.all_to_all_single(received, tokens, codec="fp8")
-    """
-    check_tensors("all_to_all_single", output, input)
-    state = group_and_state(group)[1]
-    # Equal parts are an empty list, as in torch.
-    input_sizes = [] if input_split_sizes is None else list(input_split_sizes)
-    output_sizes = [] if output_split_sizes is None else list(output_split_sizes)
-    if input_sizes or output_sizes:
-        min_bytes = 0
-        if policy_of(codec, state, feedback=False) is not None:
-            raise ValueError(
-                "all_to_all_single: with split sizes ranks would ask a policy about inputs of different "
-                f"sizes; pass a codec such as 'int8' or 'none', got {codec!r}"
-            )
-    given = _splits("input", input, input_sizes, state.world)
-    taken = _splits("output", output, output_sizes, state.world)
-
-    def direct(own: dist.ProcessGroup, x: torch.Tensor, out: torch.Tensor, async_op: bool) -> Any:
-        to, of = ([stop - start for start, stop in spans] for spans in (taken, given))
-        return dist.all_to_all_single(out, x, to, of, group=own, async_op=async_op)
-
-    def copy_own(buffer: EncodeBuffer, out: torch.Tensor) -> None:
-        out[slice(*taken[state.rank])].copy_(buffer.values[slice(*given[state.rank])])
-
-    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
-        plans = [SendPlan(span=given[rank], targets=[rank]) for rank in call.peers]
-        places = {rank: out[slice(*taken[rank])] for rank in call.peers}
-        Spread(call=call, buffer=buffers[0], plans=plans, places=places, encode_first=True).run()
-        copy_own(buffers[0], out)
-
-    def on_device(call: DeviceCall, buffers: Buffers, out: torch.Tensor) -> None:
-        places = {rank: out[slice(*span)] for rank, span in enumerate(taken)}
-        call.all_to_all(buffers[0], given, places)
-        copy_own(buffers[0], out)
-
-    options = group, async_op, None, min_bytes, seed, nonfinite
-    return run(
-        Request(
-            *options,
-            collective="all_to_all",
-            inputs=[one_bundle(input, codec, None)],
-            outputs=[output],
-            direct=direct,
-            on_host=on_host,
-            on_device=on_device,
-        )
-    )
+def _levels(
+    group: GroupLike, inputs: Sequence[torch.Tensor], min_bytes: Any, hierarchical: bool
+) -> Hierarchy | None:
+    """Returns the hierarchy of a call, or None. Small tensors take one call of torch instead of three."""
+    num_bytes = sum(each.numel() for each in inputs) * inputs[0].element_size()
+    if not hierarchical or (isinstance(min_bytes, int) and num_bytes < min_bytes):
+        return None
+    return hierarchy_of(group, inputs[0].device)
 
 
-def _splits(name: str, tensor: torch.Tensor, sizes: list[int], world: int) -> list[tuple[int, int]]:
-    """Returns the span of elements of each rank's part."""
-    rows = tensor.shape[0] if tensor.dim() else 1
-    if not sizes:
-        if rows % world:
-            raise ValueError(
-                f"all_to_all_single: {rows} rows of the {name} make no {world} equal parts; "
-                f"pass {name}_split_sizes"
-            )
-        sizes = [rows // world] * world
-    if len(sizes) != world or sum(sizes) != rows or min(sizes) < 0:
-        raise ValueError(
-            f"all_to_all_single: expected {name}_split_sizes for {world} ranks that sum up to {rows}, "
-            f"got {sizes}"
-        )
-    row = tensor.numel() // rows if rows else 0
-    ends = [row * sum(sizes[: rank + 1]) for rank in range(world)]
-    return [(end - row * size, end) for end, size in zip(ends, sizes, strict=True)]
-
-
-def neighbor_exchange(
-    tensor_list: Sequence[torch.Tensor],
-    tensor: torch.Tensor,
-    neighbors: Sequence[int],
-    *,
-    sources: Sequence[int] | None = None,
-    codec: CodecLike = None,
-    group: dist.ProcessGroup | None = None,
-    async_op: bool = False,
-    feedback: ErrorFeedback | None = None,
-    key: str | None = None,
-    seed: int | None = None,
-    nonfinite: str = "raise",
-) -> Work | None:
-    """Sends a tensor to selected ranks. Options, result and errors are those of `all_reduce`.
-
-    All ranks of the group call it, even those without neighbors. Small tensors are compressed too.
-
-    Args:
-        tensor_list: One output per source, each the size of ``tensor``.
-        tensor: The tensor to send.
-        neighbors: Group ranks to send to.
-        sources: Group ranks that send to this one; by default ``neighbors``.
-
-    Example:
-        >>> dd.neighbor_exchange([received], x, [(rank + 1) % world], sources=[(rank - 1) % world])
-    """
-    check_tensors("neighbor_exchange", tensor, *tensor_list)
-    state = group_and_state(group)[1]
-    given = list(neighbors) if sources is None else list(sources)
-    for rank in (*neighbors, *given):
-        if not 0 <= rank < state.world or rank == state.rank:
-            raise ValueError(
-                f"neighbor_exchange: expected other ranks of the group's {state.world}, got {rank} "
-                f"at rank {state.rank}"
-            )
-    if len(set(given)) != len(given) or len(set(neighbors)) != len(neighbors):
-        raise ValueError("neighbor_exchange: expected each neighbor once; send more in one tensor")
-    numel = tensor.numel()
-    if len(tensor_list) != len(given) or any(each.numel() != numel for each in tensor_list):
-        raise ValueError(
-            f"neighbor_exchange: expected {len(given)} tensors of {numel} elements for the results"
-        )
-
-    def places(out: torch.Tensor) -> dict[int, torch.Tensor]:
-        return {rank: out[k * numel : (k + 1) * numel] for k, rank in enumerate(given)}
-
-    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
-        plans = [SendPlan(span=(0, numel), targets=list(neighbors))] if neighbors else []
-        Spread(call=call, buffer=buffers[0], plans=plans, places=places(out), empty_headers=False).run()
-
-    options = group, async_op, feedback, 0, seed, nonfinite
-    return run(
-        Request(
-            *options,
-            collective="neighbor_exchange",
-            inputs=[one_bundle(tensor, codec, key)],
-            outputs=list(tensor_list) or [tensor.new_empty(0)],
-            num_targets=len(neighbors),
-            direct=None,
-            on_host=on_host,
-            on_device=lambda call, buffers, out: call.neighbors(buffers[0], neighbors, places(out)),
-        )
-    )
-
-
-def stats(group: dist.ProcessGroup | None = None) -> dict[str, Any]:
-    """Returns running totals of this rank in ``group``: calls, compressed, direct, failed, nonfinite,
-    bytes_sent, bytes_received, raw_bytes, seconds, encode_s, decode_s, check_s, wire_s, agreements,
-    under_min_bytes, by_reason, by_codec, by_collective.
-    """
-    return group_and_state(group)[1].totals.read()
-
-
-def policy(group: dist.ProcessGroup | None = None, *, feedback: bool = False) -> Policy:
-    """Returns the policy behind ``codec="auto"`` in ``group``, for calls without or with feedback.
-
-    Its `explain` says what it would choose for a `Send` and why, its log what it chose. `state_dict` and
-    `load_state_dict` carry it over to a resumed run, at all ranks alike.
-    """
-    found: Policy = policy_of("auto", group_and_state(group)[1], feedback=feedback)
-    return found
-
-
-def links(group: dist.ProcessGroup | None = None) -> dict[int, LinkMeter]:
-    """Returns the meters of the links to this rank by the group rank of the sender; do not change them.
-
-    Compressed collectives record the bytes and durations of payloads. A link over which nothing has arrived
-    yet is missing. Raises ValueError in a group without gloo, whose messages are not measured.
-    """
-    state = group_and_state(group)[1]
-    meters = dict(state.wire.links)
-    return {source: meter for (source, target), meter in sorted(meters.items()) if target == state.rank}
-
-
-def probe(group: dist.ProcessGroup | None = None) -> None:
-    """Measures the link from the previous rank of the ring, before there is anything to send.
-
-    All ranks call it together. Each sends the next one 64 KiB and 1 MiB in turn, three times, uncompressed,
-    and the receiver measures every payload. `links` has the result, and `stats` counts the messages as
-    neighbor_exchange. A small all-reduce then finds the slowest link, which ``codec="auto"`` assumes until it
-    has measured a call.
-    """
-    of, state = group_and_state(group)
-    if state.world == 1:
-        return
-    following, previous = (state.rank + 1) % state.world, (state.rank - 1) % state.world
-    for _ in range(_PROBES):
-        for numel in _PROBE_NUMELS:
-            received, sent = (torch.zeros(numel, dtype=torch.float32, device="cpu") for _ in range(2))
-            neighbor_exchange([received], sent, [following], sources=[previous], codec="none", group=of)
-    estimate = state.wire.links[previous, state.rank].estimate()
-    link = (0.0, 0.0) if estimate is None else (1.0 / estimate.rate_mbps, estimate.latency_s)
-    slowest = torch.tensor(link, dtype=torch.float64, device="cpu")  # seconds per 10^6 bits, and latency
-    dist.all_reduce(slowest, dist.ReduceOp.MAX, group=of)
-    seconds, latency_s = slowest.tolist()
-    for feedback in (False, True):
-        auto = policy_of("auto", state, feedback=feedback)
-        if seconds > 0.0 and auto.link_estimate() is None:
-            auto.believe(rate_mbps=1.0 / seconds, latency_s=latency_s)
+def _run(levels: Hierarchy | None, request: Request) -> Work | None:
+    return run(in_two_levels(request, levels) if levels and request.compressible else request)

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -22,6 +23,7 @@ from dance.distributed.verbs import MIN_BYTES
 from dance.distributed.work import NonFiniteCalls
 from dance.errors import UnavailableError
 from dance.fsdp.message import GradientMessage, messages_of
+from dance.fsdp.replicas import Replicas, replica_group
 
 # What attach returned, by id of the FSDP module. It keeps its modules alive, so no other module gets the id.
 _ATTACHED: WeakValueDictionary[int, Compression] = WeakValueDictionary()
@@ -37,20 +39,22 @@ def attach(
     min_bytes: int = MIN_BYTES,
     seed: int = 0,
     undo: bool = True,
+    hierarchical: bool = True,
 ) -> Compression:
     """Compresses the communication of FSDP2 modules. All ranks call it, after ``fully_shard``.
-
-    The all-reduce between HSDP replicas stays uncompressed.
 
     Args:
         module: The model.
         codec: A codec, its string, a policy or "auto", for the gradients.
-        feedback: Use error feedback. Residuals are float32 and not sharded: pass False if memory is tight.
+        feedback: Use error feedback. Residuals are float32, and sharded only on a replicated mesh.
         gather_codec: A dense codec or a policy for all-gathered weights; None leaves them uncompressed. The
             shards that the optimizer updates stay exact.
         min_bytes: Smaller messages are not compressed.
         seed: Seed of the run, for stochastic codecs.
         undo: False halves the memory of feedback, but `Compression.forget_step` then drops all residuals.
+        hierarchical: Reduce gradients exactly within each site, and compress them between sites: the replicas
+            of a 2-D mesh (HSDP), or else the machines of torchrun. With False the reduce-scatter is
+            compressed on all links, and the all-reduce between replicas is not.
 
     Returns:
         The state, for statistics and checkpoints.
@@ -76,16 +80,23 @@ def attach(
         raise ValueError(
             f"fsdp: {gather_codec} leaves out most of the weights; pass a dense gather_codec such as int8"
         )
-    compression = Compression(module, codec, feedback=feedback, min_bytes=min_bytes, seed=seed, undo=undo)
+    compression = Compression(
+        module, codec, feedback=feedback, min_bytes=min_bytes, seed=seed, undo=undo, hierarchical=hierarchical
+    )
     settings = {
         "codec": codec_in_words(compression.codec),
         "gather_codec": None if gather_codec is None else codec_in_words(gather_codec),
         "min_bytes": min_bytes,
+        "hierarchical": hierarchical,
     }
-    group, device = compression.messages[0].group, _device_of(module)
-    check_same("fsdp", settings, group, device)
-    compression.seed = common_seed(seed, group, device)
+    first, device = compression.messages[0], _device_of(module)
+    for group in (first.group, replica_group(first)):
+        if group is not None:
+            check_same("fsdp", settings, group, device)
+            compression.seed = common_seed(compression.seed, group, device)
     for message in compression.messages:
+        if message.key in compression.replicas:
+            compression.replicas[message.key].install()
         for each in message.modules:
             each.set_custom_reduce_scatter(_ReduceScatter(compression, message))
             if gather_codec is not None:
@@ -103,7 +114,8 @@ class Compression(HasRankState):
     """The state of a compressed FSDP model at one rank: codec, residuals and counts. `attach` returns it.
 
     `codec` may be set between steps. ``bytes_sent``, headers included, and ``raw_bytes``, of the same
-    messages uncompressed, count "gradients" (reduce-scatter) and "parameters" (all-gather with a codec).
+    messages uncompressed, count "gradients" and "parameters" (all-gather with a codec); where there are
+    sites, those that this rank sent to other sites.
     """
 
     def __init__(
@@ -115,6 +127,7 @@ class Compression(HasRankState):
         min_bytes: int,
         seed: int,
         undo: bool = True,
+        hierarchical: bool = True,
     ) -> None:
         self.codec = to_codec(codec) if isinstance(codec, str) and codec != "auto" else codec
         self.messages = messages_of(module)
@@ -130,6 +143,12 @@ class Compression(HasRankState):
         self.feedback = ErrorFeedback(store, undo=undo) if feedback else None
         self.min_bytes = min_bytes
         self.seed = seed
+        self.hierarchical = hierarchical
+        self.replicas = {
+            message.key: Replicas(message, group, partial(self._between_replicas, message))
+            for message in self.messages
+            if hierarchical and (group := replica_group(message)) is not None
+        }
         self._called: set[str] = set()  # keys of the messages of this backward pass, or the last
         self._nonfinite = NonFiniteCalls()  # in one of them, at any rank
         self.bytes_sent = {"gradients": 0, "parameters": 0}
@@ -148,7 +167,31 @@ class Compression(HasRankState):
         Residuals and counts stay here. To continue with the residuals call
         ``new.load_state_dict(old.state_dict())``.
         """
+        for each in self.replicas.values() if self.attached else ():
+            each.remove()
         self.attached = False
+
+    def options(self) -> dict[str, Any]:
+        """Returns the arguments that all its collectives have."""
+        return {
+            "async_op": True,
+            "min_bytes": self.min_bytes,
+            "seed": self.seed,
+            "hierarchical": self.hierarchical,
+        }
+
+    def reduce(self, message: GradientMessage, call: Callable[..., Any], result: torch.Tensor) -> dist.Work:
+        """Starts ``call``, a collective that reduces the gradients of ``message`` into ``result``."""
+        work = call(
+            codec=self.codec, feedback=self.feedback, key=message.key, nonfinite="zero", **self.options()
+        )
+        return _Pending(self, "gradients", work, result)
+
+    def _between_replicas(
+        self, message: GradientMessage, shard: torch.Tensor, group: dist.ProcessGroup
+    ) -> None:
+        self.check(message, shard.numel() * message.world)
+        self.reduce(message, partial(dd.all_reduce, shard, group=group), shard).wait()
 
     def count(self, kind: str, work: dd.Work) -> None:
         """Adds the statistics of a completed collective."""
@@ -184,7 +227,8 @@ class Compression(HasRankState):
         self._called.add(message.key)
         residual = self.feedback.residual(message.key)
         if residual is not None:
-            message.clear_padding(residual)  # the sign codec does not decode 0 to 0
+            only = message.group.rank() if message.key in self.replicas else None
+            message.clear_padding(residual, only)  # the sign codec does not decode 0 to 0
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of this rank: residuals by parameter, unsharded; empty without feedback.
@@ -201,8 +245,9 @@ class Compression(HasRankState):
         steps: dict[str, int] = {}
         for message in self.messages:
             steps |= {each.name: state["steps"].get(message.key, 0) for each in message.parameters}
-            if message.key in state["residuals"]:
-                residuals |= message.split(state["residuals"][message.key])
+            if (flat := state["residuals"].get(message.key)) is not None:
+                replicas = self.replicas.get(message.key)
+                residuals |= message.split(flat if replicas is None else replicas.unsharded(flat))
         return with_whole({**state, "residuals": residuals, "steps": steps, "owed": tuple(residuals)})
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
@@ -238,13 +283,14 @@ class Compression(HasRankState):
             residuals[message.key] = message.join(found)
         if left:
             raise ValueError(f"fsdp: the state has a residual of {min(left)!r}, unknown here; {_SAME_MODEL}")
-        self.feedback.load_state_dict({**state, "residuals": residuals, "steps": steps, "owed": ()})
+        own = {key: each.shard_of(residuals[key]) for key, each in self.replicas.items() if key in residuals}
+        self.feedback.load_state_dict({**state, "residuals": residuals | own, "steps": steps, "owed": ()})
+        for key, each in self.replicas.items():
+            each.keep_rest(residuals.get(key))
 
 
 class _Collective:
     """Base class of the collectives for `set_custom_reduce_scatter` and `set_custom_all_gather`."""
-
-    kind: str
 
     def __init__(self, compression: Compression, of: Any) -> None:
         self._compression = compression
@@ -253,12 +299,11 @@ class _Collective:
     def allocate(self, size: Sequence[int], *, dtype: torch.dtype, device: torch.device) -> torch.Tensor:
         return torch.empty(*size, dtype=dtype, device=device)
 
-    def _started(self, work: dd.Work | None, async_op: bool, output: torch.Tensor) -> dist.Work | None:
-        assert work is not None
-        pending = _Pending(self._compression, self.kind, work, output)
-        if not async_op:
-            pending.wait()
-        return pending if async_op else None
+
+def _returned(pending: dist.Work, async_op: bool) -> dist.Work | None:
+    if not async_op:
+        pending.wait()
+    return pending if async_op else None
 
 
 class _ReduceScatter(_Collective):
@@ -267,8 +312,6 @@ class _ReduceScatter(_Collective):
     If a value is not finite at any rank, the result is NaN at all ranks, so that a GradScaler skips the step
     everywhere.
     """
-
-    kind = "gradients"
 
     def __call__(
         self,
@@ -287,27 +330,17 @@ class _ReduceScatter(_Collective):
                 f"fsdp: gradients can be reduced by SUM and AVG, got {op}; call "
                 "set_force_sum_reduction_for_comms(True) on modules with a divide factor"
             )
+        if message.key in compression.replicas:
+            return compression.replicas[message.key].add_within(
+                output_tensor, input_tensor, group, op, async_op
+            )
         compression.check(message, input_tensor.numel())
-        work = dd.reduce_scatter_tensor(
-            output_tensor,
-            input_tensor,
-            op,
-            codec=compression.codec,
-            group=group,
-            async_op=True,
-            feedback=compression.feedback,
-            key=message.key,
-            min_bytes=compression.min_bytes,
-            seed=compression.seed,
-            nonfinite="zero",
-        )
-        return self._started(work, async_op, output_tensor)
+        call = partial(dd.reduce_scatter_tensor, output_tensor, input_tensor, op, group)
+        return _returned(compression.reduce(message, call, output_tensor), async_op)
 
 
 class _AllGather(_Collective):
     """Gathers the weights of one message; integer weights uncompressed."""
-
-    kind = "parameters"
 
     def __call__(
         self,
@@ -324,12 +357,11 @@ class _AllGather(_Collective):
             input_tensor,
             codec=self._of if input_tensor.is_floating_point() else "none",
             group=group,
-            async_op=True,
-            min_bytes=self._compression.min_bytes,
-            seed=self._compression.seed,
             nonfinite="zero" if input_tensor.is_cuda else "raise",  # to raise, the host would wait
+            **self._compression.options(),
         )
-        return self._started(work, async_op, output_tensor)
+        assert work is not None
+        return _returned(_Pending(self._compression, "parameters", work, output_tensor), async_op)
 
 
 class _Pending(dist.Work):

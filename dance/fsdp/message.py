@@ -33,7 +33,7 @@ class GradientMessage:
     """The gradients of the trained ``parameters`` for ``world`` ranks: all parts of rank 0, then of rank 1.
 
     ``key`` is the path of the first FSDP module that shares the message, ``sharded`` are FSDP's own records
-    of the parameters, ``group`` are the ranks that share the shards.
+    of the parameters, ``group`` are the ranks that share the shards, ``param_group`` is FSDP's record of all.
     """
 
     key: str
@@ -42,6 +42,7 @@ class GradientMessage:
     world: int
     sharded: tuple[Any, ...] = field(default=(), compare=False, repr=False)
     group: Any = field(default=None, compare=False, repr=False)
+    param_group: Any = field(default=None, compare=False, repr=False)
 
     @property
     def cleared(self) -> bool:
@@ -82,13 +83,14 @@ class GradientMessage:
             parts.append(stack.reshape(self.world, -1))
         return torch.cat(parts, dim=1).flatten()
 
-    def clear_padding(self, flat: torch.Tensor) -> None:
-        """Sets the padding between parameters to zero, in place."""
-        rows, first = flat.view(self.world, -1), 0
+    def clear_padding(self, flat: torch.Tensor, only: int | None = None) -> None:
+        """Sets the padding between parameters to zero, in place; with ``only``, in that rank's part."""
+        ranks = range(self.world) if only is None else range(only, only + 1)
+        rows, first = flat.view(len(ranks), -1), 0
         for each, size in zip(self.parameters, self._sizes, strict=True):
             used = math.prod(each.shape)
-            for rank in range(used // size if size else self.world, self.world):
-                rows[rank, first + max(0, used - rank * size) : first + size] = 0.0
+            for rank in range(max(ranks.start, used // size if size else self.world), ranks.stop):
+                rows[rank - ranks.start, first + max(0, used - rank * size) : first + size] = 0.0
             first += size
 
 
@@ -139,6 +141,7 @@ def messages_of(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
                 world=group.mesh_info.shard_mesh_size,
                 sharded=trained,
                 group=group.mesh_info.shard_process_group,
+                param_group=group,
             )
         )
     return tuple(messages)

@@ -16,7 +16,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 from dance.ddp.buckets import Batch
-from dance.ddp.powersgd import LowRank, Matrices, Matrix, PowerSGD, Stacks
+from dance.ddp.powersgd import LowRank, Matrices, Matrix, PowerSGD
+from dance.ddp.stacks import Stacks
 
 CODECS = ("int8", "topk:ratio=0.01", "none", "powersgd:rank=1", "powersgd:rank=4")
 FEW, MANY = 100, 400

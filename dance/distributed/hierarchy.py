@@ -1,0 +1,165 @@
+"""`Hierarchy`: which ranks of a group share a site, and the process groups within and between sites.
+
+A site is a set of ranks with fast links, usually one machine. Lane j joins the j-th ranks of all sites. There
+are as many lanes as the largest site has ranks, so ranks of a smaller site serve several, one after another.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import os
+from collections.abc import Sequence
+from contextlib import suppress
+from datetime import timedelta
+from typing import Any, TypeAlias
+from weakref import WeakKeyDictionary
+
+import torch
+import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
+from torch.distributed.device_mesh import DeviceMesh
+
+from dance.distributed.group import group_and_state
+from dance.distributed.members.groups import may_end
+from dance.distributed.same import gather_over
+
+Sites: TypeAlias = tuple[tuple[int, ...], ...]
+"""The global ranks of each site."""
+GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | None"
+
+# By process group: its hierarchy for given sites, and under None for those of torchrun.
+_HIERARCHIES: WeakKeyDictionary[Any, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
+# By default group, with which they end: the groups of meshes, by their ranks.
+_GROUPS: WeakKeyDictionary[Any, dict[tuple[int, ...], dist.ProcessGroup]] = WeakKeyDictionary()
+
+
+class Hierarchy:
+    """The sites of ``group`` as this rank sees them; all ranks of the group make it together.
+
+    Attributes:
+        sites: The group ranks of each site; this rank is ``sites[site][index]``.
+        within: The process group of this rank's site.
+        lanes: The process groups of the lanes that this rank serves, whose ranks are the numbers of sites.
+        state: Stands for the group's state in two-level calls, with a site as one rank.
+        in_call: Whether a call has begun that the site has not ended together.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, sites: Sites) -> None:
+        self.sites = [[dist.get_group_rank(group, rank) for rank in each] for each in sites]
+        self.site, self.index = self.place(group.rank())
+        self.world, self.size, self.num_lanes = group.size(), len(sites[self.site]), max(map(len, sites))
+        self.within = _subgroup(group, sites[self.site], f"{sites} within")
+        self.lanes = {
+            lane: _subgroup(group, [each[lane % len(each)] for each in sites], f"{sites} lane {lane}")
+            for lane in range(self.index, self.num_lanes, self.size)
+        }
+        self.state = group_and_state(group)[1].for_sites(self.site, len(sites))
+        self.in_call = False
+
+    def place(self, rank: int) -> tuple[int, int]:
+        """Returns the site of a group rank, and its index there."""
+        return next((site, each.index(rank)) for site, each in enumerate(self.sites) if rank in each)
+
+
+def sites_of(group: GroupLike) -> Sites | None:
+    """Returns the rows of a 2-D mesh or of a list of lists; None for anything else."""
+    rows: Any = group.mesh.tolist() if isinstance(group, DeviceMesh) and group.ndim > 1 else group
+    if not isinstance(rows, (list, tuple)):
+        return None
+    ranks = [rank for row in rows for rank in (row if isinstance(row, (list, tuple, range)) else [None])]
+    if not (rows and all(rows) and all(type(each) is int for each in ranks) and len({*ranks}) == len(ranks)):
+        raise ValueError(
+            "dance.distributed: expected as group a 2-D DeviceMesh or lists of distinct ranks, one row for "
+            f"each site, got {rows}; of a larger mesh pass two dimensions: mesh['replicate', 'shard']"
+        )
+    return tuple(map(tuple, rows))
+
+
+def process_group(group: GroupLike) -> dist.ProcessGroup | None:
+    """Returns the process group of all ranks of ``group``; those of a mesh are in the order of its rows."""
+    if group is None or isinstance(group, dist.ProcessGroup):
+        return group
+    sites = sites_of(group)
+    if sites is None:
+        return group.get_group() if isinstance(group, DeviceMesh) else group  # type: ignore[return-value]
+    ranks, (world, _) = sum(sites, ()), group_and_state(None)
+    if ranks == tuple(range(world.size())):
+        return None
+    if world.rank() not in ranks or not all(0 <= rank < world.size() for rank in ranks):
+        raise ValueError(
+            f"dance.distributed: expected sites of ranks below {world.size()}, with this rank "
+            f"{world.rank()} among them, got {sites}; call it in members only"
+        )
+    known = _GROUPS.setdefault(world, {})
+    if ranks not in known:
+        known[ranks] = _subgroup(world, ranks, "all")
+    return known[ranks]
+
+
+def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
+    """Returns the hierarchy of a mesh, or of the machines that torchrun started a group on.
+
+    None for a single machine, and for one rank on each. The first call for a group is a collective on
+    ``device``.
+    """
+    sites = sites_of(group)
+    if sites is None and not _may_have_sites():
+        return None
+    of, _ = group_and_state(process_group(group))
+    known = _HIERARCHIES.setdefault(of, {})
+    if sites not in known:
+        found = sites or _machines(of, device)
+        known[sites] = known.get(found) or Hierarchy(of, found) if found else None
+        known[found] = known[sites]
+    return known[sites]
+
+
+def hierarchies(group: dist.ProcessGroup) -> set[Hierarchy]:
+    """Returns the hierarchies that calls have made of ``group``."""
+    return {each for each in _HIERARCHIES.get(group, {}).values() if each is not None}
+
+
+def _may_have_sites() -> bool:
+    """Returns False if torchrun's variables rule out sites; the same at all ranks, without a message."""
+    local = os.environ.get("LOCAL_WORLD_SIZE")
+    if local is None or not dist.is_initialized():
+        return False
+    return str(dist.get_world_size()) not in (local, os.environ.get("GROUP_WORLD_SIZE"))
+
+
+def _machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
+    if group.size() < 3 or may_end(group):
+        return None
+    rank = dist.get_rank()
+    first = rank - int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
+    own = torch.tensor([int(os.environ.get("GROUP_RANK", first))], dtype=torch.int64, device="cpu")
+    gather = gather_over(group, device)
+    found: dict[int, tuple[int, ...]] = {}
+    for rank, (machine,) in zip(dist.get_process_group_ranks(group), gather(own).tolist(), strict=True):
+        found[machine] = (*found.get(machine, ()), rank)
+    return tuple(found.values()) if 1 < len(found) < group.size() else None
+
+
+def _subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> dist.ProcessGroup:
+    """Returns a group of ``ranks``, in their order, with the backends and timeout of ``parent``.
+
+    Only these ranks call it. torch's new_group needs all processes, or else names groups by how many a
+    process has, which differs between sites of unequal size.
+    """
+    name = "dance-" + hashlib.sha256(f"{parent.group_name} {purpose} {[*ranks]}".encode()).hexdigest()[:24]
+    timeout: timedelta = dist.default_pg_timeout
+    for kind in ("cuda", "cpu"):
+        with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
+            timeout = parent._get_backend(torch.device(kind)).options._timeout  # type: ignore[attr-defined]
+    helper: Any = c10d._new_process_group_helper
+    world, store = c10d._get_default_group(), c10d._get_default_store()
+    # With a bound device NCCL would split the default communicator, which again needs all processes.
+    bound, world.bound_device_id = world.bound_device_id, None
+    try:
+        rank, backend = ranks.index(world.rank()), dist.get_backend(parent)
+        group, _ = helper(len(ranks), rank, [*ranks], backend, store, group_name=name, timeout=timeout)
+    finally:
+        world.bound_device_id = bound
+    c10d._world.pg_group_ranks[group] = {each: k for k, each in enumerate(ranks)}
+    assert isinstance(group, dist.ProcessGroup)
+    return group

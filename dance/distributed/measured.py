@@ -1,0 +1,80 @@
+"""The public functions that report what a group has sent and measured."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dance.bandwidth import LinkMeter
+from dance.distributed.group import group_and_state
+from dance.distributed.hierarchy import GroupLike, hierarchies, process_group
+from dance.distributed.pairwise import neighbor_exchange
+from dance.distributed.request import policy_of
+from dance.policy import Policy
+
+_PROBES = 3  # of each size
+_PROBE_NUMELS = (1 << 14, 1 << 18)  # 64 KiB and 1 MiB: two sizes separate latency from rate
+
+
+def stats(group: GroupLike = None) -> dict[str, Any]:
+    """Returns running totals of this rank in ``group``: calls, compressed, direct, failed, nonfinite,
+    bytes_sent, bytes_received, raw_bytes, seconds, encode_s, decode_s, check_s, wire_s, agreements,
+    under_min_bytes, by_reason, by_codec, by_collective.
+
+    Of a hierarchical call the bytes are those that this rank exchanged with other sites.
+    """
+    return group_and_state(process_group(group))[1].totals.read()
+
+
+def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
+    """Returns the policy behind ``codec="auto"`` in ``group``, for calls without or with feedback.
+
+    Its `explain` says what it would choose for a `Send` and why, its log what it chose. `state_dict` and
+    `load_state_dict` carry it over to a resumed run, at all ranks alike.
+    """
+    found: Policy = policy_of("auto", group_and_state(process_group(group))[1], feedback=feedback)
+    return found
+
+
+def links(group: GroupLike = None) -> dict[int, LinkMeter]:
+    """Returns the meters of the links to this rank by the group rank of the sender; do not change them.
+
+    Compressed collectives record the bytes and durations of payloads. A link over which nothing has arrived
+    yet is missing. Raises ValueError in a group without gloo, whose messages are not measured.
+    """
+    of, _ = group_and_state(process_group(group))
+    meters = {}
+    for each in (of, *(lane for levels in hierarchies(of) for lane in levels.lanes.values())):
+        for (source, target), meter in dict(group_and_state(each)[1].wire.links).items():
+            if target == each.rank():
+                meters[dist.get_group_rank(of, dist.get_global_rank(each, source))] = meter
+    return dict(sorted(meters.items()))
+
+
+def probe(group: GroupLike = None) -> None:
+    """Measures the link from the previous rank of the ring, before there is anything to send.
+
+    All ranks call it together. Each sends the next one 64 KiB and 1 MiB in turn, three times, uncompressed,
+    and the receiver measures every payload. `links` has the result, and `stats` counts the messages as
+    neighbor_exchange. A small all-reduce then finds the slowest link, which ``codec="auto"`` assumes until it
+    has measured a call.
+    """
+    of, state = group_and_state(process_group(group))
+    if state.world == 1:
+        return
+    following, previous = (state.rank + 1) % state.world, (state.rank - 1) % state.world
+    for _ in range(_PROBES):
+        for numel in _PROBE_NUMELS:
+            received, sent = (torch.zeros(numel, dtype=torch.float32, device="cpu") for _ in range(2))
+            neighbor_exchange([received], sent, [following], sources=[previous], codec="none", group=of)
+    estimate = state.wire.links[previous, state.rank].estimate()
+    link = (0.0, 0.0) if estimate is None else (1.0 / estimate.rate_mbps, estimate.latency_s)
+    slowest = torch.tensor(link, dtype=torch.float64, device="cpu")  # seconds per 10^6 bits, and latency
+    dist.all_reduce(slowest, dist.ReduceOp.MAX, group=of)
+    seconds, latency_s = slowest.tolist()
+    for feedback in (False, True):
+        auto = policy_of("auto", state, feedback=feedback)
+        if seconds > 0.0 and auto.link_estimate() is None:
+            auto.believe(rate_mbps=1.0 / seconds, latency_s=latency_s)

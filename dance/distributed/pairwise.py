@@ -1,0 +1,182 @@
+"""The public collectives between chosen pairs of ranks; they have a single level (see `verbs`)."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dance.codecs.feedback import ErrorFeedback
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.device import DeviceCall
+from dance.distributed.execution import run
+from dance.distributed.group import group_and_state
+from dance.distributed.hierarchy import GroupLike, process_group
+from dance.distributed.request import CodecLike, Request, check_tensors, one_bundle, policy_of
+from dance.distributed.spread import SendPlan, Spread
+from dance.distributed.verbs import MIN_BYTES, Buffers
+from dance.distributed.wire_call import WireCall
+from dance.distributed.work import Work
+
+
+def all_to_all_single(
+    output: torch.Tensor,
+    input: torch.Tensor,
+    output_split_sizes: Sequence[int] | None = None,
+    input_split_sizes: Sequence[int] | None = None,
+    group: GroupLike = None,
+    async_op: bool = False,
+    *,
+    codec: CodecLike = None,
+    min_bytes: int = MIN_BYTES,
+    seed: int | None = None,
+    nonfinite: str = "raise",
+) -> Work | None:
+    """Sends part r of ``input`` to rank r. Options, result and errors are those of `all_reduce`.
+
+    Args:
+        output: Receives one part from each rank. This rank's own part is not compressed.
+        input: Split along dimension 0.
+        output_split_sizes: Rows from each rank; None for equal parts.
+        input_split_sizes: Rows for each rank. If one rank passes split sizes, all must, and ``min_bytes`` is
+            ignored.
+
+    Raises:
+        ValueError: A policy is combined with split sizes; ranks could choose different codecs.
+
+    Example:
+        >>> dd.all_to_all_single(received, tokens, codec="fp8")
+    """
+    check_tensors("all_to_all_single", output, input)
+    group, state = group_and_state(process_group(group))
+    # Equal parts are an empty list, as in torch.
+    input_sizes = [] if input_split_sizes is None else list(input_split_sizes)
+    output_sizes = [] if output_split_sizes is None else list(output_split_sizes)
+    if input_sizes or output_sizes:
+        min_bytes = 0
+        if policy_of(codec, state, feedback=False) is not None:
+            raise ValueError(
+                "all_to_all_single: with split sizes ranks would ask a policy about inputs of different "
+                f"sizes; pass a codec such as 'int8' or 'none', got {codec!r}"
+            )
+    given = _splits("input", input, input_sizes, state.world)
+    taken = _splits("output", output, output_sizes, state.world)
+
+    def direct(own: dist.ProcessGroup, x: torch.Tensor, out: torch.Tensor, async_op: bool) -> Any:
+        to, of = ([stop - start for start, stop in spans] for spans in (taken, given))
+        return dist.all_to_all_single(out, x, to, of, group=own, async_op=async_op)
+
+    def copy_own(buffer: EncodeBuffer, out: torch.Tensor) -> None:
+        out[slice(*taken[state.rank])].copy_(buffer.values[slice(*given[state.rank])])
+
+    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
+        plans = [SendPlan(span=given[rank], targets=[rank]) for rank in call.peers]
+        places = {rank: out[slice(*taken[rank])] for rank in call.peers}
+        Spread(call=call, buffer=buffers[0], plans=plans, places=places, encode_first=True).run()
+        copy_own(buffers[0], out)
+
+    def on_device(call: DeviceCall, buffers: Buffers, out: torch.Tensor) -> None:
+        places = {rank: out[slice(*span)] for rank, span in enumerate(taken)}
+        call.all_to_all(buffers[0], given, places)
+        copy_own(buffers[0], out)
+
+    options = group, async_op, None, min_bytes, seed, nonfinite
+    return run(
+        Request(
+            *options,
+            collective="all_to_all",
+            inputs=[one_bundle(input, codec, None)],
+            outputs=[output],
+            direct=direct,
+            on_host=on_host,
+            on_device=on_device,
+        )
+    )
+
+
+def _splits(name: str, tensor: torch.Tensor, sizes: list[int], world: int) -> list[tuple[int, int]]:
+    """Returns the span of elements of each rank's part."""
+    rows = tensor.shape[0] if tensor.dim() else 1
+    if not sizes:
+        if rows % world:
+            raise ValueError(
+                f"all_to_all_single: {rows} rows of the {name} make no {world} equal parts; "
+                f"pass {name}_split_sizes"
+            )
+        sizes = [rows // world] * world
+    if len(sizes) != world or sum(sizes) != rows or min(sizes) < 0:
+        raise ValueError(
+            f"all_to_all_single: expected {name}_split_sizes for {world} ranks that sum up to {rows}, "
+            f"got {sizes}"
+        )
+    row = tensor.numel() // rows if rows else 0
+    ends = [row * sum(sizes[: rank + 1]) for rank in range(world)]
+    return [(end - row * size, end) for end, size in zip(ends, sizes, strict=True)]
+
+
+def neighbor_exchange(
+    tensor_list: Sequence[torch.Tensor],
+    tensor: torch.Tensor,
+    neighbors: Sequence[int],
+    *,
+    sources: Sequence[int] | None = None,
+    codec: CodecLike = None,
+    group: GroupLike = None,
+    async_op: bool = False,
+    feedback: ErrorFeedback | None = None,
+    key: str | None = None,
+    seed: int | None = None,
+    nonfinite: str = "raise",
+) -> Work | None:
+    """Sends a tensor to selected ranks. Options, result and errors are those of `all_reduce`.
+
+    All ranks of the group call it, even those without neighbors. Small tensors are compressed too.
+
+    Args:
+        tensor_list: One output per source, each the size of ``tensor``.
+        tensor: The tensor to send.
+        neighbors: Group ranks to send to.
+        sources: Group ranks that send to this one; by default ``neighbors``.
+
+    Example:
+        >>> dd.neighbor_exchange([received], x, [(rank + 1) % world], sources=[(rank - 1) % world])
+    """
+    check_tensors("neighbor_exchange", tensor, *tensor_list)
+    group, state = group_and_state(process_group(group))
+    given = list(neighbors) if sources is None else list(sources)
+    for rank in (*neighbors, *given):
+        if not 0 <= rank < state.world or rank == state.rank:
+            raise ValueError(
+                f"neighbor_exchange: expected other ranks of the group's {state.world}, got {rank} "
+                f"at rank {state.rank}"
+            )
+    if len(set(given)) != len(given) or len(set(neighbors)) != len(neighbors):
+        raise ValueError("neighbor_exchange: expected each neighbor once; send more in one tensor")
+    numel = tensor.numel()
+    if len(tensor_list) != len(given) or any(each.numel() != numel for each in tensor_list):
+        raise ValueError(
+            f"neighbor_exchange: expected {len(given)} tensors of {numel} elements for the results"
+        )
+
+    def places(out: torch.Tensor) -> dict[int, torch.Tensor]:
+        return {rank: out[k * numel : (k + 1) * numel] for k, rank in enumerate(given)}
+
+    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
+        plans = [SendPlan(span=(0, numel), targets=list(neighbors))] if neighbors else []
+        Spread(call=call, buffer=buffers[0], plans=plans, places=places(out), empty_headers=False).run()
+
+    options = group, async_op, feedback, 0, seed, nonfinite
+    return run(
+        Request(
+            *options,
+            collective="neighbor_exchange",
+            inputs=[one_bundle(tensor, codec, key)],
+            outputs=list(tensor_list) or [tensor.new_empty(0)],
+            num_targets=len(neighbors),
+            direct=None,
+            on_host=on_host,
+            on_device=lambda call, buffers, out: call.neighbors(buffers[0], neighbors, places(out)),
+        )
+    )
