@@ -140,9 +140,7 @@ def measure_bytes(config: Config, size: int, say: Callable[[str], None]) -> None
         assert result is not None
         return f"{(counts[1] - counts[0]) / _NUMEL:.3f}" + ("" if is_equal(result) else ", RANKS DIFFER")
 
-    say(
-        f"Bytes an element into one of two sites of {size} ranks; all end with equal bits unless noted.\n"
-    )
+    say(f"Bytes an element into one of two sites of {size} ranks; all end with equal bits unless noted.\n")
     say("| | one level | two levels |\n|---|--:|--:|")
     say(f"| torch's all_reduce | {cost(all_reduce())} | |")
     makers = {

@@ -13,8 +13,10 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import _native
+from dance.distributed.hierarchy import GroupLike, hierarchy_of, process_group
 from dance.distributed.pieces import Pieces
 from dance.distributed.same import Gather, by_value, everyones, gather_over
+from dance.distributed.verbs import broadcast
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
 
@@ -88,7 +90,7 @@ class ModelTensors:
                 )
 
     def synchronize(
-        self, *kinds: Mapping[str, torch.Tensor], group: dist.ProcessGroup | None
+        self, *kinds: Mapping[str, torch.Tensor], group: GroupLike, hierarchical: bool = False
     ) -> tuple[int, int]:
         """Gives the tensors of ``kinds`` the values of the group's rank 0, in place.
 
@@ -99,6 +101,8 @@ class ModelTensors:
         layout = {name: f"{tuple(each.shape)}" for name, each in self.trained.items()}
         for name, each in (self.frozen | self.buffers).items():  # copied as they are, so dtypes count, too
             layout[name] = f"{tuple(each.shape)} {str(each.dtype).removeprefix('torch.')}, not trained"
+        sites, group = group, process_group(group)
+        levels = hierarchy_of(sites, self.device) if hierarchical else None
         gather = gather_over(group, self.device)
         check_layouts(self.caller, everyones(layout, gather) or [])
         world = dist.get_world_size(group)
@@ -110,9 +114,14 @@ class ModelTensors:
             for start in range(0, pieces.numel, step):
                 span = start, min(start + step, pieces.numel)
                 values = pieces.gather(span).to(self.device)
-                dist.broadcast(values.view(torch.uint8), group=group, group_src=0)
+                if levels is None:
+                    dist.broadcast(values.view(torch.uint8), group=group, group_src=0)
+                else:
+                    broadcast(values.view(torch.uint8), group=sites, group_src=0, codec="none")
                 pieces.scatter(span, values)
         copies = _broadcast_sends(dist.get_rank(group), world)
+        if levels is not None:
+            copies = 0 if levels.index else _broadcast_sends(levels.site, len(levels.sites))
         return gather.bytes_sent, copies * sum(each.nbytes for each in tensors)
 
 

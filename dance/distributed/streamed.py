@@ -3,12 +3,17 @@
 The call has two stages. First each rank checks its input and sends all others a note of 64 bits; unless all
 notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
 adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too.
+
+Between sites, whole buffers are read and reduced in two levels. Their errors are then divided equally among
+the ranks of the site, so that replicas within a site keep equal states.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -20,9 +25,11 @@ from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.device import DeviceCall
 from dance.distributed.execution import Running
 from dance.distributed.group import group_and_state
+from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Bundle, CodecLike, Request, choose_codecs
 from dance.distributed.same import gather_over
 from dance.distributed.streams import Stopwatch
+from dance.distributed.two_level import Share, TwoLevelCall
 from dance.distributed.wire import CallId
 from dance.distributed.wire_call import WireCall
 from dance.distributed.work import Work
@@ -46,6 +53,21 @@ class _Read(EncodeBuffer):
         self.residual_of, self.keep = of.residual_of, of.keep  # type: ignore[method-assign]
 
 
+class Derived(EncodeBuffer):
+    """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
+
+    gathers = True
+    source: EncodeBuffer
+
+    def over(self, share: EncodeBuffer) -> Derived:
+        """Returns this buffer for another source, whose values it replaces by the sum over all ranks."""
+        raise NotImplementedError
+
+
+class _Undivided(Share):
+    gathers = True
+
+
 class StreamedMean:
     """One call; the constructor chooses the codecs, and `start` sends the buffers made for them.
 
@@ -55,6 +77,9 @@ class StreamedMean:
         codec: A codec or a policy, as for `dance.distributed.all_reduce`.
         feedback: Only checked against the codecs; buffers bring their own residuals.
         two_hops: That of `AllReduce`.
+        levels: The sites of ``group``, if it has any.
+        sharded: Whether the ranks of a site hold different shards, which only their own lanes average.
+            ``sizes`` are those of all shards together.
     """
 
     def __init__(
@@ -67,24 +92,30 @@ class StreamedMean:
         device: torch.device,
         feedback: ErrorFeedback | None,
         two_hops: bool,
+        levels: Hierarchy | None = None,
+        sharded: bool = False,
     ) -> None:
-        self._caller = caller
+        self._caller, self._levels, self._sharded = caller, levels, sharded
         self._group, state = group_and_state(group)
-        self._state = state
+        self._state = state = state if levels is None else levels.state
+        self.rank = state.rank
+        """The sender of this rank's packets, for their seeds."""
+        self._adds = levels is not None and not sharded  # whether the ranks of a site are added up first
         self._via, self.two_hops = device, two_hops
         plain = isinstance(codec, Codec) or not sizes
         keyed = [(tuple(sizes), sum(sizes.values()))] if plain else [((k,), n) for k, n in sizes.items()]
         codec = codec if sizes and state.world > 1 else "none"
         inputs = [Bundle(codec, [placeholder(n, torch.float32, device)], keys, ()) for keys, n in keyed]
         self._request = Request(
-            *(group, True, feedback, 0, None, "zero"),
+            *(None, True, feedback, 0, None, "zero"),
             collective="all_reduce",
             inputs=inputs,
             op=dist.ReduceOp.AVG,
             direct=None,
-            on_host=lambda call, buffers, _: None,
-            on_device=lambda call, buffers, _: None,
+            on_host=lambda call, buffers, _: _reduce_on_host(call, buffers, two_hops),
+            on_device=lambda call, buffers, _: _reduce_on_device(call, buffers),
             two_hops=two_hops,
+            shares=(1, 1) if levels is None else (len(levels.lanes), levels.num_lanes),
         )
         with state.beside(device):
             self._bundles, _ = choose_codecs(self._request, state)
@@ -92,7 +123,8 @@ class StreamedMean:
         """The keys that each codec is for."""
         self.device, self._over_wire = state.route(device, [each for _, each in self.codecs])
         """Where buffers are encoded and residuals lie."""
-        self.buffer_numel = CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL
+        lanes = self._request.shares[1] if self._adds else 1
+        self.buffer_numel = lanes * (CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL)
         """The most elements that one buffer should have."""
 
     def start(
@@ -106,12 +138,14 @@ class StreamedMean:
         state = self._state
         running = Running(self._request, state, self._bundles, "")
         stats = running.stats
-        running.is_typical = 2 * numel > stats.numel
-        stats.numel, stats.raw_bytes = numel, plan("all_reduce", "none", numel, state.world).bytes_sent
+        served, lanes = self._request.shares
+        running.is_typical = 2 * numel * (lanes if self._sharded else 1) > stats.numel
+        sent = numel * served // lanes if self._adds else numel
+        stats.numel, stats.raw_bytes = numel, plan("all_reduce", "none", sent, state.world).bytes_sent
         stats.codec = " + ".join(dict.fromkeys(str(each) for _, each in self.codecs))
         stats.algorithm = "direct" if all(each.uncompressed for each in self._bundles) else "streamed"
         state.calls += 1
-        call = CallId(state.calls, "all_reduce", True)
+        call = CallId(state.calls, "all_reduce", not self._adds)
         task = partial(running.execute, partial(self._on_host, running, call, buffers, note))
         if not self._over_wire:
             running.work.check = stats.found_nonfinite  # completes the statistics
@@ -125,26 +159,28 @@ class StreamedMean:
             running.share_figures(self._group)  # ahead of the payloads, which take longer
             state.worker.submit(task)
         # The group's thread must not hold the last reference to the group.
-        del self._group, self._request
+        del self._group
         return running.work
 
     def _on_host(
         self, running: Running, call: CallId, buffers: Sequence[EncodeBuffer], note: Callable[[], int]
     ) -> None:
-        state, own = self._state, note()
+        state, levels, own = self._state, self._levels, note()
         if state.world == 1:
-            self._check(running, {0: own})
+            self._check(running, [own])
             for buffer in buffers:
                 span = 0, buffer.values.numel()
                 buffer.store(span, buffer.read(span))
             return
-        notes = WireCall(state.wire, call, running.stats, "zero")
-        with notes.running(()):
-            notes.start(lambda message: None, [], own)
-        self._check(running, {**notes.notes, state.rank: own})
-        if buffers:
-            means = WireCall(state.wire, call, running.stats, "zero")
-            AllReduce(means, buffers, two_hops=self.two_hops, window_nbytes=_WINDOW_NBYTES).run()
+        wire_call = partial(WireCall, state.wire, call, running.stats, "zero")
+        notes = torch.empty(state.world if levels is None else levels.world, dtype=torch.int64, device="cpu")
+        if levels is None:
+            _trade_notes(own, wire_call(), (), notes)
+        else:
+            gather = replace(self._request, collective="all_gather", on_host=partial(_trade_notes, own))
+            TwoLevelCall(levels, gather, wire_call(), [notes[:1]]).run(notes)
+        self._check(running, notes.tolist())
+        self._average(wire_call(), buffers)
 
     def _on_device(
         self, running: Running, buffers: Sequence[EncodeBuffer], note: Callable[[], int], watch: Stopwatch
@@ -152,28 +188,103 @@ class StreamedMean:
         gather = gather_over(self._group, self._via)
         notes = gather(torch.tensor([note()], dtype=torch.int64, device="cpu"))
         running.stats.bytes_sent += 8 * (self._state.world - 1)
-        self._check(running, dict(enumerate(notes.flatten().tolist())))
-        for buffer in buffers:
-            span = 0, buffer.values.numel()
-            values = buffer.read(span)
-            call = DeviceCall(self._group, running.stats, self._via, watch, True, self.two_hops)
-            if buffer.gathers:
-                vectors = values.new_empty(self._state.world, len(values))
-                call.all_gather(_Read(buffer, values), vectors)
-                buffer.store_each(vectors.unbind())
-                continue
-            if self._state.world > 1:
-                call.all_reduce([_Read(buffer, values)])
-            buffer.store(span, values)
+        self._check(running, notes.flatten().tolist())
+        call = DeviceCall(self._group, running.stats, self._via, watch, not self._adds, self.two_hops)
+        self._average(call, buffers)
 
-    def _check(self, running: Running, notes: Mapping[int, int]) -> None:
-        if len({*notes.values()}) == 1 and notes[0] not in (NOT_READY, NOT_FINITE):
+    def _average(self, call: WireCall | DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
+        levels, request = self._levels, self._request
+        if not buffers:
+            return
+        if levels is None:
+            way: Any = request.on_host if isinstance(call, WireCall) else request.on_device
+            way(call, buffers, None)
+        elif self._sharded:
+            values = buffers[0].values
+            TwoLevelCall(levels, request, call, [values]).on_lane(levels.index, values, buffers, values)
+        else:
+            for some in _batches(buffers, self.buffer_numel):
+                read = [*map(_read_whole, some)]
+                _in_two_levels(
+                    TwoLevelCall(levels, request, call, [each.values for each in read], read), read
+                )
+
+    def _check(self, running: Running, notes: Sequence[int]) -> None:
+        """Raises unless the notes of all ranks that average with each other are equal."""
+        levels = self._levels
+        peers = zip(*levels.sites, strict=True) if levels and self._sharded else [range(len(notes))]
+        alike = all(len({notes[rank] for rank in each}) == 1 for each in peers)
+        if alike and NOT_READY not in notes and NOT_FINITE not in notes:
             return
         running.is_typical = False
-        ranks = [str(rank) for rank, each in sorted(notes.items()) if each == NOT_FINITE]
+        ranks = [str(rank) for rank, each in enumerate(notes) if each == NOT_FINITE]
         if ranks:
             raise NonFiniteError(
                 f"{self._caller}: a parameter of rank {', '.join(ranks)} is NaN or infinite, so no rank took "
                 "this outer step; load a checkpoint, or set that parameter to finite values"
             )
         raise NotesDifferError(f"{self._caller}: the ranks were about to send different tensors")
+
+
+def _trade_notes(own: int, call: WireCall, _: object, notes: torch.Tensor) -> None:
+    with call.running(()):
+        call.start(lambda message: None, [], own)
+    notes.copy_(notes.new_tensor([call.notes.get(rank, own) for rank in range(call.world)]))
+
+
+def _reduce_on_host(call: WireCall, buffers: Sequence[EncodeBuffer], two_hops: bool) -> None:
+    AllReduce(call, [*map(_as_sent, buffers)], two_hops=two_hops, window_nbytes=_WINDOW_NBYTES).run()
+
+
+def _reduce_on_device(of: DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
+    for buffer in map(_as_sent, buffers):
+        span = 0, buffer.values.numel()
+        values = buffer.read(span)
+        call = DeviceCall(of.group, of.stats, of.via, of.watch, of.mean, of.two_hops)  # frees the packets
+        if buffer.gathers:
+            vectors = values.new_empty(call.world, len(values))
+            call.all_gather(_Read(buffer, values), vectors)
+            buffer.store_each(vectors.unbind())
+            continue
+        if call.world > 1:
+            call.all_reduce([_Read(buffer, values)])
+        buffer.store(span, values)
+
+
+def _source(buffer: EncodeBuffer) -> EncodeBuffer:
+    return buffer.source if isinstance(buffer, Derived) else buffer
+
+
+def _batches(buffers: Sequence[EncodeBuffer], most_numel: int) -> Iterator[list[EncodeBuffer]]:
+    """Yields the buffers in groups of about ``most_numel`` elements, each of which takes a round trip."""
+    some, numel = [], 0
+    for buffer in buffers:
+        some.append(buffer)
+        numel += len(_source(buffer).values)
+        if numel >= most_numel or buffer is buffers[-1]:
+            yield some
+            some, numel = [], 0
+
+
+def _read_whole(buffer: EncodeBuffer) -> Share:
+    source, kind = _source(buffer), _Undivided if buffer.gathers else Share
+    span, seeds = (0, len(source.values)), (source.key, source.seed, source.step, source.rank)
+    return kind(source.codec, source.read(span), None, *seeds, whole=buffer, errors=source.residual_of(span))
+
+
+def _as_sent(buffer: EncodeBuffer) -> EncodeBuffer:
+    """Returns the buffer in which a lane sends its share of `_read_whole`; any other as it is."""
+    if isinstance(buffer, Share) and isinstance(buffer.whole, Share):
+        original = buffer.whole.whole
+        return original.over(buffer) if isinstance(original, Derived) else buffer
+    return buffer
+
+
+def _in_two_levels(call: TwoLevelCall, read: Sequence[Share]) -> None:
+    call.run(read[0].values)
+    for each, spans in zip(read, call.lane_spans(), strict=True):
+        source, span = _source(each.whole), (0, len(each.values))
+        if each.errors is not None:
+            call.spread([each.errors], [spans])
+            source.keep(span, each.errors / call.levels.size, None)
+        source.store(span, each.values)

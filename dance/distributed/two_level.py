@@ -200,12 +200,15 @@ class TwoLevelCall:
         """Returns the sum over the site, with the residuals of other ranks' lanes; it is rounded once."""
         is_half = x.dtype in (torch.float16, torch.bfloat16)
         total = x.to(torch.float32 if is_half else x.dtype, copy=not in_place)
-        errors = None if buffer is None else buffer.residual_of((0, len(x)))
-        if buffer is not None and errors is not None:
-            others = (span for k, each in enumerate(spans) if k not in self.levels.lanes for span in each)
-            for part in (slice(*span) for span in others):
-                if buffer.residual is not None and buffer.residual.momentum:
-                    errors[part] += buffer.residual.velocity[part].mul_(buffer.residual.momentum)
+        others = [slice(*span) for k, each in enumerate(spans) if k not in self.levels.lanes for span in each]
+        if buffer is not None and buffer.residual is not None and buffer.residual.momentum:
+            # In the sum they would count as new input, and gain momentum again.
+            for state in (buffer.residual.values, buffer.residual.velocity):
+                self._within([(dist.all_reduce, state)])
+                for part in others:
+                    state[part] = 0.0
+        elif buffer is not None and (errors := buffer.residual_of((0, len(x)))) is not None:
+            for part in others:
                 total[part] += errors[part]
                 errors[part] = 0.0
         self._within([(dist.all_reduce, total)])

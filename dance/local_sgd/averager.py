@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import hashlib
+import math
 import warnings
 from collections.abc import Mapping
 from functools import partial
 from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.codecs import codec as to_codec
@@ -20,8 +20,9 @@ from dance.distributed.streamed import NOT_FINITE, NOT_READY, StreamedMean
 from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import Factors, matrices
 from dance.local_sgd.message import Message
-from dance.local_sgd.model import Survey, TrackedModel
+from dance.local_sgd.model import Survey
 from dance.local_sgd.outer import is_elementwise, rebind
+from dance.local_sgd.placement import Placed
 from dance.local_sgd.realign import realign
 from dance.local_sgd.rule import decay_of, rate_of
 from dance.local_sgd.snapshot import renamed_residuals
@@ -32,7 +33,7 @@ from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 SAMPLE_NUMEL = 1 << 12  # elements that stand for a model in warnings
 
 
-class Averager:
+class Averager(Placed):
     """The start that all ranks share, and the messages that move it. `LocalSGD` says when they are sent."""
 
     codec: Any
@@ -40,10 +41,7 @@ class Averager:
     feedback: ErrorFeedback | None
     outer_optimizer: torch.optim.Optimizer
     round: int
-    bytes_sent: int
     raw_bytes: int
-    _model: TrackedModel
-    _group: dist.ProcessGroup | None
     _since: int  # inner steps of this round
     _trained: set[str]  # parameters that were not frozen at some step since they were last sent
     _has_rule: bool  # whether the outer optimizer is the default one
@@ -56,6 +54,21 @@ class Averager:
     _landed = 0  # messages so far
     _resumed: tuple[int, int] | None = None  # digest and step of a loaded start, until ranks compare them
     _room: torch.Tensor | None = None  # for weights that are on their way
+
+    def _whole(self) -> Spans:
+        """Returns the spans of the model, which are the same at all ranks: of a sharded one, unsharded."""
+        spans = self._start_vector.spans
+        return {name: (0, self._model.numel(name)) for name in spans} if self._sharded else spans
+
+    def _sizes(self) -> list[int]:
+        return [math.ceil(stop * self._share()) for _, stop in self._whole().values()]
+
+    def _own(self, part: Spans) -> Spans:
+        """Returns the spans of this rank's tensors that stand for a part of `_whole`."""
+        if not self._sharded:
+            return part
+        sizes = {name: (self._start[name].numel(), max(1, self._model.numel(name))) for name in part}
+        return {k: (part[k][0] * own // of, part[k][1] * own // of) for k, (own, of) in sizes.items()}
 
     def _make_start(self, values: Mapping[str, torch.Tensor]) -> None:
         """Makes the start of the trained parameters, as a copy of ``values``."""
@@ -105,7 +118,7 @@ class Averager:
         """
         survey, device = self._model.survey(buffers=buffers), self._model.device
         ready, update = self._is_ready(survey), self._update()
-        spans = self._changed(update, part) if ready else {}
+        spans = self._changed(update, self._own(part)) if ready else {}
         message = Message(spans, update, steps=delay, frozen=[*survey.moved], is_new=True)
         staged = self._atomic or not is_elementwise(self.outer_optimizer)
         if staged and spans:
@@ -118,7 +131,8 @@ class Averager:
         # A policy is asked about the whole part, which is the same at all ranks whatever has changed.
         sizes = {name: stop - start for name, (start, stop) in part.items()}
         options: dict[str, Any] = {"device": device, "feedback": self.feedback, "two_hops": self._is_ruled()}
-        call = StreamedMean("local_sgd", sizes, codec or self.codec, group=self._group, **options)
+        options |= {"group": self._everyone(), "levels": self._levels(), "sharded": self._sharded}
+        call = StreamedMean("local_sgd", sizes, codec or self.codec, **options)
         update.folds = self._folds and codec is None
         encoded: list[EncodeBuffer] = []
         for names, each in call.codecs:
@@ -171,7 +185,7 @@ class Averager:
         ):
             update.residuals, update.velocities = self._residuals(feedback, call.device)
         rate, decay = (1.0, 1.0) if pays else self._rule(codec)
-        step, rank = self._since if feedback is None else feedback.step(first), dist.get_rank(self._group)
+        step, rank = self._since if feedback is None else feedback.step(first), call.rank
 
         def segment(some: Spans) -> Segment:
             name, (start, _) = next(iter(some.items()))
@@ -202,7 +216,7 @@ class Averager:
         """Returns the factors of the means of ``codec``, and of the residuals that it leaves."""
         if not self._is_ruled() or self._folds:
             return 1.0, 1.0 if self.decay is None else self.decay
-        decay, world = decay_of(codec) if self.decay is None else self.decay, dist.get_world_size(self._group)
+        decay, world = decay_of(codec) if self.decay is None else self.decay, self._senders()
         if adds_again(codec, world):
             return rate_of(for_two_hops(codec, world), decay, hops=2), decay
         return rate_of(codec, decay, hops=1), decay

@@ -29,26 +29,39 @@ def all_ddp_modules() -> Iterator[DistributedDataParallel]:
     return (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
 
 
-def check_ddp(
-    modules: Iterable[object], parameters: Iterable[torch.Tensor], group: dist.ProcessGroup | None
-) -> bool:
-    """Warns, and returns True, if a DDP among ``modules`` reduces ``parameters`` with peers in ``group``."""
+def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:
+    """Returns the DDP among ``modules`` that reduces the gradients of ``parameters``, if there is one."""
     own = {id(each) for each in parameters}
     for ddp in modules:
-        if not isinstance(ddp, DistributedDataParallel) or not getattr(
-            ddp, "require_forward_param_sync", False
-        ):
-            continue
-        if "forward" not in vars(ddp) and any(id(each) in own for each in ddp.parameters()):
-            peers = {*dist.get_process_group_ranks(group or dist.group.WORLD)} - {dist.get_rank()}
-            if not peers.isdisjoint(dist.get_process_group_ranks(ddp.process_group)):
-                _warn(
-                    "the model is wrapped in DistributedDataParallel over the same ranks, which still sends "
-                    "all gradients in every step, so nothing is saved; do not wrap it, or with a trainer "
-                    "call dance.integrations.attach(trainer, every=...) instead"
-                )
-                return True
-    return False
+        if isinstance(ddp, DistributedDataParallel) and "forward" not in vars(ddp):
+            reduces = getattr(ddp, "require_forward_param_sync", False)
+            if reduces and any(id(each) in own for each in ddp.parameters()):
+                return ddp
+    return None
+
+
+def check_ddp(
+    ddp: DistributedDataParallel | None, group: dist.ProcessGroup | None, *, automatic: bool
+) -> bool:
+    """Warns, and returns True, if ``ddp``, whose ranks were not taken as a site, defeats local SGD."""
+    replicas = (
+        set() if ddp is None else {*dist.get_process_group_ranks(ddp.process_group)} - {dist.get_rank()}
+    )
+    if not replicas:
+        return False
+    if not replicas.isdisjoint(dist.get_process_group_ranks(group or dist.group.WORLD)):
+        _warn(
+            "the model is wrapped in DistributedDataParallel over the same ranks, which still sends all "
+            "gradients in every step, so nothing is saved; do not wrap it, or with a trainer call "
+            "dance.integrations.attach(trainer, every=...) instead"
+        )
+        return True
+    if automatic:
+        _warn(
+            "the replicas of DistributedDataParallel choose by themselves and will drift apart; make "
+            "LocalSGD after wrapping the model, and leave hierarchical=True"
+        )
+    return automatic
 
 
 def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:

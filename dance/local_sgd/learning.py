@@ -334,6 +334,14 @@ def from_list(values: Sequence[Any]) -> Choice:
     return Choice(codec=to_codec(text), every=every, delay=delay)
 
 
+def by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]]) -> torch.Tensor:
+    """Returns the rows of all ranks with the sketch of each one's site, whose shards or replicas add up."""
+    rows = rows.to("cpu", copy=True)
+    for ranks in sites:
+        rows[ranks, -_SKETCH:] = sum(rows[rank, -_SKETCH:] for rank in ranks) / len(ranks)
+    return rows
+
+
 def sketch(changes: Sequence[torch.Tensor]) -> torch.Tensor:
     """Returns sums of the elements of ``changes`` with random signs, which are the same at all ranks."""
     stride = max(1, sum(each.numel() for each in changes) // SKETCH_NUMEL)

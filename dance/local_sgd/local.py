@@ -7,6 +7,7 @@ message per H steps instead of one per step, and a codec makes it smaller.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Callable, Mapping
 from datetime import datetime, timedelta
@@ -22,14 +23,15 @@ from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.speed import CodecSpeeds
 from dance.distributed.group import group_and_state
+from dance.distributed.hierarchy import GroupLike, process_group, sites_of
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.same import GroupGather, check_same, codec_in_words, gather_nbytes
+from dance.distributed.same import codec_in_words, gather_nbytes
 from dance.distributed.streams import keep_pace
 from dance.local_sgd import checks
 from dance.local_sgd.averager import as_codec
 from dance.local_sgd.choice import Choice, candidates
-from dance.local_sgd.learning import SKETCH_NUMEL, Learning
+from dance.local_sgd.learning import SKETCH_NUMEL, Learning, by_site
 from dance.local_sgd.limits import (
     Limits,
     check_arguments,
@@ -82,7 +84,11 @@ class LocalSGD(Resumable):
             does so. A round that is sent uncompressed drops them.
         low_memory: Keep 2 bytes a parameter instead of 8: the start is bfloat16, and encoding errors stay in
             each rank's own weights. Ranks then differ until `sync`, whose codec is int8 at least.
-        group: The process group; None for the default one.
+        group: The process group; None for the default one. Or the sites, one in each row, as a 2-D
+            `DeviceMesh` or as lists of ranks.
+        hierarchical: Send one model's bytes from each site, and make one automatic choice for all its ranks.
+            A site is the ranks over which the model is sharded or wrapped in DDP, or else a row of ``group``
+            or a machine of torchrun. All its ranks make a `LocalSGD`, also if ``group`` has one of each site.
         members: In place of a group: nodes that are started one by one. The others go on when one is lost,
             and one that is started again takes their model and `round`; end the loop by `round`. A node
             whose weights are not finite goes back to the common model (docs/elastic.md).
@@ -95,7 +101,8 @@ class LocalSGD(Resumable):
 
     Attributes:
         round: Rounds that have ended.
-        bytes_sent: All that this rank has sent: the start, packets and gloo's framing.
+        bytes_sent: All that this rank has sent: the start, packets and gloo's framing. With sites, what
+            it has sent to other sites.
         raw_bytes: What its outer steps would have sent uncompressed.
         every, delay, codec: May be set between steps, at all ranks alike.
 
@@ -105,7 +112,7 @@ class LocalSGD(Resumable):
 
     # Defaults, also for pickles of earlier versions.
     sync_codec: Any = None
-    _told_unsent = _has_ddp = False  # whether these warnings were given
+    _told_unsent = False  # whether that warning was given
     _least, _wait_s = 1, 600.0  # nodes below which the others wait for more, and for how long
     _parts: tuple[Any, list[Spans]] = (None, [])  # what they were made for, and the spans of each
 
@@ -122,7 +129,8 @@ class LocalSGD(Resumable):
         decay: float | None = None,
         feedback: bool | ErrorFeedback = True,
         low_memory: bool = False,
-        group: dist.ProcessGroup | None = None,
+        group: GroupLike = None,
+        hierarchical: bool = True,
         members: Members | None = None,
         steps: int | None = None,
         deadline: float | str | datetime | timedelta | None = None,
@@ -154,19 +162,21 @@ class LocalSGD(Resumable):
         settings["outer_optimizer"] = "given" if outer_optimizer else "left out"
         settings |= {"feedback": str(bool(feedback)), "low_memory": str(low_memory)}
         settings |= {"sync_codec": str(self.sync_codec), "low_rank": low_rank}
+        settings |= (
+            {"hierarchical": str(hierarchical), "group": str(sites_of(group))} if members is None else {}
+        )
         settings |= {"steps": steps, "deadline": str(deadline is not None), "budget": budget}
         codecs = candidates(codec) if every == "auto" else ()
         self.round = self.bytes_sent = self.raw_bytes = self._since = 0
         self._message = None
-        self._trained, self._group = set(), group
-        if members is not None:
-            self._replica = LocalReplica(self, members, settings)
-            group = self._group
-        model.check_shards(group)
-        self._has_ddp = checks.check_ddp((each for _, each in model.modules()), model.trained.values(), group)
+        self._trained, self._group = set(), process_group(group)
         with self._inference_mode():
             if members is None:
-                self._begin(settings)
+                self._begin(settings, group, hierarchical=hierarchical)
+            else:
+                self._replica = LocalReplica(self, members, settings)
+                model.check_shards(self._group)
+            self._check_ddp((each for _, each in model.modules()), automatic=every == "auto")
             model.agree_on_all()
             self._make_start(model.weights())
         self._has_rule = outer_optimizer is None
@@ -176,34 +186,18 @@ class LocalSGD(Resumable):
             self._check_momentum(self.codec)
         self._learning = None
         if every == "auto":
-            sizes, world = [each.numel() for each in self._start.values()], dist.get_world_size(group)
+            sizes, world = self._sizes(), self._senders()
             sent = (
                 int(self._most(self.bytes_sent))
                 if budget is not None and members is None
                 else self.bytes_sent
             )
-            encodes = group_and_state(group)[1].route(model.device)[0]
+            encodes = group_and_state(self._everyone())[1].route(model.device)[0]
             speed_of = partial(CodecSpeeds().of, feedback=True, device=str(encodes))
             self._learning = Learning(sizes, world, codecs, delay, limits, clock, None, speed_of, sent)
             self._follow(self._learning.choice)
         if self._replica is not None:
             self._replica.recovery.attach(self._replica)
-
-    def _begin(self, settings: Mapping[str, Any]) -> None:
-        """Compares the settings of all ranks, and copies what differs from the model of the first one."""
-        self.bytes_sent += check_same("local_sgd", settings, self._group, self._model.device)
-        model = self._model.tensors()
-        compared, self._copied_nbytes = model.synchronize(
-            model.trained, model.frozen, model.buffers, group=self._group
-        )
-        self.bytes_sent += compared + self._copied_nbytes
-
-    def _most(self, value: float) -> float:
-        """Returns the largest ``value`` of all ranks."""
-        gather = GroupGather(self._group, self._model.device)
-        most = float(gather(torch.tensor([value], dtype=torch.float64, device="cpu")).max())
-        self.bytes_sent += gather.bytes_sent
-        return most
 
     def step(self) -> bool:
         """Counts an inner step, and sends and takes outer steps when they are due.
@@ -244,7 +238,7 @@ class LocalSGD(Resumable):
     def nodes(self) -> tuple[int, ...]:
         """The nodes that train together at present; without ``members`` the ranks of the group."""
         if self._replica is None:
-            return tuple(range(dist.get_world_size(self._group)))
+            return tuple(range(dist.get_world_size(self._state_group())))
         return self._replica.recovery.roster.nodes
 
     def close(self) -> None:
@@ -281,10 +275,9 @@ class LocalSGD(Resumable):
         if self._checked:
             return
         self._checked, resuming, self._resuming = True, self._resuming, None
-        if not self._has_ddp:
-            self._has_ddp = checks.check_ddp(
-                checks.all_ddp_modules(), self._model.trained.values(), self._group
-            )
+        self._check_ddp(
+            () if self._has_ddp else checks.all_ddp_modules(), automatic=self._learning is not None
+        )
         if resuming is not None:
             resuming.check(self._model.loaded, self._sample_weights())
         elif not self.round and not self._since and not self._model.loaded and not self._is_exact():
@@ -348,14 +341,14 @@ class LocalSGD(Resumable):
         """Sends the whole model and takes its outer step; first realigns the ranks if they ``refused``."""
         with self._inference_mode():
             if not refused:
-                message = self._send_measured(self._start_vector.spans, buffers=True, codec=codec)
+                message = self._send_measured(self._whole(), buffers=True, codec=codec)
                 self._land(message)
                 if not message.refused:
                     self._learn(message, measures=codec is None)
                     return
             before = self.bytes_sent
             self._realign()
-            message = self._send(self._start_vector.spans, buffers=True, codec=codec)
+            message = self._send(self._whole(), buffers=True, codec=codec)
             self._land(message)
         if message.refused:
             raise ValueError(
@@ -363,7 +356,7 @@ class LocalSGD(Resumable):
                 "alike at all ranks, and call step and sync at all of them"
             )
         if self._learning is not None:
-            self._learning.resized([each.numel() for each in self._start.values()], self.bytes_sent - before)
+            self._learning.resized(self._sizes(), self.bytes_sent - before)
 
     def _send_part(self) -> None:
         """Sends the part of the parameters that is due after this step, if there is one."""
@@ -385,9 +378,9 @@ class LocalSGD(Resumable):
         divide = (
             even_parts if is_elementwise(self.outer_optimizer) and not self._whole_tensors else whole_parts
         )
-        key = most, divide, self._start_vector.spans
+        key = most, divide, self._whole()
         if self._parts[0] != key:
-            self._parts = key, divide(self._start_vector.spans, most)
+            self._parts = key, divide(self._whole(), most)
         return self._parts[1]
 
     def _receive(self) -> None:
@@ -409,16 +402,17 @@ class LocalSGD(Resumable):
         learning = self._learning
         if learning is None or not part or not learning.wants_row():
             return self._send(part, **options)
-        weights, world = self._model.weights(), dist.get_world_size(self._group)
-        known = {name: span for name, span in part.items() if self._fits(weights[name], name)}
+        weights, group = self._model.weights(), self._everyone()
+        world = dist.get_world_size(group)
+        known = {name: span for name, span in self._own(part).items() if self._fits(weights[name], name)}
         samples = (
             sample(each, SKETCH_NUMEL)
             for each in (self._start_vector.pieces(known), pieces_of(weights, known))
         )
-        device = group_and_state(self._group)[1].device
+        device = group_and_state(group)[1].device
         row = learning.row([torch.sub(*samples).nan_to_num_(0.0, 0.0, 0.0)]).to(device)
         rows = row.new_empty(world, len(row))
-        gathering = dd.all_gather_into_tensor(rows, row, self._group, async_op=True)
+        gathering = dd.all_gather_into_tensor(rows, row, group, async_op=True, hierarchical=False)
         assert gathering is not None
         message = self._send(part, **options)
         message.works, message.rows, message.at = [gathering, *message.works], rows, learning.steps
@@ -431,8 +425,12 @@ class LocalSGD(Resumable):
         if learning is None:
             return
         if message.rows is not None:
-            learning.learn(message.rows, message.at)
-        learning.arrived(to_codec(self.codec), count(message.spans) if measures else 0, message)
+            levels = self._levels()
+            learning.learn(
+                message.rows if levels is None else by_site(message.rows, levels.sites), message.at
+            )
+        numel = math.ceil(count(message.spans) * (1.0 if self._sharded else self._share()))
+        learning.arrived(to_codec(self.codec), numel if measures else 0, message)
         # All parts of a round are sent equally often, unless the next one is far off.
         late = message.update is not None and message.update.before is not None and self.delay > 0
         parts = len(self._divided(max(1, self.every // self.delay))) if late else 0

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Mapping, Sequence
+from copy import copy
 from itertools import pairwise
 
 import torch
 
 from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.streamed import Derived
 from dance.local_sgd.update import Segment
 from dance.local_sgd.vectors import Spans
 from dance.plan import CHUNK_NUMEL, Span
@@ -40,26 +42,30 @@ def matrices(spans: Spans, tensors: Mapping[str, torch.Tensor], rank: int) -> It
         yield from (({name: span}, 0) for span in ((start, edges[0]), (edges[-1], stop)) if span[0] < span[1])
 
 
-class Factors(EncodeBuffer):
+class Factors(Derived):
     """The factors of rank ``rank`` of ``segment``, a matrix whose rows have ``columns`` elements."""
 
-    gathers = True
-
     def __init__(self, segment: Segment, columns: int, rank: int) -> None:
-        self._segment, self._span = segment, (0, segment.values.numel())
+        self.source, self._span = segment, (0, segment.values.numel())
+        self._update, self._adds = segment.update, False
         self._rows, self._rank = self._span[1] // columns, rank
         values = placeholder(rank * (self._rows + columns), torch.float32, segment.values.device)
         super().__init__(segment.codec, values, None, segment.key, segment.seed, segment.step, segment.rank)
 
+    def over(self, share: EncodeBuffer) -> Factors:
+        other = copy(self)
+        other.source, other._adds = share, True
+        return other
+
     def _matrix(self) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Returns the pseudo-gradient plus the residual, and the residual."""
-        delta, residual = self._segment.read(self._span), self._segment.residual_of(self._span)
-        with self._segment.update.computing():
-            return (delta if residual is None else delta.add_(residual)).view(self._rows, -1), residual
+        delta, residual = self.source.read(self._span), self.source.residual_of(self._span)
+        with self._update.computing():
+            return (delta if residual is None else delta + residual).view(self._rows, -1), residual
 
     def read(self, span: Span) -> torch.Tensor:
         matrix, _ = self._matrix()
-        with self._segment.update.computing(), torch.autocast(matrix.device.type, enabled=False):
+        with self._update.computing(), torch.autocast(matrix.device.type, enabled=False):
             chance = torch.Generator().manual_seed(self.seed)
             shape = matrix.shape[1], self._rank
             probes = torch.randn(shape, generator=chance, dtype=torch.float32, device="cpu").to(matrix.device)
@@ -73,17 +79,20 @@ class Factors(EncodeBuffer):
 
     def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
         matrix, residual = self._matrix()
-        with self._segment.update.computing():
+        with self._update.computing():
             mean = torch.zeros_like(matrix)
             for rank, factors in enumerate(vectors):
                 product = self._product(factors)
                 mean += product
                 if rank == self.rank and residual is not None:
                     residual.copy_(matrix.sub_(product).view(-1))
+            if self._adds:
+                self.source.values.copy_(mean.view(-1))
+                return
             mean *= 1.0 / len(vectors)
         if residual is not None:
-            self._segment.keep(self._span, residual, None)
-        self._segment.store(self._span, mean.view(-1))
+            self.source.keep(self._span, residual, None)
+        self.source.store(self._span, mean.view(-1))
 
     def _product(self, factors: torch.Tensor) -> torch.Tensor:
         """Returns the matrix of ``factors``, with the same bits on all machines: its sums are of integers."""

@@ -100,9 +100,13 @@ class TrackedModel:
         for mesh in {each.device_mesh for each in self.trained.values() if hasattr(each, "device_mesh")}:
             if not peers.isdisjoint(mesh.mesh.flatten().tolist()):
                 raise ValueError(
-                    "local_sgd: the model is sharded over ranks of the group; shard it within a site, and "
-                    "pass the group of the ranks that hold the same shard, such as mesh.get_group('between')"
+                    "local_sgd: the model is sharded over ranks of the group; shard it within each site, as "
+                    "by fully_shard(model, mesh=mesh['within']), and leave hierarchical=True"
                 )
+
+    def numel(self, name: str) -> int:
+        """Returns the elements of a parameter, of all its shards, as the ranks last agreed on it."""
+        return self._shapes[name].numel()
 
     def weights(self) -> Tensors:
         """Returns the trained parameters, without autograd."""

@@ -41,7 +41,6 @@ class Resumable(Averager, HasRankState):
     _folded = False  # whether the weights hold encoding errors
     _checked = False  # whether the checks of the first step are done
     _resuming: checks.Resumed | None = None  # what these need after a snapshot was loaded
-    _copied_nbytes = 0  # of tensors that the constructor had to copy
 
     def _sample_weights(self) -> torch.Tensor:
         weights = self._model.weights()
@@ -75,8 +74,9 @@ class Resumable(Averager, HasRankState):
             "whole_tensors": self._whole_tensors,
             "folded": self._folded,
             "outer_optimizer": deepcopy(self.outer_optimizer.state_dict()),
-            "rank": dist.get_rank(self._group),
-            "world": dist.get_world_size(self._group),
+            "rank": dist.get_rank(self._state_group()),
+            "world": dist.get_world_size(self._state_group()),
+            "shard": self._shard(),
             "feedback": None if self.feedback is None else restored(self.feedback.state_dict()),
         }
         if self._learning is not None:
@@ -88,7 +88,11 @@ class Resumable(Averager, HasRankState):
         return {name: digest(each) for name, each in self._model.weights().items()}
 
     def _state_group(self) -> dist.ProcessGroup | None:
-        return self._group
+        return self._given if self._hierarchical else self._group
+
+    def _shard(self) -> str | None:
+        levels = self._levels()
+        return f"{levels.index} of {levels.size}" if levels and self._sharded else None
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot. With those of module and inner optimizer the run continues with equal bits.
@@ -105,7 +109,12 @@ class Resumable(Averager, HasRankState):
             state = self._replica.placed(state)
         model = self._model
         model.survey(buffers=False)  # finds tensors that were loaded with assign=True
-        state, trained = for_model(state, model, rank_and_world(self._group))
+        state, trained = for_model(state, model, rank_and_world(self._state_group()))
+        if self._sharded and state.get("shard") not in (None, self._shard()):
+            raise ValueError(
+                f"local_sgd: the state is of shard {state['shard']}, this rank holds {self._shard()}; load "
+                "each rank's own. After sync() the model alone can be loaded with another sharding"
+            )
         if self.feedback is None and state["feedback"] is not None:
             raise ValueError(
                 "local_sgd: the state holds residuals; pass feedback=True and low_memory=False, or drop "
@@ -114,7 +123,7 @@ class Resumable(Averager, HasRankState):
         if self._message is not None:
             self._message.wait()  # its residuals must not change any more
         if self.feedback is not None and state["feedback"] is not None:
-            saved, here = (state["rank"], state["world"]), rank_and_world(self._group)
+            saved, here = (state["rank"], state["world"]), rank_and_world(self._state_group())
             check_place(saved, here, "local_sgd", "dance.local_sgd.reshard")
             self.feedback.load_state_dict(state["feedback"])
         with self._inference_mode():
@@ -155,7 +164,7 @@ class Resumable(Averager, HasRankState):
             self.feedback.begin_step()
 
     def __getstate__(self) -> dict[str, Any]:
-        check_group(self._group, "local_sgd")
+        check_group(self._given or self._group, "local_sgd")
         message = None if self._message is None else self._message.state_dict()
         rest = {name: value for name, value in vars(self).items() if name not in _REMADE}
         start = {name: each.clone() for name, each in self._start.items()}

@@ -33,9 +33,10 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
         return merged
 
     state = resharded(states, rank, world, "feedback", divided)
-    if len(states) != world:  # the parameters that were sent are those of a rank, like the model
+    if len(states) != world:  # like the model, its shard and the message are those of a rank
         former = restored(states[rank % len(states)])
-        state |= {"message": former.get("message"), "weights": former.get("weights")}
+        own = ("message", "weights", "shard", "start", "origin", "outer_optimizer")
+        state |= {name: former[name] for name in own if name in former}
     return state
 
 

@@ -1,0 +1,205 @@
+"""Local SGD between sites whose ranks train alone, under DDP or under fully_shard."""
+
+from __future__ import annotations
+
+import pickle
+import time
+from collections.abc import Callable
+from copy import deepcopy
+from functools import cache, partial
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_once
+from test_hierarchy import MACHINES, WORLD, is_equal_everywhere, of_all, run_cases
+from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parallel import DistributedDataParallel
+from torch.nn.utils import parameters_to_vector
+
+from dance.errors import NonFiniteError
+from dance.local_sgd import LocalSGD, diloco
+
+pytestmark = pytest.mark.processes
+UNEQUAL = [[0], [1, 2, 3]]
+KINDS = ("alone", "alone, unequal", "ddp", "ddp, one of each", "ddp, unequal", "fsdp", "fsdp, one of each")
+OPTIONS: dict[str, dict[str, Any]] = {
+    "int8": {},
+    "delay": {"delay": 1},
+    "sparse": {"codec": "topk:ratio=0.25", "decay": 1.0, "sync_codec": "none"},
+    "low memory": {"low_memory": True, "codec": "int4", "sync_codec": "none"},
+    "low rank": {"low_rank": 4, "codec": "eden:bits=4", "sync_codec": "none"},
+    "torch's optimizer": {"outer_optimizer": partial(torch.optim.SGD, lr=1.0), "delay": 1},
+}
+
+
+@cache
+def groups() -> tuple[DeviceMesh, Any]:
+    unequal = [dist.new_group(each) for each in UNEQUAL][dist.get_rank() > 0]
+    return DeviceMesh("cpu", MACHINES, mesh_dim_names=("between", "within")), unequal
+
+
+def made(kind: str, **options: Any) -> tuple[Any, LocalSGD]:
+    """A model with shards of unequal size, one of them empty."""
+    from torch.distributed.fsdp import fully_shard
+
+    (mesh, unequal), group = groups(), None
+    torch.manual_seed(dist.get_rank())
+    model: Any = torch.nn.Sequential(torch.nn.Linear(100, 201), torch.nn.Linear(201, 1))
+    if kind.startswith("ddp"):
+        model = DistributedDataParallel(
+            model, process_group=unequal if "unequal" in kind else mesh.get_group(1)
+        )
+    elif kind.startswith("fsdp"):
+        fully_shard(model, mesh=mesh["within"])
+    elif "unequal" in kind:
+        group = UNEQUAL
+    if kind.endswith("one of each"):
+        group = mesh.get_group("between")
+    return model, LocalSGD(model, group=group, **{"every": 2} | options)
+
+
+def vector(model: Any) -> torch.Tensor:
+    found = [getattr(each, "full_tensor", each.clone)() for each in model.parameters()]
+    return parameters_to_vector(found).detach()
+
+
+def learn(kind: str, model: Any, step: int) -> torch.Tensor:
+    """Changes the weights, alike at ranks that train together; returns the mean change of all ranks."""
+    rank, before = dist.get_rank(), vector(model)
+    site = min(rank, 1) if "unequal" in kind else rank // 2
+    torch.manual_seed(10 * step + (site if kind.startswith("ddp") else rank))
+    for each in model.parameters():
+        values = each.detach().to_local() if kind.startswith("fsdp") else each.detach()
+        values += 0.01 * torch.rand(values.shape)
+    return of_all(vector(model) - before).mean(0)
+
+
+def averages(rank: int, kind: str, options: str) -> None:
+    """Nothing that was learned is lost, replicas stay equal, and a resumed run has the same bits."""
+    model, local = made(kind, **OPTIONS[options])
+    expected = vector(model)
+    assert is_equal_everywhere(expected)
+    for step in range(5):
+        if step == 3:
+            saved = deepcopy(model.state_dict()), local.state_dict()
+        expected += learn(kind, model, step)
+        local.step()
+        everyones = of_all(vector(model))
+        assert kind.startswith("alone") or torch.equal(everyones[2], everyones[3])
+    local.sync()
+    assert is_equal_everywhere(vector(model))
+    # Half a step of int8 for changes below 0.02; with low_memory, of bfloat16 for weights below 0.25.
+    assert (vector(model) - expected).abs().max() <= (6 * 2**-11 if options == "low memory" else 0.021 / 254)
+    resumed, local = made(kind, **OPTIONS[options])
+    resumed.load_state_dict(saved[0])
+    local.load_state_dict(saved[1])
+    for step in range(3, 5):
+        learn(kind, resumed, step)
+        local.step()
+    local.sync()
+    assert torch.equal(vector(resumed), vector(model))
+
+
+def sends_one_model(rank: int, kind: str) -> None:
+    model, local = made(kind, every=1, outer_optimizer=diloco)
+    before, numel = local.bytes_sent, len(vector(model))
+    learn(kind, model, 0)
+    local.step()
+    sent = of_all(torch.tensor(local.bytes_sent - before))
+    for ranks in UNEQUAL if "unequal" in kind else MACHINES:
+        assert numel < sent[ranks].sum() < 1.15 * numel
+
+
+def chooses_once(rank: int, kind: str) -> None:
+    for every in ("auto", 2):
+        model, local = made(kind, every=every, codec="auto", clock=lambda: time.time() * 100 ** (rank % 2))
+        for step in range(16):
+            learn(kind, model, step)
+            local.step()
+            choices = [None] * WORLD
+            dist.all_gather_object(choices, (local.every, local.delay, str(local.codec)))
+            assert len({*choices}) == 1
+        local.sync()
+        assert is_equal_everywhere(vector(model))
+
+
+def survives_changes(rank: int, kind: str) -> None:
+    """NaN in one shard is raised at all ranks, and a layer is unfrozen at all."""
+    model, local = made(kind, every=1)
+    first = next(model.parameters()).detach()
+    first = first.to_local() if kind.startswith("fsdp") else first
+    first[0, 0] = torch.nan if rank == 3 else 0.0
+    with pytest.raises(NonFiniteError, match="rank 3"):
+        local.step()
+    first[0, 0] = 0.0
+    local.sync()
+    model, _ = made(kind)
+    [*model.parameters()][-2].requires_grad_(False)
+    local = LocalSGD(model, every=1)
+    model.requires_grad_(True)
+    learn(kind, model, 0)
+    local.step()
+    assert is_equal_everywhere(vector(model))
+
+
+def loads_single_level(rank: int, kind: str) -> None:
+    """The residuals of a snapshot from one level, as released versions saved them, are sent."""
+    model, local = made(kind, hierarchical=False, **OPTIONS["sparse"])
+    expected = vector(model)
+    for step in range(2):
+        expected += learn(kind, model, step)
+        local.step()
+    saved = {k: v for k, v in local.state_dict().items() if k != "shard" and not k.startswith("part")}
+    resumed, local = made(kind, **OPTIONS["sparse"])
+    resumed.load_state_dict(model.state_dict())
+    local.load_state_dict(saved)
+    local.sync()
+    assert (vector(resumed) - expected).abs().max() < 1e-6
+
+
+def refusals(rank: int) -> None:
+    from torch.distributed.fsdp import fully_shard
+
+    _, local = made("fsdp")
+    everyones = local.full_state_dict()
+    local.load_state_dict(everyones)
+    with pytest.raises(ValueError, match="local_sgd: the state is of"):
+        local.load_state_dict(everyones["ranks"][rank ^ 1])
+    mesh = DeviceMesh.from_group(groups()[1], "cpu")
+    with pytest.raises(ValueError, match="sites of unequal size"):
+        LocalSGD(fully_shard(torch.nn.Linear(6, 6), mesh=mesh), every=1)
+    with pytest.warns(UserWarning, match="drift apart"):
+        made("ddp, one of each", every="auto", hierarchical=False)
+    model, local = pickle.loads(pickle.dumps(made("alone, unequal", every=1)))
+    learn("alone", model, 0)
+    local.step()
+    assert is_equal_everywhere(vector(model))
+
+
+CASES: dict[str, Callable[[int], None]] = {
+    f"{options}, {kind}": partial(averages, kind=kind, options=options)
+    for kind in KINDS
+    for options in OPTIONS
+}
+CASES |= {
+    f"{case.__name__}, {kind}": partial(case, kind=kind)
+    for case, kinds in (
+        (sends_one_model, KINDS),
+        (chooses_once, ("alone, unequal", "ddp, one of each", "fsdp")),
+        (survives_changes, ("alone", "ddp", "fsdp")),
+        (loads_single_level, ("alone", "ddp, one of each")),
+    )
+    for kind in kinds
+}
+CASES["refusals"] = refusals
+
+
+def _all_cases(rank: int, world: int) -> list[str]:
+    return run_cases(CASES, rank)
+
+
+@pytest.mark.parametrize("case", CASES)
+def test_sites(case: str) -> None:
+    assert all(case in passed for passed in run_once(_all_cases, WORLD))
