@@ -26,7 +26,7 @@ import dance.distributed as dd
 from dance.distributed.hierarchy import hierarchy_of
 from dance.errors import NonFiniteError, PeerError
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 WORLD, NUMEL = 4, 20_011
 MACHINES = [[0, 1], [2, 3]]
 LAYOUTS = {

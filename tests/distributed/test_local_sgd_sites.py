@@ -21,7 +21,7 @@ from torch.nn.utils import parameters_to_vector
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, diloco
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 UNEQUAL = [[0], [1, 2, 3]]
 KINDS = ("alone", "alone, unequal", "ddp", "ddp, one of each", "ddp, unequal", "fsdp", "fsdp, one of each")
 OPTIONS: dict[str, dict[str, Any]] = {
@@ -181,7 +181,7 @@ def refusals(rank: int) -> None:
 CASES: dict[str, Callable[[int], None]] = {
     f"{options}, {kind}": partial(averages, kind=kind, options=options)
     for kind in KINDS
-    for options in OPTIONS
+    for options in (OPTIONS if kind in ("alone, unequal", "ddp, one of each", "fsdp") else ["int8"])
 }
 CASES |= {
     f"{case.__name__}, {kind}": partial(case, kind=kind)

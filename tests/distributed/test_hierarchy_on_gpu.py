@@ -1,0 +1,77 @@
+"""Two levels on simulated GPUs: the bits of the CPU, in any order of the streams."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Any
+
+import numpy as np
+import pytest
+import simulated_gpu
+import torch
+from processes import run_once
+from test_hierarchy import MACHINES, WORLD, on_machines
+from test_simulated_gpu import CPU, GPU, Found, bad_gradient, chosen, ddp, local_sgd, verbs
+from torch.distributed.device_mesh import DeviceMesh
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) -> Found:
+    """Shards after HSDP, or after local SGD between sharded sites."""
+    from torch.distributed.fsdp import fully_shard
+
+    import dance
+
+    torch.manual_seed(0)
+    model = torch.nn.Linear(40, 61).to(device)
+    mesh = DeviceMesh(device.type, MACHINES, mesh_dim_names=("between", "within"))
+    fully_shard(model, mesh=mesh if replicated else mesh["within"])
+    if replicated:
+        dance.fsdp.attach(model, "int8", min_bytes=0)
+    local = None if replicated else dance.local_sgd.LocalSGD(model, every=1, delay=1)
+    optimizer = torch.optim.SGD(model.parameters(), 0.1)
+    torch.manual_seed(rank + 1)
+    for _ in range(3):
+        model(torch.randn(8, 40).to(device)).square().mean().backward()
+        optimizer.step()
+        optimizer.zero_grad()
+        assert local is None or local.step()
+    return [each.to_local().detach().clone().cpu() for each in model.parameters()]  # type: ignore[attr-defined]
+
+
+JOBS: dict[str, Any] = {
+    **{f"collectives {codec}": partial(verbs, codec=codec) for codec in ("none", "int8", "eden:bits=4")},
+    **{f"ddp {codec}": partial(ddp, codec=codec) for codec in ("topk:ratio=0.1", "powersgd:rank=2")},
+    "ddp with a bad gradient": bad_gradient,
+    "a policy": chosen,
+    "local SGD with a delay": partial(local_sgd, delay=1),
+    "local SGD of low rank": partial(local_sgd, low_rank=2),
+    "hsdp": partial(sharded, replicated=True),
+    "local SGD of shards": partial(sharded, replicated=False),
+}
+
+
+def _both(rank: int, world: int) -> dict[str, Any]:
+    import simulated_ranks
+
+    on_machines(rank, [[0], [1, 2, 3]])
+    expected = {name: [each.numpy() for each in job(rank, CPU, None)] for name, job in JOBS.items()}
+    simulated_ranks.start(default_device=False)
+    return {
+        name: (expected[name], [each.numpy() for each in job(rank, GPU, None)], simulated_gpu.faults())
+        for name, job in JOBS.items()
+    }
+
+
+@pytest.mark.parametrize("name", JOBS)
+def test_a_gpu_gives_the_results_of_the_cpu(name: str) -> None:
+    simulated_gpu.require()
+    for found in run_once(_both, WORLD):
+        expected, got, faults = found[name]
+        assert faults == []
+        for one, other in zip(expected, got, strict=True):
+            if "eden" in name:  # its seeds differ between the two ways; it loses 10 % of each site's sum
+                assert np.linalg.norm(one - other) <= 0.3 * np.linalg.norm(one) or one.size == 1
+            else:
+                np.testing.assert_array_equal(one, other)
