@@ -21,6 +21,7 @@ from dance.ddp.powersgd import Matrices, PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
 from dance.distributed.buffers import Residual, add_keeping_rounding_error
 from dance.distributed.group import group_and_state
+from dance.distributed.hierarchy import SitesOver
 from dance.distributed.request import Bundle
 from dance.distributed.same import check_same, common_seed
 from dance.distributed.verbs import all_reduce_bundles
@@ -203,7 +204,7 @@ def _encode(state: CompressionState, batch: Batch, parts: Sequence[BucketPart]) 
             for part, each in zip(some, taken, strict=True)
         ]
         work = all_reduce_bundles(
-            *(bundles, dist.ReduceOp.SUM, state.sites or state.module.group, True),
+            *(bundles, dist.ReduceOp.SUM, SitesOver(state.sites, state.module.group), True),
             *(state.residuals if keeps else None, state.min_bytes, state.seed, "zero"),
             hierarchical=state.hierarchical,
             two_hops=keeps,

@@ -37,7 +37,7 @@ from dance.ddp.parameters import GroupRef
 from dance.ddp.stacks import Stacks
 from dance.distributed import all_reduce
 from dance.distributed.buffers import Spikes
-from dance.distributed.hierarchy import Hierarchy, Sites, hierarchy_of
+from dance.distributed.hierarchy import Hierarchy, Sites, SitesOver, hierarchy_of
 from dance.distributed.streams import Download
 from dance.plan import plan
 
@@ -286,10 +286,12 @@ class LowRank(Copyable):
         self._count(bytes_sent=ring, bytes_received=ring)
         if self._levels() is None:
             return dist.all_reduce(message, group=self.group, async_op=True)
-        return all_reduce(message, group=self.sites or self.group, async_op=True, codec="none", min_bytes=0)
+        return all_reduce(
+            message, group=SitesOver(self.sites, self.group), async_op=True, codec="none", min_bytes=0
+        )
 
     def _levels(self) -> Hierarchy | None:
-        return hierarchy_of(self.sites or self.group, self._device) if self.hierarchical else None
+        return hierarchy_of(SitesOver(self.sites, self.group), self._device) if self.hierarchical else None
 
     def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
         """Returns what this rank sends in an uncompressed all-reduce; with sites, to other sites."""

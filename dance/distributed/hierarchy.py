@@ -10,6 +10,7 @@ import hashlib
 import os
 from collections.abc import Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
@@ -25,12 +26,20 @@ from dance.distributed.same import gather_over
 
 Sites: TypeAlias = tuple[tuple[int, ...], ...]
 """The global ranks of each site."""
-GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | None"
+GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | SitesOver | None"
 
 # By process group: its hierarchy for given sites, and under None for those of torchrun.
 _HIERARCHIES: WeakKeyDictionary[Any, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
-# By default group, with which they end: the groups of meshes, by their ranks.
-_GROUPS: WeakKeyDictionary[Any, dict[tuple[int, ...], dist.ProcessGroup]] = WeakKeyDictionary()
+# By default group, with which they end: the groups of meshes, by their ranks and backends.
+_GROUPS: WeakKeyDictionary[Any, dict[tuple[Any, ...], dist.ProcessGroup]] = WeakKeyDictionary()
+
+
+@dataclass(frozen=True)
+class SitesOver:
+    """Sites whose groups get the backends and timeout of ``like``; without ``sites``, that group."""
+
+    sites: Sites | None
+    like: dist.ProcessGroup | None
 
 
 class Hierarchy:
@@ -48,9 +57,11 @@ class Hierarchy:
         self.sites = [[dist.get_group_rank(group, rank) for rank in each] for each in sites]
         self.site, self.index = self.place(group.rank())
         self.world, self.size, self.num_lanes = group.size(), len(sites[self.site]), max(map(len, sites))
-        self.within = _subgroup(group, sites[self.site], f"{sites} within")
+        self.within = _subgroup(group, sites[self.site], f"{group.group_name} {sites} within")
         self.lanes = {
-            lane: _subgroup(group, [each[lane % len(each)] for each in sites], f"{sites} lane {lane}")
+            lane: _subgroup(
+                group, [each[lane % len(each)] for each in sites], f"{group.group_name} {sites} {lane}"
+            )
             for lane in range(self.index, self.num_lanes, self.size)
         }
         self.state = group_and_state(group)[1].for_sites(self.site, len(sites))
@@ -63,6 +74,8 @@ class Hierarchy:
 
 def sites_of(group: GroupLike) -> Sites | None:
     """Returns the rows of a 2-D mesh or of a list of lists; None for anything else."""
+    if isinstance(group, SitesOver):
+        return group.sites
     rows: Any = group.mesh.tolist() if isinstance(group, DeviceMesh) and group.ndim > 1 else group
     if not isinstance(rows, (list, tuple)):
         return None
@@ -80,10 +93,14 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     if group is None or isinstance(group, dist.ProcessGroup):
         return group
     sites = sites_of(group)
+    like: Any = group if sites is None else None  # anything else is refused where it is used
+    if isinstance(group, (DeviceMesh, SitesOver)):
+        like = group.get_group(0) if isinstance(group, DeviceMesh) else group.like
     if sites is None:
-        return group.get_group() if isinstance(group, DeviceMesh) else group  # type: ignore[return-value]
+        return like  # type: ignore[no-any-return]
     ranks, (world, _) = sum(sites, ()), group_and_state(None)
-    if ranks == tuple(range(world.size())):
+    backends = dist.get_backend_config(like)
+    if ranks == tuple(range(world.size())) and backends == dist.get_backend_config(world):
         return None
     if world.rank() not in ranks or not all(0 <= rank < world.size() for rank in ranks):
         raise ValueError(
@@ -91,9 +108,9 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
             f"{world.rank()} among them, got {sites}; call it in members only"
         )
     known = _GROUPS.setdefault(world, {})
-    if ranks not in known:
-        known[ranks] = _subgroup(world, ranks, "all")
-    return known[ranks]
+    if (ranks, backends) not in known:
+        known[ranks, backends] = _subgroup(like or world, ranks, backends)
+    return known[ranks, backends]
 
 
 def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
@@ -146,11 +163,11 @@ def _subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> 
     Only these ranks call it. torch's new_group needs all processes, or else names groups by how many a
     process has, which differs between sites of unequal size.
     """
-    name = "dance-" + hashlib.sha256(f"{parent.group_name} {purpose} {[*ranks]}".encode()).hexdigest()[:24]
+    name = "dance-" + hashlib.sha256(f"{purpose} {[*ranks]}".encode()).hexdigest()[:24]
     timeout: timedelta = dist.default_pg_timeout
     for kind in ("cuda", "cpu"):
         with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
-            timeout = parent._get_backend(torch.device(kind)).options._timeout  # type: ignore[attr-defined]
+            timeout = parent._get_backend(torch.device(kind)).options._timeout
     helper: Any = c10d._new_process_group_helper
     world, store = c10d._get_default_group(), c10d._get_default_store()
     # With a bound device NCCL would split the default communicator, which again needs all processes.

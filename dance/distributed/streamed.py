@@ -18,6 +18,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.base.site_names import is_invited
 from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.all_reduce import AllReduce
@@ -38,6 +39,7 @@ from dance.plan import CHUNK_NUMEL, plan
 
 NOT_READY, NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
 _WINDOW_NBYTES = 1 << 22
+_HUB_PARTS, _HUB_NUMEL = 16, 1 << 16
 _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
 
 
@@ -102,6 +104,7 @@ class StreamedMean:
         """The sender of this rank's packets, for their seeds."""
         self._adds = levels is not None and not sharded  # whether the ranks of a site are added up first
         self._via, self.two_hops = device, two_hops
+        at_hub = is_invited() and state.world > 2
         plain = isinstance(codec, Codec) or not sizes
         keyed = [(tuple(sizes), sum(sizes.values()))] if plain else [((k,), n) for k, n in sizes.items()]
         codec = codec if sizes and state.world > 1 else "none"
@@ -112,7 +115,7 @@ class StreamedMean:
             inputs=inputs,
             op=dist.ReduceOp.AVG,
             direct=None,
-            on_host=lambda call, buffers, _: _reduce_on_host(call, buffers, two_hops),
+            on_host=lambda call, buffers, _: _reduce_on_host(call, buffers, two_hops=two_hops, at_hub=at_hub),
             on_device=lambda call, buffers, _: _reduce_on_device(call, buffers),
             two_hops=two_hops,
             shares=(1, 1) if levels is None else (len(levels.lanes), levels.num_lanes),
@@ -126,6 +129,8 @@ class StreamedMean:
         lanes = self._request.shares[1] if self._adds else 1
         self.buffer_numel = lanes * (CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL)
         """The most elements that one buffer should have."""
+        if at_hub and self._over_wire:  # in many parts, so that sums go out while others still come in
+            self.buffer_numel = min(max(sum(sizes.values()) // _HUB_PARTS, _HUB_NUMEL), CHUNK_NUMEL)
 
     def start(
         self, buffers: Sequence[EncodeBuffer], note: Callable[[], int], *, numel: int, wait: bool
@@ -232,8 +237,8 @@ def _trade_notes(own: int, call: WireCall, _: object, notes: torch.Tensor) -> No
     notes.copy_(notes.new_tensor([call.notes.get(rank, own) for rank in range(call.world)]))
 
 
-def _reduce_on_host(call: WireCall, buffers: Sequence[EncodeBuffer], two_hops: bool) -> None:
-    AllReduce(call, [*map(_as_sent, buffers)], two_hops=two_hops, window_nbytes=_WINDOW_NBYTES).run()
+def _reduce_on_host(call: WireCall, buffers: Sequence[EncodeBuffer], **options: Any) -> None:
+    AllReduce(call, [*map(_as_sent, buffers)], window_nbytes=_WINDOW_NBYTES, **options).run()
 
 
 def _reduce_on_device(of: DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:

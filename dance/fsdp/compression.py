@@ -285,8 +285,8 @@ class Compression(HasRankState):
             raise ValueError(f"fsdp: the state has a residual of {min(left)!r}, unknown here; {_SAME_MODEL}")
         own = {key: each.shard_of(residuals[key]) for key, each in self.replicas.items() if key in residuals}
         self.feedback.load_state_dict({**state, "residuals": residuals | own, "steps": steps, "owed": ()})
-        for key, each in self.replicas.items():
-            each.keep_rest(residuals.get(key))
+        for key, held in self.replicas.items():
+            held.keep_rest(residuals.get(key))
 
 
 class _Collective:

@@ -10,7 +10,15 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.group import group_and_state
-from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, hierarchy_of, process_group, sites_of
+from dance.distributed.hierarchy import (
+    GroupLike,
+    Hierarchy,
+    Sites,
+    SitesOver,
+    hierarchy_of,
+    process_group,
+    sites_of,
+)
 from dance.distributed.same import GroupGather, check_same, everyones
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
@@ -25,7 +33,7 @@ class Placed:
 
     # Defaults, also for pickles of earlier versions.
     _hierarchical = _sharded = False  # whether there are sites, and each of their ranks holds a shard
-    _sites: GroupLike = None  # their ranks, or the group whose machines they are
+    _sites: GroupLike = None  # by their ranks, or as the machines of a group
     _given: dist.ProcessGroup | None = None  # with sites: the caller's group, by which snapshots are kept
     _has_ddp = False  # whether a DDP module is known: as a site, or by a warning
     _copied_nbytes = 0  # of tensors that the constructor had to copy
@@ -40,10 +48,10 @@ class Placed:
             self.bytes_sent += check_same("local_sgd", settings, given, device)
             sites, self._sharded = sites_of_models([each["site"] for each in everyone], ranks)
         self._has_ddp = sites is not None  # which is as it should be
-        self._sites = sites or sites_of(group) or given
-        levels = hierarchy_of(self._sites, device) if hierarchical else None
+        over = SitesOver(sites or sites_of(group), given)
+        levels = hierarchy_of(over, device) if hierarchical else None
         if levels is not None and 1 < len(levels.sites) < levels.world:
-            self._hierarchical, self._given = True, given
+            self._hierarchical, self._sites, self._given = True, over, given
             self._group = levels.lanes[levels.index] if self._sharded else self._everyone()
         self._model.check_shards(self._group)
         model, adds = self._model.tensors(), self._hierarchical and not self._sharded

@@ -203,6 +203,8 @@ class LocalReplica:
         if statuses and (self._is_aligned() or own not in alike):
             self._follow(max((statuses[n] for n in sorted(alike)), key=lambda s: (s["round"], s["since"])))
         self._resize(len(roster.nodes))
+        if donors:  # no time limit begins while a model is still on its way
+            local._group.barrier().wait()
 
     def _shared_state(self) -> dict[str, Any]:
         """Returns what another node needs to go on from the last outer step."""

@@ -9,6 +9,7 @@ import numpy as np
 import pytest
 import simulated_gpu
 import torch
+import torch.distributed as dist
 from processes import run_once
 from test_hierarchy import MACHINES, WORLD, on_machines
 from test_simulated_gpu import CPU, GPU, Found, bad_gradient, chosen, ddp, local_sgd, verbs
@@ -25,11 +26,16 @@ def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) ->
 
     torch.manual_seed(0)
     model = torch.nn.Linear(40, 61).to(device)
-    mesh = DeviceMesh(device.type, MACHINES, mesh_dim_names=("between", "within"))
+    backend = dist.get_backend(group)
+    between = [dist.new_group(ranks, backend=backend) for ranks in ([0, 2], [1, 3])][rank % 2]
+    within = [dist.new_group(ranks, backend=backend) for ranks in MACHINES][rank // 2]
+    mesh = DeviceMesh.from_group(
+        [between, within], device.type, MACHINES, mesh_dim_names=("between", "within")
+    )
     fully_shard(model, mesh=mesh if replicated else mesh["within"])
     if replicated:
         dance.fsdp.attach(model, "int8", min_bytes=0)
-    local = None if replicated else dance.local_sgd.LocalSGD(model, every=1, delay=1)
+    local = None if replicated else dance.local_sgd.LocalSGD(model, every=1, delay=1, group=between)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     torch.manual_seed(rank + 1)
     for _ in range(3):
@@ -53,13 +59,15 @@ JOBS: dict[str, Any] = {
 
 
 def _both(rank: int, world: int) -> dict[str, Any]:
-    import simulated_ranks
+    import simulated_nccl
 
+    simulated_gpu.start(simulated_gpu.build())
     on_machines(rank, [[0], [1, 2, 3]])
     expected = {name: [each.numpy() for each in job(rank, CPU, None)] for name, job in JOBS.items()}
-    simulated_ranks.start(default_device=False)
+    torch.cuda.set_device(GPU)
+    group = simulated_nccl.new_group()
     return {
-        name: (expected[name], [each.numpy() for each in job(rank, GPU, None)], simulated_gpu.faults())
+        name: (expected[name], [each.numpy() for each in job(rank, GPU, group)], simulated_gpu.faults())
         for name, job in JOBS.items()
     }
 
