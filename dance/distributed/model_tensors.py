@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
 from typing import Any, TypeAlias
 
@@ -12,7 +13,9 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.codecs import _native
+from dance.codecs import DTYPES, _native
+from dance.codecs.coding import decode, encode
+from dance.codecs.packet import Packet
 from dance.distributed.hierarchy import GroupLike, hierarchy_of, process_group
 from dance.distributed.pieces import Pieces
 from dance.distributed.same import Gather, by_value, everyones, gather_over
@@ -21,6 +24,7 @@ from dance.distributed.verbs import broadcast
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
 
 _BROADCAST_NBYTES = 1 << 25
+_LOSSLESS_NBYTES = 1 << 16  # for less, a second message costs more than it saves
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -109,20 +113,20 @@ class ModelTensors:
         if world == 1:
             return 0, 0
         tensors = differing([values_of(each) for kind in kinds for each in kind.values()], gather)
+        num_bytes, send = 0, partial(dist.broadcast, group=group, group_src=0)
+        if levels is not None:
+            send = partial(broadcast, group=sites, group_src=0, codec="none")
         for pieces in (Pieces(some) for some in _by_dtype(tensors)):
             step = _BROADCAST_NBYTES // pieces.tensors[0].element_size()
             for start in range(0, pieces.numel, step):
                 span = start, min(start + step, pieces.numel)
                 values = pieces.gather(span).to(self.device)
-                if levels is None:
-                    dist.broadcast(values.view(torch.uint8), group=group, group_src=0)
-                else:
-                    broadcast(values.view(torch.uint8), group=sites, group_src=0, codec="none")
+                num_bytes += _broadcast(values, send, sends=dist.get_rank(group) == 0)
                 pieces.scatter(span, values)
         copies = _broadcast_sends(dist.get_rank(group), world)
         if levels is not None:
             copies = 0 if levels.index else _broadcast_sends(levels.site, len(levels.sites))
-        return gather.bytes_sent, copies * sum(each.nbytes for each in tensors)
+        return gather.bytes_sent, copies * num_bytes
 
 
 def check_layouts(caller: str, layouts: Sequence[Mapping[str, Any]]) -> None:
@@ -166,6 +170,24 @@ def _by_dtype(tensors: Iterable[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
     for each in tensors:
         found.setdefault((each.dtype, each.device), []).append(each)
     return found.values()
+
+
+def _broadcast(values: torch.Tensor, send: Callable[[torch.Tensor], object], *, sends: bool) -> int:
+    """Copies the bits of rank 0 over any backend, as a lossless packet if that pays; returns the bytes."""
+    dtype = str(values.dtype).removeprefix("torch.")
+    if dtype not in DTYPES or values.nbytes < _LOSSLESS_NBYTES:
+        send(values.view(torch.uint8))
+        return values.nbytes
+    packet = bytearray(encode(values.cpu(), "lossless").to_bytes() if sends else b"")
+    size = torch.tensor([len(packet)], device=values.device)
+    send(size)
+    data = torch.frombuffer(packet or bytearray(int(size)), dtype=torch.uint8).to(values.device)
+    send(data)
+    if not sends:
+        arrived = Packet.from_bytes(data.cpu().numpy(), expect=("lossless", values.shape, dtype))
+        with torch.inference_mode(values.is_inference()):
+            values.copy_(decode(arrived, out=torch.empty_like(values, device="cpu")))
+    return size.nbytes + data.nbytes
 
 
 def _broadcast_sends(rank: int, world: int) -> int:
