@@ -15,6 +15,7 @@ import torch.distributed as dist
 from processes import run_once
 
 from benchmarks.outside import tcp_bytes
+from dance import PeerError
 from dance.integrations import attach
 
 STEPS, SAVED = 12, 6
@@ -37,6 +38,8 @@ CASES = [
     *((trainer, way, "") for trainer in ("accelerate", "lightning") for way in ("gradients", "local")),
     *((trainer, "delay", "lora checkpointing accumulation bf16") for trainer in ("accelerate", "lightning")),
     *(("accelerate", way, "late") for way in ("gradients", "local")),
+    *((trainer, "delay", "three") for trainer in ("transformers", "accelerate", "lightning")),
+    ("transformers", "gradients", "three"),
 ]
 
 
@@ -102,6 +105,8 @@ def with_transformers(way: dict[str, Any] | None, extras: str, out: Path, resume
     class Watch(TrainerCallback):
         def on_step_end(self, args, state, control, **_):
             run.stepped(state.global_step)
+            if "lost" in extras and (state.global_step, dist.get_rank()) == (SAVED + 1, 2):
+                raise ConnectionAbortedError
 
         def on_evaluate(self, args, state, control, **_):
             run.seen[f"evaluated {state.global_step}"] = trained(model)
@@ -135,7 +140,7 @@ def with_transformers(way: dict[str, Any] | None, extras: str, out: Path, resume
         disable_tqdm=True,
         ddp_find_unused_parameters=False,
     )
-    data = Stream() if "stream" in extras else texts(16)
+    data = Stream() if "stream" in extras else texts(8 * dist.get_world_size())
     kind = Gathering if "subclass" in extras else Trainer
     trainer = kind(model=model, args=args, train_dataset=data, eval_dataset=texts(4), callbacks=[Watch()])
     attachment = attach(trainer, **way)
@@ -164,7 +169,7 @@ def with_accelerate(way: dict[str, Any], extras: str, out: Path, resume: Path | 
         wrapped, schedule, *optimizers = accelerator.prepare(model, schedule, *optimizers)
     if resume:
         accelerator.load_state(str(resume))
-    tokens = torch.stack([each["labels"] for each in texts(200)]).view(2, -1, 2, 8)[dist.get_rank()]
+    tokens = torch.stack([each["labels"] for each in texts(300)]).view(3, -1, 2, 8)[dist.get_rank()]
     for step in range(SAVED + 1 if resume else 1, STEPS + 1):
         for x in tokens[step * accumulation : (step + 1) * accumulation]:
             with accelerator.accumulate(wrapped):
@@ -214,7 +219,7 @@ def with_lightning(way: dict[str, Any], extras: str, out: Path, resume: Path | N
 
     trainer = lightning.Trainer(
         accelerator="cpu",
-        devices=2,
+        devices=dist.get_world_size(),
         strategy="ddp",
         plugins=[LightningEnvironment()],
         max_epochs=2,
@@ -227,7 +232,8 @@ def with_lightning(way: dict[str, Any], extras: str, out: Path, resume: Path | N
         callbacks=[ModelCheckpoint(out, "{step}", save_top_k=-1)],
     )
     attachment, module = attach(trainer, **way), Module()
-    loaders = (torch.utils.data.DataLoader(texts(count), 2) for count in (4 * SAVED * accumulation, 4))
+    counts = 2 * dist.get_world_size() * SAVED * accumulation, 4
+    loaders = (torch.utils.data.DataLoader(texts(count), 2) for count in counts)
     run = Run()
     trainer.fit(module, *loaders, ckpt_path=resume and resume / f"step={SAVED}.ckpt")
     return run.end(module, attachment)
@@ -271,13 +277,17 @@ def fresh(train: Any, *args: Any) -> tuple[dict[str, Any], list[str]]:
 def work(rank: int, world: int) -> dict[Any, Any]:
     import tempfile
 
-    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(
+        RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world), LOCAL_WORLD_SIZE=str(world)
+    )
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     found = {}
     with tempfile.TemporaryDirectory() as own:
         shared = [own]
         dist.broadcast_object_list(shared)
         for number, (trainer, way, extras) in enumerate(CASES):
+            if world != ranks_of(extras):
+                continue
             first, second = (Path(shared[0], f"{name} {number}") for name in ("first", "second"))
             train = partial(fresh, TRAINERS[trainer], WAYS[way], extras)
             found[trainer, way, extras] = train(first, None), train(second, first)
@@ -285,12 +295,23 @@ def work(rank: int, world: int) -> dict[Any, Any]:
                 for each in first.rglob("*dance_rank1*") if rank else ():
                     each.unlink()
                 found[trainer] = train(second.with_name(f"third {number}"), first)
-        found["saved by one"] = fresh(saved_by_one, Path(shared[0], "one"))[0]["said"]
+        if world == 2:
+            found["saved by one"] = fresh(saved_by_one, Path(shared[0], "one"))[0]["said"]
+            return found
+        try:  # rank 2 fails, and its process ends
+            fresh(with_transformers, LOCAL, "lost", Path(shared[0], "lost"), None)
+        except (ConnectionAbortedError, PeerError) as error:
+            saved = sorted(each.name for each in Path(shared[0], "lost").glob("checkpoint-*/dance_*"))
+            found["lost"] = type(error), saved
     return found
 
 
+def ranks_of(case: Any) -> int:
+    return 3 if "three" in case or case == "lost" else 2
+
+
 def ran(case: Any) -> list[Any]:
-    return [answers[case] for answers in run_once(work, 2)]
+    return [answers[case] for answers in run_once(work, ranks_of(case))]
 
 
 each_case = pytest.mark.parametrize("case", CASES, ids=" ".join)
@@ -298,9 +319,10 @@ each_case = pytest.mark.parametrize("case", CASES, ids=" ".join)
 
 @each_case
 def test_ranks_save_evaluate_and_end_with_one_model(case) -> None:
-    one, two = (whole["seen"] for (whole, _), _ in ran(case))
-    assert {"end", f"saved {SAVED}"} <= one.keys() == two.keys()
-    assert all(one[name].tobytes() == two[name].tobytes() for name in one)
+    one, *others = (whole["seen"] for (whole, _), _ in ran(case))
+    for other in others:
+        assert {"end", f"saved {SAVED}"} <= one.keys() == other.keys()
+        assert all(one[name].tobytes() == other[name].tobytes() for name in one)
     assert (one["end"] != one[f"saved {SAVED}"]).any()
 
 
@@ -336,6 +358,12 @@ def test_a_checkpoint_without_the_file_of_a_rank_resumes_with_a_warning(trainer:
 
 def test_saving_at_one_rank_only_is_refused_with_the_remedy() -> None:
     assert all("call what saves or evaluates at all ranks" in said for said in ran("saved by one"))
+
+
+def test_a_lost_rank_ends_the_others_and_leaves_the_last_checkpoint_whole() -> None:
+    (first, saved), (second, _), (lost, _) = ran("lost")
+    assert (first, second, lost) == (PeerError, PeerError, ConnectionAbortedError)
+    assert saved == [f"dance_rank{rank}.pt" for rank in range(3)]
 
 
 def test_the_muon_recipe_finds_the_inner_matrices() -> None:
