@@ -34,4 +34,4 @@ if not options.ddp:
 seconds = trainer.train().metrics["train_runtime"]
 trainer.save_model()
 if trainer.is_world_process_zero():
-    print(f"{options.steps / seconds:.4f} steps a second; the model is in {options.out}")
+    print(f"{options.steps / seconds:.5f} steps a second; the model is in {options.out}")
