@@ -83,6 +83,8 @@ def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub
 
 def _chunks_of(buffer: EncodeBuffer, parts: Sequence[Span]) -> list[_Chunk]:
     """Cuts the ``parts`` of the ranks, of which none is longer than the first, into chunks."""
+    if buffer.is_one_chunk:
+        return [_Chunk(buffer, parts)]
     by_rank = [chunks(buffer.codec, part) for part in parts]
     return [
         _Chunk(buffer, [spans[k] if k < len(spans) else (0, 0) for spans in by_rank])
@@ -125,7 +127,7 @@ class AllReduce:
         self._buffers = buffers
         self._output = output
         self._rank, self._world = call.rank, call.world
-        self._peers = call.peers
+        self._peers, self._divisor = call.peers, call.world if call.mean else 1
         if output is None:
             self._rows = _rows_of(buffers, self._world, two_hops, at_hub)
         else:
@@ -225,8 +227,7 @@ class AllReduce:
                 if chunk.buffer.gathers:
                     chunk.buffer.store_each([coding.decode(packet) for packet in packets])
                 elif self._output is None:
-                    out = chunk.buffer.room(span)
-                    chunk.buffer.store(span, coding.reduce(packets, mean=self._call.mean, out=out))
+                    chunk.buffer.store_sum(span, packets, self._divisor)
                 else:
                     offset = self._rank * self._output.numel()
                     out = self._output[start - offset : stop - offset]
@@ -254,7 +255,5 @@ class AllReduce:
 
     def _decode(self, chunk: _Chunk, rank: int, packet: Packet) -> None:
         start_s = time.perf_counter()
-        span = chunk.spans[rank]
-        weight = 1.0 / self._world if self._call.mean else 1.0
-        chunk.buffer.store(span, coding.decode(packet, out=chunk.buffer.room(span), weight=weight))
+        chunk.buffer.store_sum(chunk.spans[rank], [packet], self._divisor)
         self._call.decode_s.append(time.perf_counter() - start_s)

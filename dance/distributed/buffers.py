@@ -134,6 +134,7 @@ class EncodeBuffer:
     nonfinite_at: int = -1
     encode_s: float = 0.0
     dtype: int = field(init=False)
+    is_one_chunk = False  # whether each shard is sent as one packet, however large
     gathers: ClassVar[bool] = False  # whether the vectors of all ranks go to `store_each`, not added up
 
     def __post_init__(self) -> None:
@@ -153,6 +154,13 @@ class EncodeBuffer:
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         """Takes the result of ``span`` from its `room`; may be called on any thread."""
+
+    def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
+        """Takes the sum of ``packets`` as the result of ``span``; ``divisor`` is 1 or the number of ranks."""
+        if len(packets) == 1:
+            self.store(span, coding.decode(packets[0], out=self.room(span), weight=1.0 / divisor))
+        else:
+            self.store(span, coding.reduce(packets, mean=divisor > 1, out=self.room(span)))
 
     def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
         """Takes the decoded vectors of all ranks, in order, if this buffer `gathers` its single span."""

@@ -22,6 +22,13 @@ class Pieces:
         self._ends = [*accumulate(each.numel() for each in self.tensors)]
         self.numel = self._ends[-1] if self._ends else 0
 
+    def is_plain(self) -> bool:
+        """Returns whether all tensors are contiguous float32 in the CPU's memory."""
+        return all(
+            each.dtype is torch.float32 and each.is_cpu and each.is_contiguous() and not each.is_neg()
+            for each in self.tensors
+        )
+
     def spans(self) -> Iterator[Span]:
         """Yields spans that cover the vector, each small enough to stay in a CPU's cache."""
         for start in range(0, self.numel, CHUNK_NUMEL):

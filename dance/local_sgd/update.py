@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -18,14 +18,16 @@ import torch
 from dance.codecs import SPARSE, Codec
 from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
+from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.pieces import Pieces, shaped
 from dance.local_sgd.outer import steps_of
-from dance.local_sgd.vectors import Spans, Vector, pieces_of
+from dance.local_sgd.vectors import Spans, Vector, count, cut, pieces_of
 from dance.plan import Span
 
 _FLOAT = torch.float32
+_LEAST_SEGMENTS = 16  # of a message with larger ones, so that encoding still overlaps with sending
 
 
 @dataclass(kw_only=True)
@@ -80,6 +82,16 @@ class Update:
             ):
                 yield
         self.seconds.append(time.perf_counter() - start_s)
+
+    def cut(self, spans: Spans, codec: Codec, numel: int) -> list[Spans]:
+        """Divides ``spans`` into segments of ``numel`` elements; twice that where the core fuses passes.
+
+        Those need no room in the cache, and each segment costs a millisecond of Python and gloo.
+        """
+        tensors = self.start.values, *(self.weights[name] for name in spans)
+        if not isinstance(codec, SPARSE) and all(each.dtype is _FLOAT for each in tensors):
+            numel *= 2 if count(spans) >= 2 * numel * _LEAST_SEGMENTS else 1
+        return cut(spans, numel)
 
     def sent(self, spans: Spans) -> Pieces:
         """Returns the weights as they are, or were, when they are sent."""
@@ -147,6 +159,29 @@ class Segment(EncodeBuffer):
         self._folds = carries and update.folds
         self._dtypes = {each.dtype for each in self._weights.tensors}
         super().__init__(codec, placeholder(self._start.numel, _FLOAT, device), None, *seeds)
+        self.is_one_chunk = self._dtypes | {update.start.values.dtype} == {_FLOAT}
+        # Whether the core can work on the tensors where they lie.
+        vectors = filter(None, (self._before or self._weights, self._start, self._residuals))
+        plain = all(each.is_plain() for each in vectors) and len(self._start.tensors) == 1
+        self._fuses = plain and not (isinstance(codec, SPARSE) or self._folds or self._velocities)
+
+    def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
+        if not self._fuses or self.update.infinite:
+            return super()._encode(span, packet, codec, seed, feedback=feedback)
+        residual, start_s = self.residual_of(span) if feedback else None, time.perf_counter()
+        weights = (self._before or self._weights).views(span)
+        if (index := encode_update(self._start.gather(span), weights, residual, seed, packet)) >= 0:
+            self._note_nonfinite(span[0] + index)
+        self.encode_s += time.perf_counter() - start_s
+        return None if residual is None else self.keep(span, residual, packet)
+
+    def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
+        if not self._fuses or self._means or self._momenta or any(self._dropped):
+            return super().store_sum(span, packets, divisor)
+        weights = [] if self._before else self._weights.views(span)
+        start, factors = self._start.gather(span), (1.0 / divisor, self._rate, self.update.outer["lr"])
+        outer_step(packets, factors, start, weights)
+        return torch.autograd.graph.increment_version([start, *weights])
 
     def read(self, span: Span) -> torch.Tensor:
         """Returns the pseudo-gradient: the start minus the weights."""
