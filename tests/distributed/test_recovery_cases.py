@@ -35,7 +35,8 @@ ALL = (0, 1, 2)
 def _node(method: str, folder: Path, port: int, node: int, say: Callable[[Any], None], hear: Any) -> None:
     """Says the nodes and the largest weight when asked, and does what the test orders through files."""
     members = Members(dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False), node, ALL)
-    weights = torch.full((100_000,), 1000.0 if (folder / f"begun-{node}").exists() else 1.0)
+    noise = 0.001 * torch.rand(200_000, generator=torch.Generator().manual_seed(0))  # fills several chunks
+    weights = noise + (1000.0 if (folder / f"begun-{node}").exists() else 1.0)
     trainer: Any
     if method == "gossip":
         trainer = dance.ChocoGossip({"w": weights}, dance.topology.ring(3), "int8", members=members)

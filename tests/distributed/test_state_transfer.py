@@ -16,6 +16,7 @@ from dance.errors import PeerError
 from dance.local_sgd import LocalSGD
 
 LARGE = torch.arange(300_000, dtype=torch.float32)  # several chunks
+ODD = torch.tensor([255, 0, 127], dtype=torch.uint8)  # no whole number of words
 
 
 class _Flipping:
@@ -39,7 +40,7 @@ def _exchanges(rank: int) -> None:
     sys.addaudithook(lambda event, given: event == "pickle.find_class" and looked_up.append(given))
     for part in (local, feedback):
         part.load_state_dict(part.full_state_dict())
-    arrived = transfer(group, (4, 7), {7: 4}, lambda: {"w": LARGE, "round": 3}, 2_000_000)
+    arrived = transfer(group, (4, 7), {7: 4}, lambda: {"w": LARGE, "round": 3, "odd": ODD}, 2_000_000)
     assert looked_up == []
     if rank == 0:
         assert arrived is None
@@ -48,6 +49,7 @@ def _exchanges(rank: int) -> None:
         return
     assert arrived["round"] == 3
     assert torch.equal(arrived["w"], LARGE)
+    assert torch.equal(arrived["odd"], ODD)
     for wrong in ("wrong checksum", "expected at most 2000"):
         with pytest.raises(PeerError, match=wrong):
             receive_state(group, 0, 2000)

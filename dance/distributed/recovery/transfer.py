@@ -1,4 +1,4 @@
-"""A state from one node to another over gloo: length and SHA-256, then the bytes of `dance.base.packing`."""
+"""A state from one node to another over gloo: length and SHA-256, then `dance.base.packing` as a packet."""
 
 from __future__ import annotations
 
@@ -8,9 +8,13 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
+import numpy as np
 import torch
 
 from dance.base.packing import pack, unpack
+from dance.codecs.coding import decode, encode
+from dance.codecs.header import parse_header
+from dance.codecs.packet import Packet
 from dance.distributed.waiters import Waiters
 from dance.errors import PeerError
 
@@ -48,7 +52,7 @@ def transfer(
 
 def send_state(group: Any, ranks: Sequence[int], state: Any) -> None:
     """Sends what `dance.base.packing.pack` accepts to ``ranks``. Raises PeerError if one is lost."""
-    packed = bytearray(pack(state))
+    packed = bytearray(_shrunk(pack(state)))
     head = bytearray(len(packed).to_bytes(8, "little") + hashlib.sha256(packed).digest())
     for data in (head, packed):
         _move(group, group.send, ranks, data, begins=data is head)
@@ -66,9 +70,21 @@ def receive_state(group: Any, rank: int, most_nbytes: int) -> Any:
     if hashlib.sha256(packed).digest() != head[8:]:
         raise PeerError(f"rank {rank} sent a state with a wrong checksum")
     try:
-        return unpack(packed)
+        return unpack(_restored(packed, most_nbytes))
     except ValueError as error:
         raise PeerError(f"rank {rank} sent no state: {error}") from error
+
+
+def _shrunk(data: bytes) -> bytes:
+    """Returns a lossless packet. Pairs of bfloat16 shrink as float32 about as well as they do alone."""
+    return encode(np.frombuffer(data + bytes(-len(data) % 4), np.float32), "lossless").to_bytes()
+
+
+def _restored(packet: bytearray, most_nbytes: int) -> bytearray:
+    numel = min(parse_header(packet).numel, most_nbytes // 4 + 1)
+    data = bytearray(4 * numel)
+    decode(Packet.from_bytes(packet, ("lossless", (numel,), "float32")), out=np.frombuffer(data, np.float32))
+    return data
 
 
 def _move(group: Any, operation: Any, ranks: Sequence[int], data: bytearray, *, begins: bool) -> None:
