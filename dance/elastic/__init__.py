@@ -1,7 +1,4 @@
-"""Training that goes on after machines were lost, with as many ranks as there are (docs/elastic.md).
-
-saved = dance.elastic.Checkpoints("checkpoints", model=model, optimizer=optimizer, compression=state)
-"""
+"""Checkpoints for any world size, and local SGD that survives lost nodes (docs/elastic.md)."""
 
 from dance.errors import needed_by
 

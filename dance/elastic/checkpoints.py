@@ -1,52 +1,65 @@
-"""`Checkpoints`: all that a run needs to go on, saved by its ranks and loaded by those that are there."""
+"""`Checkpoints`: saves the state of a training run, and resumes it with any world size.
+
+    FOLDER/step-00000120/model-0123456789abcdef.safetensors   a state, named after its SHA-256
+    FOLDER/step-00000120/rank-0002.json                       which of these files are the state of rank 2
+
+Ranks with equal states share a file. The manifest's "run" changes with each resume.
+"""
 
 from __future__ import annotations
 
+import json
 import os
+import re
 import socket
 import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
 
+from dance.base.files import writing
 from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, broadcast_bytes, rank_and_world, restored
+from dance.base.store import CheckpointStore, Part, all_parts, digest_of, read_verified
 from dance.distributed.group import group_and_state
 from dance.distributed.same import everyones, gather_over
-from dance.elastic.folder import Folder, Part, digest_of
 from dance.elastic.shards import cut, has_pieces, join, like_those_of, retyped
 from dance.errors import DanceError
 
 _RANDOM = "random"
+_STORE = CheckpointStore("step", "rank", 4)
 
 
 class Checkpoints:
-    """Saves and loads everything that a training run needs to go on, for any number of ranks.
+    """Saves and loads the state of a training run, for any world size.
+
+    All ranks create it with the same names, and call `resume` and `save` together. With an unchanged world
+    size each rank resumes bit-exactly. With another, ranks take the states of former ranks in turn, tensors
+    are resharded, and the total residual is preserved. If a part has ``members``, each node saves and resumes
+    independently, in ``path``/node-NUMBER, and all continue from the most advanced model.
+
+    Args:
+        path: A shared folder, or a local one at each machine: ranks send each other missing files, with
+            checksums and without pickle.
+        keep: The number of complete checkpoints to keep. Those that `resume` did not continue are never
+            deleted: the first `save` moves them into a sub-folder, with a warning.
+        **parts: Objects with ``state_dict`` and ``load_state_dict``: modules (also of FSDP2), optimizers,
+            schedulers, `LocalSGD`, and the results of `dance.ddp.attach` and `dance.fsdp.attach`; also
+            ``torch.Generator``. PyTorch's global random state is always saved.
+
+    Raises:
+        ValueError: ``keep`` is below 1, there are no parts, or one is of another kind.
+
+    Example::
 
         saved = dance.elastic.Checkpoints("checkpoints", model=model, optimizer=optimizer, compression=state)
         for step in range(saved.resume(), steps):
             ...
             if (step + 1) % 100 == 0:
                 saved.save(step + 1)
-
-    ``parts`` are objects with ``state_dict`` and ``load_state_dict``: modules (also of FSDP2), optimizers,
-    schedulers, what `dance.ddp.attach`, `dance.fsdp.attach` and `LocalSGD` return; and generators of random
-    numbers. torch's own random state is saved, too. All ranks make it with the same names, and call `resume`
-    and `save` together.
-
-    With an unchanged number of ranks each goes on with the bits that it saved. With another number they take
-    the states of former ranks in turn, shards are cut anew, and residuals are added up, so that nothing owed
-    is lost. ``path`` may be a folder that machines share, or one at each machine: ranks send each other what
-    is missing, as checked bytes, never a pickle. ``keep`` is the number of complete checkpoints that stay.
-    Checkpoints in the folder that `resume` did not continue are never deleted: the first `save` moves them
-    into a sub-folder, with a warning.
-
-    If a part was made with ``members``, nodes begin and end at different times. Each then saves and resumes
-    by itself, in ``path``/node-NUMBER, and all go on from the most advanced model among them.
     """
 
     def __init__(self, path: str | os.PathLike[str], *, keep: int = 2, **parts: Any) -> None:
@@ -60,13 +73,13 @@ class Checkpoints:
                     f"torch.Generator, under another name than {_RANDOM!r}, got {type(part).__name__}"
                 )
         if not parts:
-            raise ValueError("Checkpoints: expected what to save, as in model=model, optimizer=optimizer")
+            raise ValueError("Checkpoints: expected objects to save, as in model=model, optimizer=optimizer")
         self._parts = {**parts, _RANDOM: _Random()}
         # The part whose nodes come and go, if there is one.
         self._elastic: Any = next((part for part in parts.values() if getattr(part, "members", None)), None)
         self._path = Path(path).expanduser()
         own = "" if self._elastic is None else f"node-{self._elastic.members.node:04d}"
-        self._folder = Folder(self._path / own)
+        self._folder = self._path / own
         self._own: set[int] | None = None  # steps that were continued or written here; None before the first
         self._continued: set[int] = set()
         self._keep = keep
@@ -75,9 +88,16 @@ class Checkpoints:
         self._last: int | None = None  # the step that this rank saved last, without an error
 
     def save(self, step: int) -> None:
-        """Saves all parts as they are after ``step`` steps. All ranks call it, between two steps.
+        """Saves all parts. All ranks call it, between two steps.
 
-        A rank that cannot write, for example to a full disk, warns and goes on; the checkpoint before stays.
+        A rank that cannot write, for example to a full disk, warns and continues; the last checkpoint stays.
+
+        Args:
+            step: The number of steps done.
+
+        Raises:
+            ValueError: Ranks save different steps or parts, or a state holds a value that cannot be stored.
+            DanceError: Checkpoints of another run cannot be moved aside.
         """
         rank, world = self._rank_and_world()
         states = {name: _state_of(part) for name, part in self._parts.items()}
@@ -99,32 +119,43 @@ class Checkpoints:
         if self._own is None:
             self._own = self._claimed()
         outdated = self._own - {*self._complete, step}
-        self._folder.remove(outdated)
+        for each in outdated:
+            _STORE.remove(_STORE.folder(self._folder, each))
         self._own = (self._own - outdated) | {step}
         before = [each["files"] for each in given[:rank] if each["at"] == own["at"]]
-        mine = {k: v for k, v in packed.items() if all(each[k] != files[k] for each in before)}
+        mine = [name for name in files if all(each[name] != files[name] for each in before)]
+        part = {"run": self._run, "step": step, "rank": rank, "world": world}
+        text = json.dumps({**part, "files": files, "sharded": sharded}, sort_keys=True)
         try:
-            part = Part(run=self._run, step=step, rank=rank, world=world, files=files, sharded=sharded)
-            self._folder.write(part, mine)
+            _STORE.write(
+                _STORE.folder(self._folder, step),
+                rank,
+                {_file_name(name, files[name]): packed[name] for name in mine},
+                json.dumps({"check": digest_of(text.encode()), "part": text}),
+            )
             self._last = step
         except DanceError as error:
             kept = (
                 f"the checkpoint after step {self._complete[-1]} stays" if self._complete else "none is kept"
             )
-            warnings.warn(f"Checkpoints: training goes on, but {error}; {kept}", stacklevel=2)
+            warnings.warn(f"Checkpoints: training continues, but {error}; {kept}", stacklevel=2)
 
     def _claimed(self) -> set[int]:
         """Moves checkpoints that this run does not continue aside; returns the steps of the others."""
-        others = sorted({*self._folder.steps()} - self._continued)
+        others = {k: path for k, path in _STORE.folders(self._folder).items() if k not in self._continued}
         self._exchange({})  # all ranks have looked before one changes the folder
         failure = None
         if others:
-            name = f"previous-{self._run}"
+            aside = self._folder / f"previous-{self._run}"
             try:
-                self._folder.set_aside(others, name)
+                with writing(aside):
+                    aside.mkdir(exist_ok=True)
+                    for path in others.values():
+                        with suppress(FileNotFoundError):  # another rank has moved it
+                            path.rename(aside / path.name)
                 warnings.warn(
                     f"Checkpoints: this run does not continue those of step {', '.join(map(str, others))}; "
-                    f"they are now in {self._folder.path / name}",
+                    f"they are now in {aside}",
                     stacklevel=3,
                 )
             except DanceError as error:
@@ -135,46 +166,47 @@ class Checkpoints:
         return set(self._continued)
 
     def resume(self) -> int:
-        """Loads the newest checkpoint that is whole, and returns its number of steps; 0 if there is none.
+        """Loads the newest intact checkpoint. All ranks call it.
 
-        All ranks call it. A damaged checkpoint is warned of, and the one before it taken; so is a part that
-        it lacks. Raises ValueError where a state does not fit, such as that of another model, or where parts
-        were saved under other names.
+        A damaged checkpoint is skipped with a warning. A part that it lacks keeps its state, with a warning.
+
+        Returns:
+            The number of steps done; 0 without a checkpoint.
+
+        Raises:
+            ValueError: A state does not fit, such as that of another model, or was saved under another name.
+            DanceError: The folder cannot be created.
         """
-        self._folder.make()
+        with writing(self._folder):
+            self._folder.mkdir(parents=True, exist_ok=True)
         self._own, self._continued = None, set()
-        folder, parts_here = self._folder, self._folder.parts()
-        if self._elastic is not None and not parts_here:  # nodes that began together have saved as ranks
-            folder, node = Folder(self._path), self._elastic.members.node
-            parts_here = [replace(part, rank=0, world=1) for part in folder.parts() if part.rank == node]
-        own = [vars(part) for part in parts_here]
-        found: dict[tuple[int, str], dict[int, Part]] = {}
-        for each in self._exchange({"parts": own}):
-            for fields in each["parts"]:
-                part = Part(**fields)
-                found.setdefault((part.step, part.run), {})[part.rank] = part
+        folder, own = self._folder, _parts_in(self._folder)
+        if self._elastic is not None and not own:  # nodes that began together have saved as ranks
+            folder, node = self._path, self._elastic.members.node
+            own = [{**part, "rank": 0, "world": 1} for part in _parts_in(folder) if part["rank"] == node]
+        found = all_parts(own, self._exchange)
         run = self._exchange({"run": os.urandom(8).hex()})[0]["run"]
-        whole = [key for key, parts in found.items() if len(parts) == next(iter(parts.values())).world]
+        whole = [key for key, parts in found.items() if len(parts) == next(iter(parts.values()))["world"]]
         rest = sorted(found.keys() - whole, key=lambda key: (len(found[key]), key))
-        for key in (*sorted(whole, reverse=True), *reversed(rest)):
-            if self._load(folder, [found[key][rank] for rank in sorted(found[key])]):
+        for key in (*whole, *reversed(rest)):
+            if self._load(folder, [*found[key].values()]):
                 self._run, self._last = run, None
                 self._complete = sorted({step for step, _ in whole if step <= key[0]})[-self._keep :]
                 # A checkpoint with parts that were not loaded holds more than the next ones will.
-                if all(part.files.keys() <= self._parts.keys() for part in found[key].values()):
-                    self._continued = {step for step in self._folder.steps() if step <= key[0]}
-                    self._continued |= self._folder.unfinished()
+                if all(part["files"].keys() <= self._parts.keys() for part in found[key].values()):
+                    steps = _STORE.folders(self._folder).items()
+                    self._continued = {k for k, path in steps if k <= key[0] or not _STORE.ranks(path)}
                 else:
                     self._complete = []
                 return key[0]
         self._run, self._last, self._complete = run, None, []
         return 0
 
-    def _load(self, folder: Folder, parts: Sequence[Part]) -> bool:
+    def _load(self, folder: Path, parts: Sequence[Part]) -> bool:
         """Loads the checkpoint of ``parts``, in order of rank; False if some of it is nowhere to be found."""
         rank, world = self._rank_and_world()
-        step, former = parts[0].step, parts[0].world
-        ranks = [part.rank for part in parts]
+        step, former = parts[0]["step"], parts[0]["world"]
+        ranks = [part["rank"] for part in parts]
         own = rank % len(parts)
         wanted: dict[str, list[tuple[str, str]]] = {}  # by part: the files of one rank or of all, own first
         lacking = self._lacking(parts[own])
@@ -182,25 +214,25 @@ class Checkpoints:
         for name, part in self._parts.items():
             if name in lacking:
                 continue
-            all_of_them = not same and (isinstance(part, HasRankState) or parts[own].sharded)
+            all_of_them = not same and (isinstance(part, HasRankState) or parts[own].get("sharded"))
             order = [own, *(k for k in range(len(parts)) if k != own)] if all_of_them else [own]
-            wanted[name] = [(name, parts[k].files[name]) for k in order]
+            wanted[name] = [(name, parts[k]["files"][name]) for k in order]
         needed = dict.fromkeys(file for files in wanted.values() for file in files)
         data = self._fetch(folder, step, list(needed))
         if data is None:
             if rank == 0:
-                warnings.warn(f"Checkpoints: that after step {step} is damaged; trying another", stacklevel=3)
+                warnings.warn(f"Checkpoints: step {step} is damaged; trying another", stacklevel=3)
             return False
         if len(parts) < former and rank == 0:
             lost = ", ".join(str(each) for each in range(former) if each not in ranks)
             warnings.warn(
-                f"Checkpoints: what rank {lost} saved after step {step} is at no machine here; going on "
-                "without what it had yet to send. A folder that machines share keeps it",
+                f"Checkpoints: what rank {lost} saved after step {step} is on no machine here; resuming "
+                "without its residuals. A shared folder would keep them",
                 stacklevel=3,
             )
         if lacking and rank == 0:
             warnings.warn(
-                f"Checkpoints: that after step {step} has no {', '.join(lacking)}, which begins anew",
+                f"Checkpoints: step {step} has no {', '.join(lacking)}, which is not restored",
                 stacklevel=3,
             )
         # The elastic part comes last: it may replace the model with that of another node.
@@ -209,7 +241,7 @@ class Checkpoints:
             target = self._parts[name]
             if isinstance(target, (_Random, torch.Generator)):
                 # A new rank must not repeat the numbers of another one, unless all draw the same.
-                if rank < former or len({part.files[name] for part in parts}) == 1:
+                if rank < former or len({part["files"][name] for part in parts}) == 1:
                     _load_random(target, states[0])
             elif target is self._elastic:
                 target.rejoin(states[0])
@@ -229,10 +261,10 @@ class Checkpoints:
 
     def _lacking(self, saved: Part) -> list[str]:
         """Returns the parts that a checkpoint lacks. Raises ValueError if it has others in their place."""
-        lacking = [name for name in self._parts if name not in saved.files]
-        if lacking and (others := [name for name in saved.files if name not in self._parts]):
+        lacking = [name for name in self._parts if name not in saved["files"]]
+        if lacking and (others := [name for name in saved["files"] if name not in self._parts]):
             raise ValueError(
-                f"Checkpoints: that after step {saved.step} has no {', '.join(lacking)}, but "
+                f"Checkpoints: step {saved['step']} has no {', '.join(lacking)}, but "
                 f"{', '.join(others)}; pass the parts under the names that they were saved with"
             )
         return lacking
@@ -248,15 +280,15 @@ class Checkpoints:
         return everyones(own, gather_over(None, group_and_state(None)[1].device)) or [dict(own)] * world
 
     def _fetch(
-        self, folder: Folder, step: int, files: Sequence[tuple[str, str]]
+        self, folder: Path, step: int, files: Sequence[tuple[str, str]]
     ) -> dict[tuple[str, str], bytearray] | None:
         """Returns ``files``, some from other ranks; None, at all ranks, if one of them is nowhere."""
-        data = {file: folder.read(step, *file) for file in files}
+        data = {file: _read(folder, step, *file) for file in files}
         lacking = self._exchange({"files": [file for file, found in data.items() if found is None]})
         asked = sorted({(name, digest) for each in lacking for name, digest in each["files"]})
         if not asked:
             return {file: found for file, found in data.items() if found is not None}
-        here = {file: data.get(file) or folder.read(step, *file) for file in asked}
+        here = {file: data.get(file) or _read(folder, step, *file) for file in asked}
         sizes = self._exchange({"sizes": [len(here[file] or b"") for file in asked]})
         sources = [
             next((k for k, each in enumerate(sizes) if each["sizes"][i]), None) for i in range(len(asked))
@@ -279,10 +311,36 @@ class Checkpoints:
     def _place(self) -> str:
         """Returns what ranks have in common that write to the same folder of one machine."""
         try:
-            about = self._folder.path.stat()
+            about = self._folder.stat()
         except OSError:
             return f"{socket.gethostname()} {os.getpid()}"
         return f"{socket.gethostname()} {about.st_dev} {about.st_ino}"
+
+
+def _parts_in(root: Path) -> list[Part]:
+    """Returns the manifests below ``root`` that pass their checks."""
+    found = []
+    for folder in _STORE.folders(root).values():
+        for rank in sorted(_STORE.ranks(folder)):
+            with suppress(OSError, ValueError, KeyError, TypeError, AttributeError):
+                head = json.loads(_STORE.manifest(folder, rank).read_bytes())
+                if digest_of(head["part"].encode()) == head["check"]:
+                    found.append(json.loads(head["part"]))
+    return found
+
+
+def _file_name(name: str, digest: str) -> str:
+    if not re.fullmatch("[0-9a-f]{64}", digest):  # it may come from a peer, and becomes a path
+        raise ValueError(f"Checkpoints: expected a SHA-256 digest, got {digest!r}")
+    return f"{name}-{digest[:16]}.safetensors"
+
+
+def _read(root: Path, step: int, name: str, digest: str) -> bytearray | None:
+    """Returns a state as it was written; None if it is missing or damaged."""
+    with suppress(OSError, ValueError):
+        if data := read_verified(_STORE.folder(root, step) / _file_name(name, digest), digest):
+            return bytearray(data)
+    return None
 
 
 class _Random:

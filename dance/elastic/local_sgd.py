@@ -10,12 +10,23 @@ from dance.local_sgd import LocalSGD
 
 
 class ElasticLocalSGD(LocalSGD):
-    """``LocalSGD(parameters, members=members, ...)``: goes on while nodes are lost and return.
+    """``LocalSGD(parameters, members=members, ...)`` with limits on waiting for lost nodes.
 
     Args:
-        least: The number of nodes below which the others wait for more.
-        wait_s: How long they wait for a new group; then PeerError is raised.
-        options: Those of `LocalSGD`, but for ``group`` and ``low_memory``.
+        parameters: The model, or its parameters.
+        members: The nodes of the run.
+        every: The number of steps between two averages, or "auto".
+        min_nodes: The number of nodes below which the others wait for more.
+        wait_s: The seconds that they wait for a new group; then `step` raises PeerError.
+        least: The earlier name of ``min_nodes``.
+        **options: Those of `LocalSGD`, except ``group`` and ``low_memory``.
+
+    Raises:
+        ValueError: An option is invalid, or differs from that of the other nodes.
+
+    Example::
+
+        local = ElasticLocalSGD(model, Members.from_env(), every=20, min_nodes=2)
     """
 
     def __init__(
@@ -24,9 +35,10 @@ class ElasticLocalSGD(LocalSGD):
         members: Members,
         *,
         every: int | Literal["auto"],
-        least: int = 1,
+        min_nodes: int | None = None,
         wait_s: float = 600.0,
+        least: int = 1,
         **options: Any,
     ) -> None:
-        self._least, self._wait_s = least, wait_s
+        self._least, self._wait_s = least if min_nodes is None else min_nodes, wait_s
         super().__init__(parameters, every=every, members=members, **options)

@@ -182,7 +182,7 @@ def test_disks_that_are_not_shared(runs: tuple[list[Any], list[Any]]) -> None:
         assert step == 3
         same(again["weights"], told["disk"]["weights"])
         assert any("step 4 is damaged" in each for each in said) == (rank == 0)
-        assert any("what rank 0 saved after step 3 is at no machine" in each for each in said) == (rank == 0)
+        assert any("what rank 0 saved after step 3 is on no machine" in each for each in said) == (rank == 0)
 
 
 # ---------------------------------------------------------------------------------------- without other ranks
@@ -318,7 +318,7 @@ def test_bytes_that_are_no_state_are_refused() -> None:
 @pytest.mark.parametrize(
     ("make", "says"),
     [
-        (partial(Checkpoints, "x"), "what to save"),
+        (partial(Checkpoints, "x"), "objects to save"),
         (partial(Checkpoints, "x", model=3), "expected model to be an object with state_dict"),
         (partial(Checkpoints, "x", keep=0, model=nn.Linear(1, 1)), "keep at least 1, got 0"),
         (partial(pack, {"a": [object()]}), r"state\['a'\]\[0\] is a object"),

@@ -1,33 +1,28 @@
-"""Checkpoints: a safetensors file and a JSON file per node and round, written atomically, checked when read.
+"""The checkpoints of a GAN run, in their layout of `dance.base.store`. Nothing is pickled.
 
-    FOLDER/round-00000040/node-003.safetensors     the node's tensors
-    FOLDER/round-00000040/node-003.json            length and SHA-256 of that file, and the node's other state
-
-The JSON file is written last: a node's part of a round exists when its JSON file does. Never pickle.
+FOLDER/round-00000040/node-003.safetensors     the node's tensors
+FOLDER/round-00000040/node-003.json            length and SHA-256 of that file, and the node's other state
 """
 
 from __future__ import annotations
 
-import hashlib
 import json
-import os
-import re
 import struct
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import write_atomic, writing
+from dance.base.store import CheckpointStore, digest_of, read_verified
 from dance.errors import DanceError
 
 if TYPE_CHECKING:
     import torch
 
 _FORMAT = 1
-_ROUND = re.compile(r"round-(\d{8,})")
-_NODE = re.compile(r"node-(\d{3,})\.json")
+STORE = CheckpointStore("round", "node", 3)
+nodes_of = STORE.ranks
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -52,59 +47,53 @@ def save(
     common: int | None = None,
     together: bool = False,
 ) -> Path:
-    """Writes a node's state after `round` rounds below `folder`; returns the folder of that round.
+    """Writes a node's state after `round` rounds below `folder`, and returns the folder of that round.
 
-    A reader sees the old files or the new ones, whenever the process or the machine stops. This node's files
-    of later rounds, and of those before the `keep` newest complete ones, are removed. A round is complete if
-    it has the parts of all nodes that write to `folder`: machines may have disks of their own. common: the
-    newest round that all nodes have saved, which is always kept. together: one process writes the parts of
-    all nodes, so a round that lacks some was broken off. meta: JSON values, finite numbers only.
+    Removes this node's files of later rounds, and rounds before the `keep` newest complete ones. A round is
+    complete if it has the parts of all nodes that write to `folder`: machines may have their own disks.
+    common: the newest round that all nodes have saved, which is always kept. together: one process writes all
+    parts, so a round that lacks some was interrupted. meta: JSON values, finite numbers only.
     """
     from safetensors.torch import save as to_bytes
 
     if keep < 1:
         raise ValueError(f"checkpoint: expected to keep at least 1 round, got {keep}")
-    target = folder / f"round-{round:08d}"
+    target = STORE.folder(folder, round)
     # A copy each: safetensors refuses tensors that share memory, which views of one flat vector do.
     payload = to_bytes({name: t.detach().cpu().clone().contiguous() for name, t in tensors.items()})
     head = {"format": _FORMAT, "node": node_id, "round": round, "num_nodes": num_nodes, "meta": dict(meta)}
     head |= {"together": True} if together else {}
-    head |= {"num_bytes": len(payload), "sha256": hashlib.sha256(payload).hexdigest()}
+    head |= {"num_bytes": len(payload), "sha256": digest_of(payload)}
     try:
         text = json.dumps(head, sort_keys=True, allow_nan=False)
     except (TypeError, ValueError) as error:
         raise ValueError(f"checkpoint: meta must be finite JSON values ({error})") from error
-    head["check"] = hashlib.sha256(text.encode()).hexdigest()
-    with writing(target):
-        target.mkdir(parents=True, exist_ok=True)
-    write_atomic(target / f"node-{node_id:03d}.safetensors", payload)
-    write_atomic(target / f"node-{node_id:03d}.json", json.dumps(head, sort_keys=True, indent=1).encode())
+    text = json.dumps({**head, "check": digest_of(text.encode())}, sort_keys=True, indent=1)
+    STORE.write(target, node_id, {_tensor_file(target, node_id).name: payload}, text)
     _prune(folder, node_id, round, keep, round if common is None else common)
     return target
 
 
 def load(path: Path, node_id: int) -> Checkpoint:
-    """Reads the state of `node_id` from the round folder `path` (see `latest`).
-
-    Raises DanceError that names the file and the remedy where a file is missing, truncated or changed.
-    """
+    """Reads a node's state from the folder of a round. Raises DanceError that names a missing or bad file."""
     from safetensors import SafetensorError
     from safetensors.torch import load as from_bytes
 
-    head = _read_head(path / f"node-{node_id:03d}.json", node_id)
-    file = path / f"node-{node_id:03d}.safetensors"
-    payload = _read(file)
-    if len(payload) != head["num_bytes"]:
-        raise _corrupt(file, f"has {len(payload)} bytes instead of {head['num_bytes']}")
-    if hashlib.sha256(payload).hexdigest() != head["sha256"]:
-        raise _corrupt(file, "does not have the bytes that were written")
+    file = _tensor_file(path, node_id)
     try:
-        tensors: dict[str, torch.Tensor] = from_bytes(payload)
+        head = _read_head(STORE.manifest(path, node_id), node_id)
+        if (payload := read_verified(file, head["sha256"])) is None:
+            raise _corrupt(file, f"does not have the {head['num_bytes']} bytes that were written")
+        tensors = from_bytes(payload)
+    except FileNotFoundError as error:
+        remedy = "resume from another round's folder beside it, or start without --resume"
+        raise DanceError(f"checkpoint {error.filename} is missing; {remedy}") from error
+    except OSError as error:
+        name = error.filename or path
+        raise DanceError(f"checkpoint {name} cannot be read: {error.strerror}; check the disk") from error
     except (SafetensorError, ValueError, KeyError, struct.error) as error:
         raise _corrupt(file, f"is no safetensors file ({error})") from error
-    return Checkpoint(
-        tensors=tensors, meta=dict(head["meta"]), round=int(head["round"]), num_nodes=int(head["num_nodes"])
-    )
+    return Checkpoint(tensors=tensors, meta=head["meta"], round=head["round"], num_nodes=head["num_nodes"])
 
 
 def rounds(path: Path, node_id: int | None = None) -> list[Path]:
@@ -115,12 +104,12 @@ def rounds(path: Path, node_id: int | None = None) -> list[Path]:
     process writes them `together`.
     """
     for folder in (path / "checkpoints", path):
-        found = [path] if _ROUND.fullmatch(path.name) else _rounds(folder)
+        found = [*STORE.folders(folder).values()] if STORE.step_of(path) is None else [path]
         if whole := [each for each in found if _is_complete(each, node_id)]:
             return whole
         here = set().union(*map(nodes_of, found))
         if here and node_id is None:
-            return [each for each in found if nodes_of(each) == here and not _is_together(each)]
+            return [each for each in found if nodes_of(each) == here and not _head(each).get("together")]
     return []
 
 
@@ -141,24 +130,44 @@ def find(path: Path, node_id: int | None = None) -> Path:
     return found
 
 
+def newest_readable(
+    path: Path, node_id: int | None = None, tell: Callable[[str], None] = lambda _: None
+) -> Path:
+    """Returns the newest of `rounds` whose parts (that of `node_id`, if given) pass their checks.
+
+    tell: called with a line for each damaged round. Raises DanceError if no round is left.
+    """
+    for found in reversed(complete := rounds(path, node_id) or [find(path, node_id)]):
+        try:
+            for node in nodes_of(found) if node_id is None else [node_id]:
+                load(found, node)
+            break
+        except DanceError as error:
+            if found == complete[0]:
+                raise
+            tell(f"{str(error).partition(';')[0]}; resuming from the round before it")
+    return found
+
+
 def round_of(path: Path) -> int:
     """Returns the number of a round from its folder."""
-    match = _ROUND.fullmatch(path.name)
-    if match is None:
-        raise ValueError(
-            f"{path} is not the folder of a checkpoint's round; expected a name like round-00000040"
-        )
-    return int(match[1])
+    if (number := STORE.step_of(path)) is None:
+        raise ValueError(f"{path} is not the folder of a checkpoint; expected a name like round-00000040")
+    return number
+
+
+def _tensor_file(path: Path, node_id: int) -> Path:
+    return STORE.manifest(path, node_id).with_suffix(".safetensors")
 
 
 def _read_head(file: Path, node_id: int) -> dict[str, Any]:
     try:
-        head = json.loads(_read(file))
+        head: dict[str, Any] = json.loads(file.read_bytes())
         check = head.pop("check")
         text = json.dumps(head, sort_keys=True, allow_nan=False)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise _corrupt(file, "is no complete JSON file") from error
-    if hashlib.sha256(text.encode()).hexdigest() != check:
+    if digest_of(text.encode()) != check:
         raise _corrupt(file, "does not have the content that was written")
     if head["format"] != _FORMAT:
         raise DanceError(
@@ -167,22 +176,7 @@ def _read_head(file: Path, node_id: int) -> dict[str, Any]:
         )
     if head["node"] != node_id:
         raise _corrupt(file, f"belongs to node {head['node']}, not {node_id}")
-    result: dict[str, Any] = head
-    return result
-
-
-def _read(file: Path) -> bytes:
-    try:
-        return file.read_bytes()
-    except FileNotFoundError as error:
-        raise DanceError(
-            f"checkpoint {file} is missing; resume from another round's folder beside it, "
-            "or start without --resume"
-        ) from error
-    except OSError as error:
-        raise DanceError(
-            f"checkpoint {file} cannot be read: {error.strerror or error}; check the disk"
-        ) from error
+    return head
 
 
 def _corrupt(file: Path, what: str) -> DanceError:
@@ -192,60 +186,28 @@ def _corrupt(file: Path, what: str) -> DanceError:
     )
 
 
-def _rounds(folder: Path) -> list[Path]:
-    if not folder.is_dir():
-        return []
-    found = [path for path in folder.iterdir() if _ROUND.fullmatch(path.name) and path.is_dir()]
-    return sorted(found, key=round_of)
-
-
 def _is_complete(path: Path, node_id: int | None) -> bool:
-    """Returns whether all nodes' parts are there; any readable one has their number."""
-    if node_id is not None:
-        return node_id in nodes_of(path)
-    try:
-        heads = sorted(name for name in os.listdir(path) if _NODE.fullmatch(name))
-    except OSError:
-        return False
-    for name in heads:
-        with suppress(OSError, ValueError, KeyError, TypeError):
-            return len(heads) >= int(json.loads((path / name).read_bytes())["num_nodes"])
-    # All unreadable: `load` says which file is corrupt, instead of a silent start from an older round.
-    return bool(heads)
+    # Without a readable manifest it counts, so that `load` names the corrupt file.
+    nodes = nodes_of(path)
+    return len(nodes) >= _head(path).get("num_nodes", 1) if node_id is None else node_id in nodes
 
 
-def _is_together(path: Path) -> bool:
-    """Returns whether one process has written a round; False where no part can be read."""
-    for node_id in nodes_of(path):
-        with suppress(DanceError):
-            return bool(_read_head(path / f"node-{node_id:03d}.json", node_id).get("together"))
-    return False
+def _head(path: Path) -> dict[str, Any]:
+    """Returns the first readable manifest of a round; empty if there is none."""
+    for node_id in sorted(nodes_of(path)):
+        with suppress(DanceError, OSError):
+            return _read_head(STORE.manifest(path, node_id), node_id)
+    return {}
 
 
 def _prune(folder: Path, node_id: int, newest: int, keep: int, common: int) -> None:
-    parts = {path: nodes_of(path) for path in _rounds(folder) if round_of(path) <= newest}
+    found = STORE.folders(folder)
+    parts = {number: nodes_of(path) for number, path in found.items() if number <= newest}
     here = set().union(*parts.values())
-    whole = [round_of(path) for path, nodes in parts.items() if nodes == here]
+    whole = [number for number, nodes in parts.items() if nodes == here]
     oldest = min(whole[-keep] if len(whole) >= keep else 0, common)
-    ending = r"\.(json|safetensors)(\.\d+\.tmp)?"
-    own, anyones = re.compile(rf"\.?node-{node_id:03d}{ending}"), re.compile(rf"\.?node-\d+{ending}")
-    for path in _rounds(folder):
-        number = round_of(path)
-        # Neither too old, nor of a later round, nor half of what a killed process was about to write.
-        kept = oldest <= number <= newest and node_id in parts[path]
-        # Who saved before the newest round was complete has left its part of the oldest.
-        files = anyones if number < oldest else own
-        with suppress(OSError):
-            # The JSON file first: what is left of a half-removed part does not count.
-            for name in sorted(filter(files.fullmatch, os.listdir(path))):
-                if not kept or name.endswith(".tmp"):
-                    (path / name).unlink(missing_ok=True)
-            if not kept:
-                path.rmdir()  # an error where it is not empty: other nodes remove their own parts
-
-
-def nodes_of(path: Path) -> set[int]:
-    """Returns the nodes whose parts are in a round's folder."""
-    with suppress(OSError):
-        return {int(match[1]) for match in map(_NODE.fullmatch, os.listdir(path)) if match}
-    return set()
+    for number, path in found.items():
+        if number < oldest:  # also the parts of nodes that saved before the newest round was complete
+            STORE.remove(path)
+        else:
+            STORE.remove(path, node_id, only_temporary=node_id in parts.get(number, ()))

@@ -46,7 +46,7 @@ from dance.gan.output.trained import PROGRAM, export, load_generator
 from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.resolving import Resolution, resolve
-from dance.gan.runner.resuming import Start, last_common, sound
+from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop, stopping
 from dance.gan.runner.training import Training, in_words, introduce
@@ -183,17 +183,14 @@ def _train(
                 exchange = SimulatedExchange(
                     count, parse_links(config.links, count), None if computing is None else computing.seconds
                 )
-                start = None if config.resume is None else Start(_newest(config.resume))
+                start = (
+                    None if config.resume is None else Start(checkpoint.newest_readable(Path(config.resume)))
+                )
                 with stopping() as stop:
                     return _run(config, exchange, found, stop, start, name, on_evaluation)
             files = [shared(found)]
             del found, given  # the processes map the file
             return _in_processes(config, files, name, on_evaluation)
-
-
-def _newest(folder: str) -> Path:
-    """Returns the newest round of a run whose parts can all be read."""
-    return sound(checkpoint.rounds(Path(folder)))[-1]
 
 
 def _checked(config: RunConfig, data: RunData) -> RunConfig:
@@ -217,7 +214,7 @@ def _in_processes(
             )
     done = 0
     if config.resume is not None:  # so that a damaged checkpoint is reported once, not by every process
-        done = checkpoint.round_of(_newest(config.resume))
+        done = checkpoint.round_of(checkpoint.newest_readable(Path(config.resume)))
     follow: Callable[[], None] = lambda: None  # noqa: E731
     if on_evaluation is not None:
         follow = Follower(config.folder / "metrics.jsonl", on_evaluation, done)
@@ -376,7 +373,7 @@ def _start(config: RunConfig, node: int, auto: bool, everyone: Gather) -> Start 
         if not auto or isinstance(error, PeerError):
             raise
         if node == 0:
-            say(f"{str(error).partition(';')[0]}; beginning anew")
+            say(f"{str(error).partition(';')[0]}; starting a new run")
         return None
 
 

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import dataclasses
 import json
-import math
 import os
-from collections.abc import Collection, Sequence
+from collections.abc import Collection
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +13,9 @@ from typing import Any
 
 import torch
 
+from dance.base.store import all_parts
 from dance.data.sources import names
-from dance.distributed.same import Gather
+from dance.distributed.same import Gather, everyones
 from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
 from dance.gan.config.named_settings import flat
@@ -49,39 +49,13 @@ def begun(config: RunConfig) -> RunConfig:
     node = _own_node(config)
     folder = dataclasses.replace(config, resume=None).folder
     try:
-        found = sound(checkpoint.rounds(folder, node), [] if node is None else [node])
+        found = checkpoint.latest(folder, node) and checkpoint.newest_readable(folder, node)
     except DanceError as error:
-        say(f"{str(error).partition(';')[0]}; beginning anew")
-        found = []
-    if found and config.resume != AUTO:
-        saved = checkpoint.load(found[-1], node or 0).meta
-        found = found if saved.get("job") == job else []
+        say(f"{str(error).partition(';')[0]}; starting a new run")
+        found = None
+    if found and config.resume != AUTO and checkpoint.load(found, node or 0).meta.get("job") != job:
+        found = None
     return dataclasses.replace(config, resume=str(folder) if found else None)
-
-
-def sound(rounds: list[Path], nodes: Collection[int] = (), *, tells: bool = False) -> list[Path]:
-    """Returns the rounds up to the newest whose parts can be read; `tells` says which one cannot.
-
-    nodes: whose parts are meant; none given: of all that are there.
-    """
-    found = list(rounds)
-    while found and (error := _fault(found[-1], nodes)) is not None:
-        if len(found) == 1:  # there is none before it
-            raise error
-        if tells:
-            say(f"{str(error).partition(';')[0]}; going on from the round before it")
-        found.pop()
-    return found
-
-
-def _fault(path: Path, nodes: Collection[int]) -> DanceError | None:
-    """Returns the error of a round's first part that cannot be read."""
-    try:
-        for node in nodes or checkpoint.nodes_of(path):
-            checkpoint.load(path, node)
-    except DanceError as error:
-        return error
-    return None
 
 
 def _own_node(config: RunConfig) -> int | None:
@@ -100,8 +74,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     """
     folder = Path(config.resume or "")
     node = _own_node(config)
-    checkpoint.find(folder, node)  # raises an error with the remedy if there is none
-    newest = sound(checkpoint.rounds(folder, node), [] if node is None else [node], tells=True)[-1]
+    newest = checkpoint.newest_readable(folder, node, say)
     home = folder.parent if folder == newest else folder
     home = home.parent if home.name == "checkpoints" else home
     file = home / "config.json"
@@ -156,33 +129,40 @@ class Start:
 def last_common(
     folder: Path, node: int, gather: Gather, d_nodes: Collection[int] = (), *, own_models: bool = False
 ) -> Start:
-    """Returns the newest round at `folder` that all nodes have saved, each at least on its own machine.
+    """Returns the newest round at `folder` that all nodes can read, each on its own machine.
 
-    gather: returns the int64 vectors of all nodes, a row each. d_nodes: those that may begin with the model
-    of a peer, if they have no checkpoint, or there is no round that all have kept. own_models: they
-    catch up from earlier checkpoints of their own instead. Raises DanceError, at all nodes, without a common
-    round.
+    gather: returns the int64 vectors of all nodes, a row each. d_nodes: those that may copy a peer's model if
+    they have no checkpoint, or if no round is common to all. own_models: they catch up from their own earlier
+    checkpoints instead. Raises DanceError, at all nodes, without a common round.
     """
-    try:
-        own = sound(checkpoint.rounds(folder, node), [node])
-    except DanceError as error:
-        say(str(error).partition(";")[0])
-        own = []
-    new = {each for each, number in enumerate(_newest(own, gather)) if number == 0}
-    number, found = _common(own, gather, d_nodes, d_nodes if own_models else new)
-    if number == 0:
-        number, found = _common(own, gather, d_nodes, d_nodes)
-    if number == 0:
-        without = ", ".join(str(other) for other, saved in enumerate(found) if saved == 0)
+    paths, own = {checkpoint.round_of(path): path for path in checkpoint.rounds(folder, node)}, []
+    for number, path in paths.items():
+        try:
+            run = checkpoint.load(path, node).meta.get("session", "")
+        except DanceError as error:
+            say(str(error).partition(";")[0])
+            continue
+        own.append({"step": number, "rank": node, "run": run})
+    nodes = {*range(len(gather(torch.tensor([node]))))}
+    found = all_parts(own, lambda values: everyones(values, gather) or [values])
+    holders: dict[int, set[int]] = {}
+    for (number, _), parts in found.items():
+        holders.setdefault(number, set()).update(parts)
+    optional = {*d_nodes} if own_models else {*d_nodes}.difference(*holders.values())
+    common = [
+        number
+        for needed in (nodes - optional, nodes - {*d_nodes})
+        for number, there in holders.items()
+        if needed <= there and there & {*(d_nodes or nodes)}
+    ]
+    if not common:
+        without = ", ".join(map(str, sorted(nodes.difference(max(holders.values(), key=len, default=())))))
         raise DanceError(
-            f"resume: node {without} of {len(found)} has no checkpoint in {folder} of a round that all "
+            f"resume: node {without} of {len(nodes)} has no checkpoint in {folder} of a round that all "
             "others have; copy it there, or start without --resume"
         )
-    joined = frozenset(each for each, saved in enumerate(found) if saved != number)
-    own = [path for path in own if checkpoint.round_of(path) <= number]
-    session = 0 if node in joined else int(checkpoint.load(own[-1], node).meta.get("session", "0"), 16)
-    sessions = gather(torch.tensor([session]))[:, 0].tolist()
-    if len({each for other, each in enumerate(sessions) if other not in joined}) > 1:
+    number, joined = common[0], frozenset(nodes - holders[common[0]])
+    if sum(step == number for step, _ in found) > 1:
         raise DanceError(
             f"resume: the nodes' checkpoints of round {number} in {folder} are not of one run; "
             "start without --resume"
@@ -190,7 +170,7 @@ def last_common(
     if node in joined:
         remedy = "catches up" if own_models else "takes the model of another node"
         say(f"node {node} has no checkpoint of round {number}; it {remedy}")
-    return Start(folder / f"round-{number:08d}" if node in joined else own[-1], joined)
+    return Start(checkpoint.STORE.folder(folder, number) if node in joined else paths[number], joined)
 
 
 def own_state(config: RunConfig, node: int, digest: str) -> tuple[dict[str, torch.Tensor], Any] | None:
@@ -208,28 +188,3 @@ def own_state(config: RunConfig, node: int, digest: str) -> tuple[dict[str, torc
                 if same and saved.round <= config.rounds:
                     return saved.tensors, saved.meta["algorithm"]
     return None
-
-
-def _common(
-    own: Sequence[Path], gather: Gather, d_nodes: Collection[int], free: Collection[int]
-) -> tuple[int, list[int]]:
-    """Returns the newest round that all nodes have, or 0, and the newest of each up to there.
-
-    Of D-Nodes in `free` it may be missing, but not of all D-Nodes.
-    """
-    limit = math.inf
-    while True:
-        newest = _newest([path for path in own if checkpoint.round_of(path) <= limit], gather)
-        bound = {saved for node, saved in enumerate(newest) if node not in d_nodes or node not in free}
-        limit = min(bound or {max(newest)})
-        some = not d_nodes or any(newest[node] == limit for node in d_nodes)
-        agreed = max(newest) <= limit
-        if limit == 0 or (agreed and some):
-            return int(limit), newest
-        limit -= agreed
-
-
-def _newest(own: Sequence[Path], gather: Gather) -> list[int]:
-    """Returns the newest round of each node, 0 for none."""
-    newest = gather(torch.tensor([checkpoint.round_of(own[-1]) if own else 0]))[:, 0].tolist()
-    return [int(number) for number in newest]
