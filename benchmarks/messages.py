@@ -17,7 +17,7 @@ import dance
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig
 from dance.gan.algorithms.acgan.low_rank import LowRankAverage
-from dance.gan.algorithms.experts.features import CLASS_SIZE, SIZE
+from dance.gan.algorithms.experts.summary import CLASS_SIZE, SIZE
 from dance.gan.algorithms.standalone import Standalone
 from dance.gan.config import image_block
 from dance.gan.nodes.network import Network

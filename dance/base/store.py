@@ -72,7 +72,7 @@ class CheckpointStore:
                 folder.rmdir()  # fails while other files are left
 
 
-def digest_of(data: bytes | bytearray) -> str:
+def digest_of(data: bytes | bytearray | memoryview) -> str:
     return hashlib.sha256(data).hexdigest()
 
 

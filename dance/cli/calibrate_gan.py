@@ -23,7 +23,7 @@ from dance.bandwidth import Trace
 from dance.cli.calibrate import checked_links, print_links, trace_of
 from dance.codecs.speed import measure_speed
 from dance.data import load
-from dance.gan.algorithms.auto.recipes import KINDS, ROUNDS, Recipe, RecipeTable
+from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe, RecipeTable
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 
@@ -143,7 +143,7 @@ def mean_round_s(
 
 
 def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: int) -> dict[str, Load]:
-    from dance.gan.algorithms.auto.controller import recipe_codec
+    from dance.gan.algorithms.acgan.controller import recipe_codec
 
     image_numel = math.prod(shape)
     loads = {}

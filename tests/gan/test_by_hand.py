@@ -137,7 +137,7 @@ def test_training_goes_on_after_a_stop(house: Path, tmp_path: Path, monkeypatch:
 def test_a_summary_shows_the_means_of_kinds(house: Path, tmp_path: Path) -> None:
     text = by_hand.show(house / "Aachen.summary", tmp_path / "kinds.png")
     assert text.startswith("summary of Aachen: 480 images, 8 x 6 grey\n")
-    assert "  kinds     4, each the mean of so many images: 120, 120, 120, 120\n" in text
+    assert "  clusters  4, each the mean of so many images: 120, 120, 120, 120\n" in text
     with Image.open(tmp_path / "kinds.png") as picture:
         shown = np.unique(np.asarray(picture.convert("L")))
     # Means of 120 values from 0 to 19 are within 5 of their standard deviations, 2.7, of 9.5.
@@ -181,7 +181,7 @@ def test_a_node_trains_on_images_of_the_size_that_it_summed_up(
     assert any(line.startswith("b round 1/1") for line in said)
     assert load_generator(tmp_path / "b.run").image_shape == (1, 6, 6)
     text = by_hand.show(tmp_path / "b.generator")
-    assert "6 x 6 grey; it stands for 50.0% of all" in text
+    assert "6 x 6 grey; it represents 50.0% of all" in text
 
 
 # ---- files that are not as they should be ------------------------------------------------------------------
@@ -288,7 +288,7 @@ def test_files_in_the_wrong_place_are_named(house: Path, tmp_path: Path) -> None
         (lambda: by_hand.join([generator, again], out), "both the generator of Aachen.*another --out"),
         (
             lambda: by_hand.train(house / "plans/aachen.plan", node_2, out),
-            "not those that Aachen has summed up",
+            "not those that Aachen has summarised",
         ),
     ]
     for call, text in cases:

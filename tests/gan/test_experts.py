@@ -17,17 +17,20 @@ from dance import cli
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
-from dance.gan.algorithms.experts import Experts, experts
+from dance.gan.algorithms.experts import Experts, hub
 from dance.gan.algorithms.experts.experts import TOGETHER
-from dance.gan.algorithms.experts.features import CLASS_SIZE, SIZE, class_features, features
+from dance.gan.algorithms.experts.hub import distill
 from dance.gan.algorithms.experts.mixture import Mixture, even_column
+from dance.gan.algorithms.experts.node import spread_out, variance
 from dance.gan.algorithms.experts.plan import Plan, planned
 from dance.gan.algorithms.experts.rounding import rounded
-from dance.gan.algorithms.experts.spread import spread_out, variance
-from dance.gan.algorithms.experts.student import taught
 from dance.gan.algorithms.experts.summary import (
+    CLASS_SIZE,
     LEAST,
+    SIZE,
     Summary,
+    class_features,
+    features,
     image_weights,
     k_means,
     summarise,
@@ -180,7 +183,7 @@ def trained(config: RunConfig, images: list[Tensor], rounds: int = 6) -> Experts
 def test_without_a_plan_nodes_are_standalone_runs_bit_for_bit() -> None:
     images = noise_images([20, 30, 25])
     nodes = trained(replace(CONFIG, experts=ExpertsConfig(plan="none")), images)
-    assert nodes.shares == [20 / 75, 30 / 75, 25 / 75]
+    assert nodes.hub.shares == [20 / 75, 30 / 75, 25 / 75]
     assert not list(nodes.network.exchange.counts.kinds)
     as_trained = replace(CONFIG, d_nodes=1, codec="none", experts=ExpertsConfig(spread=1))
     alone = trained(as_trained, images[:1])
@@ -224,7 +227,7 @@ def test_bytes_are_those_of_its_messages() -> None:
         ("centre", "int8", 32 * (SIZE + CLASS_SIZE)),
         ("count", "none", 32),
         ("weight", "none", 32),
-        ("expert", "int4", len(nodes.first)),
+        ("expert", "int4", len(nodes.hub.first)),
     ):
         assert counts.of(kind=kind).sent_bytes == 3 * dance.codec(codec).packet_nbytes(numel)
     sent = [module.numel() for module in nodes.module().parameters()]
@@ -386,7 +389,7 @@ def test_a_stop_while_one_generator_is_made_keeps_all_and_begins_it_again(
 
     out = tmp_path / "stopped"
     with monkeypatch.context() as patch:
-        patch.setattr(experts, "taught", interrupted)
+        patch.setattr(hub, "distill", interrupted)
         assert run(replace(config, out=str(out)), progress=False).interrupted
     assert len([*load_generator(out).module.experts]) == 2
     again = run(RunConfig(resume=str(out), rounds=4), progress=False)
@@ -405,7 +408,7 @@ def test_one_ordinary_generator_draws_what_the_experts_draw(model: str) -> None:
     for net in nets:
         net.theta.mul_(2)  # fresh weights draw grey images
     mixture = Mixture([net.module for net in nets], [0.2, 0.3, 0.5], config.latent)
-    student = taught(mixture, replace(config, generator=own), (1, 8, 8))
+    student = distill(mixture, replace(config, generator=own), (1, 8, 8))
     module = FromNoise(student.module, config.latent, [0.2, 0.3, 0.5])
     noise = torch.randn(300, 3, generator=torch.Generator().manual_seed(0))
     error = (module(noise) - mixture(noise)).square().mean()

@@ -19,7 +19,7 @@ from short_training import CONVOLUTIONS, RUNS, found, states_of, trained
 from torch._subclasses import FakeTensorMode
 
 from dance.gan import RunConfig
-from dance.gan.config.device import node_device
+from dance.gan.config.process import node_device
 from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
 from dance.gan.nodes.augment import augmented

@@ -22,7 +22,7 @@ from dance.base.files import write_atomic
 from dance.base.launch import launch
 from dance.errors import DanceError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, RunConfig, run
-from dance.gan.algorithms.auto.recipes import Recipe, RecipeTable
+from dance.gan.algorithms.acgan.recipes import Recipe, RecipeTable
 from dance.gan.output import checkpoint
 from dance.gan.output.report import RunWriter
 from dance.gan.runner.engine import train

@@ -18,8 +18,8 @@ from dance.codecs.speed import Speed
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
 from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.algorithms.auto.controller import DWELL
-from dance.gan.algorithms.auto.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
+from dance.gan.algorithms.acgan.controller import DWELL
+from dance.gan.algorithms.acgan.recipes import ROUNDS, Recipe, RecipeTable, read_recipes
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 

@@ -95,8 +95,8 @@ def test_two_runs_with_one_seed_send_different_sums() -> None:
     for _ in range(2):
         nodes = moments_of(2, 300, 10.0)
         nodes.round(0)
-        assert nodes.fitted is not None
-        found.append(nodes.fitted.rests)
+        assert nodes.evaluated.fitted is not None
+        found.append(nodes.evaluated.fitted.rests)
     assert not torch.equal(*found)
 
 
@@ -104,7 +104,7 @@ def test_further_rounds_send_nothing() -> None:
     nodes = moments_of(2, 300, 10.0)
     nodes.round(0)
     sent = nodes.network.exchange.counts.state_dict()
-    nodes.fitted = None  # as at a node without the hub
+    nodes.evaluated.fitted = None  # as at a node without the hub
     nodes.round(1)
     assert nodes.network.exchange.counts.state_dict() == sent
 

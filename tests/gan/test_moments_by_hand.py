@@ -17,7 +17,8 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.algorithms.moments.account import Account, allow
-from dance.gan.by_hand import container, merge
+from dance.gan.by_hand import container
+from dance.gan.output import trained
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 NAMES = ("Aachen", "Berlin", "Coburg")
@@ -51,7 +52,7 @@ def house(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture
 def no_export(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(merge, "export", lambda *_: None)  # it takes a second
+    monkeypatch.setattr(trained, "export", lambda *_: None)  # it takes a second
 
 
 def test_joined_generators_draw_all_classes(house: Path, tmp_path: Path) -> None:

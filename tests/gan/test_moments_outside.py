@@ -22,7 +22,7 @@ from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw
 from dance.gan.algorithms.moments.stages import Terms
 from dance.gan.nodes.parts import NodeData
-from dance.gan.runner import training
+from dance.gan.output import folder as run_folder
 from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -85,7 +85,7 @@ def test_only_the_sums_depend_on_private_images(
 
     monkeypatch.setattr(SimulatedExchange, "deliver", recorded)
     monkeypatch.setattr(moments, "Node", node)
-    monkeypatch.setattr(training, "Evaluator", no_scores)
+    monkeypatch.setattr(run_folder, "Evaluator", no_scores)
     monkeypatch.setattr(os, "urandom", bytes)  # for the name of the run
     monkeypatch.setattr(time, "perf_counter", lambda: 0.0)
     found = []

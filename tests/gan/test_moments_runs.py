@@ -26,7 +26,7 @@ from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.algorithms.moments.account import Account, allow
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.output import report
-from dance.gan.runner import engine, training
+from dance.gan.runner import engine
 from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -221,7 +221,7 @@ def test_test_images_are_shown_only_where_they_are_marked_as_public(
     partition: str, public: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     evaluated_on: list[torch.Tensor] = []
-    monkeypatch.setattr(training, "Evaluator", lambda real, **_: evaluated_on.append(real.images))
+    monkeypatch.setattr(run_folder, "Evaluator", lambda real, **_: evaluated_on.append(real.images))
     config = replace(CONFIG, partition=partition, public_test=public)
     if partition == "iid":
         own, test = np.load("photos/node-1/a.npz"), np.load("photos/test/a.npz")

@@ -4,19 +4,19 @@ from __future__ import annotations
 
 import logging
 import math
+import pkgutil
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from importlib import import_module
 from typing import Any, Literal, Protocol
 
 from torch import Tensor, nn
 
 from dance.distributed.exchange import Exchange
 from dance.gan.config import RunConfig
-from dance.gan.config.device import node_device
-from dance.gan.nodes.network import Network
-from dance.gan.nodes.node import Batches, DNode, GNode, build_discriminator, prefixed, under
+from dance.gan.config.process import node_device
+from dance.gan.nodes.network import HUB, Network
+from dance.gan.nodes.node import Batches, DNode, GNode, build_discriminator, build_generator, prefixed, under
 from dance.gan.nodes.parts import NodeData
 
 # An evaluation during the run, a stop on request, or the end of all rounds.
@@ -33,6 +33,24 @@ class Stateful(Protocol):
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None: ...
 
     def admit(self, nodes: Collection[int]) -> None: ...
+
+
+class Evaluated(Protocol):
+    """The generator that node 0 evaluates and exports. raw: without moving average or distillation."""
+
+    @property
+    def has_raw(self) -> bool:
+        """Whether `raw` gives another generator."""
+
+    def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
+        """Returns images on the CPU, from the same noise in each call."""
+
+    def module(self, *, raw: bool = False) -> nn.Module:
+        """Returns a copy on the CPU that maps noise to images, as `TrainedGenerator` describes."""
+
+    def state_dict(self) -> dict[str, Tensor]: ...
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None: ...
 
 
 class Algorithm(ABC):
@@ -90,22 +108,16 @@ class Algorithm(ABC):
         return False
 
     @property
-    def has_raw(self) -> bool:
-        """Returns whether `raw` gives another generator than the one that is evaluated."""
-        return self.config.ema > 0
+    def evaluated(self) -> Evaluated:
+        """The generator of node 0."""
+        return self.generators[HUB]
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images of the generator that is evaluated, node 0's; raw: not of its running average."""
         return self.generators[0].sample(num_images, raw=raw)
 
     def module(self, *, raw: bool = False) -> nn.Module:
-        """Returns a copy of the generator that is evaluated; raw: not of its running average.
-
-        Its forward(noise) takes standard normal noise, float32 (n, module.noise_size), and returns images,
-        (n, c, h, w), in [-1, 1]. In a conditional run the last column of noise chooses an image's class, or
-        forward(noise, labels) does, with labels of shape (n,), int64.
-        """
-        return self.generators[0].module(raw=raw)
+        return self.evaluated.module(raw=raw)
 
     def losses(self, node: int) -> tuple[float, float] | None:
         """Returns the last losses of D and G at a D-Node."""
@@ -200,8 +212,15 @@ class Algorithm(ABC):
 
 def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
     """Returns the nodes of this process, with the rounds of the config's algorithm."""
-    module, _, name = config.spec.builder.partition(":")
-    built: Algorithm = getattr(import_module(f"{__package__}.{module}"), name)(config, exchange, parts)
+    built: Algorithm = pkgutil.resolve_name(f"{__package__}.{config.spec.builder}")(config, exchange, parts)
+    return built
+
+
+def build_evaluated(config: RunConfig, shape: Sequence[int]) -> Evaluated:
+    """Returns node 0's generator without any other node, for its state to be loaded."""
+    if config.spec.generator is None:
+        return build_generator(config, shape, HUB)
+    built: Evaluated = pkgutil.resolve_name(f"{__package__}.{config.spec.generator}")(config, shape)
     return built
 
 

@@ -26,7 +26,6 @@ from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.computing import WHOLE
-from dance.gan.nodes.network import NONE
 from dance.gan.nodes.node import build_generator, discriminator_net
 from dance.gan.nodes.parts import NodeData
 
@@ -112,9 +111,7 @@ class Flgan(Algorithm):
         """Sends the server the workers' numbers of images per class, from which their weights follow."""
         edges = [(node, SERVER) for node in self.network.d_ids]
         outgoing = {(node, SERVER): histogram for node, histogram in self.histograms.items()}
-        arrived = self.network.transfer(
-            "histogram", outgoing, edges, (self.num_classes,), 0, codec=NONE, reports=False
-        )
+        arrived = self.network.transfer("histogram", outgoing, edges, (self.num_classes,), 0)
         if arrived:
             weights = fegan_weights(torch.stack(list(arrived.values())))
             self.shares |= dict(zip(self.network.d_ids, weights.tolist(), strict=True))

@@ -1,6 +1,6 @@
 """Messages as files: a short head, what the message says as JSON, packets, a checksum (docs/format.md).
 
-A file comes from another house: its sizes are checked before anything is allocated, and nothing is unpickled.
+A file comes from another site: its sizes are checked before anything is allocated, and nothing is unpickled.
 """
 
 from __future__ import annotations

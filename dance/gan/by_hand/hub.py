@@ -1,43 +1,56 @@
-"""The hub's first step, from summaries to a plan for each node, and its checks of the files that come."""
+"""The hub's two offline steps: from summaries to plans, and from generators to the folder of a run."""
 
 from __future__ import annotations
 
 import hashlib
 import json
-from collections.abc import Iterable, Sequence
-from dataclasses import fields, replace
+import os
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass, fields, replace
 from pathlib import Path
 
 import torch
 
-import dance
+from dance.base.files import claimed, write_atomic
 from dance.base.write_text import digest, file_name, visible
-from dance.codecs.packet import Packet
+from dance.data import ImageData, load
 from dance.data.images import shape_text, size_to_try
 from dance.errors import DanceError
-from dance.gan.algorithms.experts import Experts
-from dance.gan.algorithms.experts.experts import CENTRE, COUNT, HUB, KINDS, WEIGHT
+from dance.gan.algorithms.experts.experts import WEIGHT
+from dance.gan.algorithms.experts.hub import Hub
+from dance.gan.algorithms.experts.summary import CLUSTERS, Summary
+from dance.gan.algorithms.moments.generator import PrivateGenerator
+from dance.gan.algorithms.moments.terms import promise
 from dance.gan.by_hand.container import File, read, write
-from dance.gan.by_hand.mail import Address, Mail
-from dance.gan.by_hand.node import summary_in, threads_of_torch
+from dance.gan.by_hand.node import summary_in
+from dance.gan.by_hand.private import KIND as PRIVATE
+from dance.gan.by_hand.private import merged
 from dance.gan.by_hand.terms import (
     IMAGES,
-    Terms,
+    NodePlan,
     check,
     images_of,
     name_of,
+    plan_in,
     range_of,
     shape_of,
-    terms_of,
+    size,
 )
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import BY_HAND, refusal
-from dance.gan.models.build import doubt
-from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import NONE
-from dance.gan.nodes.parts import NodeData
+from dance.gan.metrics import Evaluation
+from dance.gan.models.build import doubt, generator
+from dance.gan.models.torch_defaults import plain_torch, torch_threads
+from dance.gan.nodes.network import NONE, content, encoded
+from dance.gan.nodes.parts import fit_of
+from dance.gan.output import checkpoint
+from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say
+from dance.gan.output.rows import file_row, line
+from dance.gan.output.trained import export_run
+from dance.gan.runner.crew import HUB
 from dance.gan.runner.resolving import with_rates
+from dance.gan.runner.stopping import stopping
 
 
 @plain_torch()
@@ -66,8 +79,8 @@ def plan(
             f"{'1' if files else 'no'} summary is here, and a plan is for 2 nodes or more; wait for the "
             "others, or train alone with `dance train --algorithm standalone`"
         )
-    shape, value_range = alike(files)
-    config = _experts(config or RunConfig(), len(files))
+    shape, span = alike(files)
+    config = _planned_config(config or RunConfig(), len(files))
     check(config, shape)
     if warning := doubt(config, shape):
         say(warning)
@@ -78,26 +91,16 @@ def plan(
             f"--batch-size: {config.batch_size} images a batch, but {name} holds only {min(sizes)}; use a "
             "smaller one"
         )
-    came: dict[Address, Packet] = {}
+    came = {}
     for number, file in enumerate(files, start=1):
         images_of(file, shape)
-        came[number, HUB, CENTRE], came[number, HUB, COUNT] = summary_in(file, shape)
-    hub = hub_of(config, came, shape, sizes)
-    mail = hub.network.exchange
-    assert isinstance(mail, Mail)
-    if config.experts.plan == "kinds":
-        with threads_of_torch(1):
-            hub.plan()
+        came[number] = summary_in(file, shape)
+    hub, weights = Hub(config, shape, sizes), dict.fromkeys(came, torch.ones(CLUSTERS))
+    if config.experts.plan != "none":
+        with torch_threads(1):
+            weights = hub.plan({number: Summary(*map(content, came[number])) for number in came})
     run = hashlib.sha256("".join(file.digest for file in files).encode())
-    terms = Terms(
-        run="",
-        names=names,
-        number=1,
-        share=0.0,
-        shape=shape,
-        value_range=value_range,
-        config=config,
-    )
+    terms = NodePlan(run="", names=names, number=1, share=0.0, shape=shape, value_range=span, config=config)
     run.update(json.dumps(terms.about(), sort_keys=True).encode())
     plain = [file_name(name, fallback="node") for name in names]
     written = {}
@@ -106,13 +109,13 @@ def plan(
         path = Path(out).expanduser() / f"{base}{f'-{digest(name)}' if plain.count(base) > 1 else ''}.plan"
         own = replace(terms, run=run.hexdigest()[:16], number=number, share=float(hub.shares[number - 1]))
         about = own.about() | {each: file.about.get(each) for each in ("images", *IMAGES)}
-        weights = mail.sent.get((HUB, number, WEIGHT)) or dance.encode(torch.ones(KINDS), NONE)
-        write(path, "plan", about, [weights, came[number, HUB, CENTRE], came[number, HUB, COUNT]])
+        packet = encoded(weights[number], NONE, config.seed, 0, HUB, f"{WEIGHT}.{number}")
+        write(path, "plan", about, [packet, *came[number]])
         written[name] = path
     return written
 
 
-def _experts(config: RunConfig, num_nodes: int) -> RunConfig:
+def _planned_config(config: RunConfig, num_nodes: int) -> RunConfig:
     """Returns the config of the run. Raises ValueError for a setting that would not reach the nodes."""
     default = RunConfig()
     for field in fields(RunConfig):
@@ -125,19 +128,11 @@ def _experts(config: RunConfig, num_nodes: int) -> RunConfig:
     return with_rates(replace(config, algorithm="experts", d_nodes=num_nodes, out=None))
 
 
-def hub_of(
-    config: RunConfig, came: dict[Address, Packet], shape: tuple[int, int, int], sizes: Sequence[int]
-) -> Experts:
-    """Returns node 0 of the run, to which these packets have come."""
-    parts = [NodeData(images=torch.empty(size, *shape, device="meta")) for size in sizes]
-    return Experts(config, Mail(len(sizes) + 1, HUB, came), parts)
-
-
 def by_name(files: Sequence[File]) -> dict[str, File]:
     """Returns the files by the names of their nodes; copies of a file count once."""
     found: dict[str, File] = {}
     for file in files:
-        name = terms_of(file).name if file.kind == "generator" else name_of(file, file.about.get("name"))
+        name = plan_in(file).name if file.kind == "generator" else name_of(file, file.about.get("name"))
         other = found.setdefault(name, file)
         if other.digest != file.digest:
             remedy = "give each node a --name of its own"
@@ -175,3 +170,145 @@ def alike(files: Sequence[File]) -> tuple[tuple[int, int, int], tuple[float, flo
 
 def _range_text(span: tuple[float, float] | None) -> str:
     return "of 8 bits" if span is None else "from {:g} to {:g}".format(*span)
+
+
+@dataclass(frozen=True, kw_only=True)
+class Joined:
+    """The outcome of `join`.
+
+    Attributes:
+        folder: The folder of the run.
+        names: The nodes whose generators it has.
+        missing: The other nodes of the plan.
+        share: Their share of all images.
+        evaluation: The comparison with real images; None without any.
+    """
+
+    folder: Path
+    names: tuple[str, ...]
+    missing: tuple[str, ...]
+    share: float
+    evaluation: Evaluation | None = None
+
+
+def join(
+    generators: Iterable[str | Path], out: str | Path, *, data: str | Path | ImageData | None = None
+) -> Joined:
+    """Merges the nodes' generators into one, in a folder for `load_generator` and `dance sample`.
+
+    Generators that were merged there before are kept, so that a late one can be added alone.
+
+    Args:
+        generators: Files of `train`, or of `private`.
+        out: The folder of the run.
+        data: Real images at the hub to evaluate on; they are converted as at the nodes. Beside private
+            generators they count as public: the figures depend on them, but no picture shows them.
+
+    Returns:
+        The nodes that are there and missing, and the evaluation.
+
+    Raises:
+        ValueError: The images of `data` have another shape.
+        DanceError: A file is damaged or does not fit the others, or `out` cannot be written.
+    """
+    paths = [*generators]
+    return _join(paths, PRIVATE if paths and read(paths[0]).kind == PRIVATE else "generator", out, data)
+
+
+def join_private(files: Sequence[str | Path], out: str | Path) -> tuple[str, ...]:
+    """Does what `join` does, for files of `private` only.
+
+    Args:
+        files: The files that the nodes have sent.
+        out: The folder of the run.
+
+    Returns:
+        The names of all nodes in the run.
+
+    Raises:
+        DanceError: As `join`, and for a file of another kind.
+    """
+    return _join(files, PRIVATE, out, None).names
+
+
+@plain_torch()
+def _join(
+    paths: Sequence[str | Path], kind: str, out: str | Path, data: str | Path | ImageData | None
+) -> Joined:
+    new, out, private = [read(path, kind) for path in paths], Path(out).expanduser(), kind == PRIVATE
+    if not new:
+        raise DanceError("no generator to join; name the files that the nodes have sent")
+    with claimed(out, os.urandom(7).hex(), say), torch_threads(1):
+        kept = [read(path, kind) for path in sorted((out / "checkpoints").glob(f"node-*.{kind}"))]
+        kept = [file for file in kept if file.about.get("run") == new[0].about.get("run")]
+        given = dict(sorted(by_name([*kept, *new]).items()))
+        names, share = tuple(given) if private else _plan_of(given, new[0]), 0.0
+        shape, span = alike([*given.values()])
+        real = None if data is None else _real(data, new[0], shape)
+        classes: tuple[str, ...] = ()
+        hub: Hub | PrivateGenerator
+        if private:
+            hub, classes = merged([*given.values()])
+        else:
+            hub, share = _experts(given, new[0])
+        config = replace(
+            hub.config, out=str(out), data=", ".join(names), simulate=True, evaluate_accuracy="off"
+        )
+        images = {"shape": list(shape), "class_names": list(classes), "range": span and list(span)}
+        missing, done = tuple(name for name in names if name not in given), config.rounds
+        about = {"interrupted": False, "missing": missing}
+        about |= promise(replace(config, public_test=real is not None)) if private else {}
+        rows = [file_row(names.index(name) + 1, kind, len(file.raw)) for name, file in given.items()]
+        with stopping() as stop:
+            shown, resumed = None if private else real, done if kept else None
+            folder = RunFolder(config, images, stop, scored=real, shown=shown, resume_round=resumed)
+            with stop.saving():
+                head = {"algorithm": {}, "config": config.to_json(), "images": images, "seconds": 0.0}
+                saved = out / "checkpoints"
+                checkpoint.save(saved, HUB, hub.state_dict(), head, round=done, num_nodes=len(names) + 1)
+                for name, file in given.items():
+                    mark = file.digest[:16] if private else f"{names.index(name) + 1:03d}"
+                    write_atomic(saved / f"node-{mark}.{kind}", file.raw)
+            folder.end(hub, line(rows, config, done, 0.0), about)
+        export_run(out)
+    there = tuple(name for name in names if name in given)
+    return Joined(folder=out, names=there, missing=missing, share=share, evaluation=folder.evaluation)
+
+
+def _plan_of(given: Mapping[str, File], newest: File) -> tuple[str, ...]:
+    """Returns the names of all nodes of a plan. Raises DanceError for a generator of another one."""
+    first = plan_in(newest)
+    for name, file in given.items():
+        if replace(plan_in(file), number=first.number, share=first.share) != first:
+            raise DanceError(
+                f"{visible(file.path)} is of another plan than {visible(newest.path)}; join those of one "
+                f"plan, and let {visible(name)} train with that one"
+            )
+    return first.names
+
+
+def _experts(given: Mapping[str, File], newest: File) -> tuple[Hub, float]:
+    """Returns the hub with these generators of one plan, and the share of the images of missing nodes."""
+    first, came = plan_in(newest), [(plan_in(file), file) for file in given.values()]
+    config, count = first.config, len(first.names)
+    numel = size(generator, config, first.shape)
+    share = max(0.0, 1.0 - sum(terms.share for terms, _ in came)) if len(came) < count else 0.0
+    changes = {terms.number: content(file.packet(0, first.codec, (numel,))) for terms, file in came}
+    hub = Hub(config, first.shape)
+    hub.shares = [share / max(1, count - len(came))] * count
+    for terms, _ in came:
+        hub.shares[terms.number - 1] = terms.share
+    hub.receive(changes)
+    hub.finish(say)
+    return hub, share
+
+
+def _real(data: str | Path | ImageData, file: File, shape: tuple[int, int, int]) -> ImageData:
+    """Returns the hub's real images. Raises ValueError for those of another shape."""
+    images = data if isinstance(data, ImageData) else load(data, fit_of(images_of(file, shape)))
+    if images.shape != shape:
+        raise ValueError(
+            f"--data: images in {visible(images.name)} are {shape_text(images.shape)}, and the generators "
+            f"draw {shape_text(shape)}; give images like those at the nodes"
+        )
+    return images

@@ -1,4 +1,4 @@
-"""Private generators as files: a node writes one by itself, and several make the hub of a private run."""
+"""Private generators as files: a node fits and writes one alone, and the hub merges several."""
 
 from __future__ import annotations
 
@@ -14,28 +14,25 @@ import dance
 from dance.base.write_text import visible
 from dance.data import ImageData, load
 from dance.data.images import shape_text
-from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.algorithms.moments import Moments, account
+from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
-from dance.gan.algorithms.moments.covered import unprotected
-from dance.gan.algorithms.moments.generator import Fitted
+from dance.gan.algorithms.moments.generator import Fitted, PrivateGenerator
 from dance.gan.algorithms.moments.joining import alone, joined
 from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS
-from dance.gan.algorithms.moments.terms import MOST_DELTA, settled, terms_of
+from dance.gan.algorithms.moments.terms import MOST_DELTA, settled, terms_of, unprotected
 from dance.gan.by_hand.container import File, writable, write
-from dance.gan.by_hand.terms import LARGEST_SIDE, about_images, check_name, name_of, shape_of
+from dance.gan.by_hand.terms import LARGEST_SIDE, check_name, described, name_of, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import NONE, content
+from dance.gan.nodes.network import FP16, NONE, content
 from dance.gan.nodes.parts import FOLDERS, NodeData, check_labels, fit_of
 from dance.gan.nodes.private_data import as_declared
 from dance.gan.output.progress import say
 from dance.gan.output.shown import columns_for
 
 KIND = "private"
-_FP16 = dance.codec("fp16")
 _MOST_CLASSES = 10_000
 
 
@@ -80,7 +77,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
     held = counts.nonzero().flatten()
     about = {
         "name": name,
-        **about_images(images, config),
+        **described(images, config),
         "classes": list(images.class_names),
         "held": held.tolist(),
         "parts": fitted.centres.shape[1],
@@ -91,7 +88,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
     values = [each[held] for each in (fitted.shares / fitted.shares.sum(1, keepdim=True), *fitted[1:3])]
     packets = [dance.encode(counts[held].float(), NONE)]
     rest = (*values, fitted.directions, fitted.rests[held])
-    packets += [dance.encode(value.float().contiguous(), _FP16) for value in rest]
+    packets += [dance.encode(value.float().contiguous(), FP16) for value in rest]
     write(out, KIND, about, packets)
     return out
 
@@ -113,8 +110,8 @@ def drawn(file: File) -> tuple[list[str], Tensor, Sequence[str]]:
         f"  classes   {visible(', '.join(names))}",
         f"  privacy   epsilon {config.epsilon:g}, delta {config.delta:g} for each image",
     ]
-    count = 8 * columns_for(len(names))
-    return lines, _hub([own], [counts[held]], config, shape).sample(count), names
+    generator = PrivateGenerator(config, shape, joined([own], [counts[held]], shape))
+    return lines, generator.sample(8 * columns_for(len(names))), names
 
 
 def _config(*files: File) -> RunConfig:
@@ -126,18 +123,8 @@ def _config(*files: File) -> RunConfig:
     )
 
 
-def _hub(
-    found: Sequence[Fitted], counts: Sequence[Tensor], config: RunConfig, shape: tuple[int, int, int]
-) -> Moments:
-    """Returns node 0 of a run, with the generator of these."""
-    parts = [NodeData(images=torch.empty(1, *shape, device="meta"))] * len(found)
-    run = Moments(config, SimulatedExchange(len(found) + 1), parts)
-    run.fitted = joined(found, counts, shape)
-    return run
-
-
-def merged(files: Sequence[File]) -> tuple[Moments, tuple[str, ...]]:
-    """Returns the hub of a run with the generators of files of one shape, and the names of their classes."""
+def merged(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, ...]]:
+    """Returns the merged generator of files of one shape, and the names of its classes."""
     shape, classes = shape_of(files[0]), _classes(files[0])
     for file in files:
         if _classes(file) != classes:
@@ -151,7 +138,8 @@ def merged(files: Sequence[File]) -> tuple[Moments, tuple[str, ...]]:
             raise DanceError(
                 f"no node has enough images of class {visible(name)}; add the file of one that has"
             )
-    return _hub(found, counts, replace(_config(*files), num_classes=len(classes)), shape), classes
+    config = replace(_config(*files), num_classes=len(classes))
+    return PrivateGenerator(config, shape, joined(found, counts, shape)), classes
 
 
 def _classes(file: File) -> tuple[str, ...]:
@@ -182,9 +170,9 @@ def _fitted(file: File, shape: tuple[int, int, int], classes: int) -> tuple[Fitt
     tensors = {}
     for place, (name, full) in enumerate(shapes.items(), start=1):
         if name == "directions":
-            tensors[name] = content(file.packet(place, _FP16, full)).double()
+            tensors[name] = content(file.packet(place, FP16, full)).double()
             continue
         # A class that the node lacks is never drawn from it; its parts only need some shares.
         tensors[name] = torch.full(full, 1.0 if name == "shares" else 0.0, dtype=torch.float64)
-        tensors[name][held] = content(file.packet(place, _FP16, (len(held), *full[1:]))).double()
+        tensors[name][held] = content(file.packet(place, FP16, (len(held), *full[1:]))).double()
     return Fitted(**tensors), counts

@@ -1,4 +1,4 @@
-"""A message in words and as a picture, so that people see what leaves their house."""
+"""`show`: a file in words and as a picture, so that a site can inspect what it sends."""
 
 from __future__ import annotations
 
@@ -10,20 +10,18 @@ from torch import Tensor
 
 from dance.base.files import write_atomic
 from dance.base.write_text import visible
-from dance.codecs.packet import derive_seed
 from dance.data.images import counted, shape_text
-from dance.gan.algorithms.experts.experts import KINDS
 from dance.gan.algorithms.experts.summary import LEAST, thumbnail_shape
 from dance.gan.by_hand.container import File, read, writable
-from dance.gan.by_hand.node import summary_in
+from dance.gan.by_hand.node import summary_in, weights_in
 from dance.gan.by_hand.private import drawn
-from dance.gan.by_hand.terms import Terms, name_of, shape_of, terms_of
+from dance.gan.by_hand.terms import NodePlan, name_of, plan_in, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
-from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.network import NONE, content
+from dance.gan.models.torch_defaults import plain_torch, rng
+from dance.gan.nodes.network import content
 from dance.gan.nodes.node import build_generator
-from dance.gan.output.pictures import are_points, grid_png, scatter_png
+from dance.gan.output.pictures import samples_png
 from dance.gan.output.shown import column_names, columns_for
 
 _DRAWN = 64
@@ -52,21 +50,19 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
     elif file.kind == "summary":
         lines, images = _summary(file)
     else:
-        terms = terms_of(file)
+        terms = plan_in(file)
         lines = [
             f"{file.kind} of {visible(terms.name)}, node {terms.number} of {len(terms.names)}",
             f"  nodes     {visible(', '.join(terms.names))}",
-            f"  images    {shape_text(terms.shape)}; it stands for {terms.share:.1%} of all",
+            f"  images    {shape_text(terms.shape)}; it represents {terms.share:.1%} of all",
             f"  settings  {_settings(terms)}",
         ]
         more, images = _plan(file, terms) if file.kind == "plan" else _generator(file, terms)
         lines += more
     lines.append(f"  size      {len(file.raw):,} bytes")
     if images is not None:
-        points = are_points(images.shape[1:])
         columns = columns_for(len(classes)) if classes else None
-        picture_of = scatter_png(images) if points else grid_png(images, columns, column_names(classes))
-        write_atomic(picture, picture_of)
+        write_atomic(picture, samples_png(images, columns, column_names(classes)))
         lines.append(f"  picture   {visible(picture)}")
     return "\n".join(lines)
 
@@ -78,37 +74,38 @@ def _summary(file: File) -> tuple[list[str], Tensor | None]:
     number = counted(file.value("images", int), "image")
     lines = [f"summary of {name}: {number}, {shape_text(shape)}"]
     if not known.any():
-        return [*lines, f"  kinds     none, as it has fewer than {LEAST} images"], None
+        return [*lines, f"  clusters  none, as it has fewer than {LEAST} images"], None
     each = ", ".join(f"{count:,.0f}" for count in counts[known].tolist())
-    lines.append(f"  kinds     {int(known.sum())}, each the mean of so many images: {each}")
+    lines.append(f"  clusters  {int(known.sum())}, each the mean of so many images: {each}")
     return lines, centres[known].view(-1, *thumbnail_shape(shape))
 
 
-def _plan(file: File, terms: Terms) -> tuple[list[str], Tensor | None]:
+def _plan(file: File, terms: NodePlan) -> tuple[list[str], Tensor | None]:
     centres, counts = map(content, summary_in(file, terms.shape, first=1))
-    weights = content(file.packet(0, NONE, (KINDS,)))
+    weights = weights_in(file)
     order = weights.argsort(descending=True, stable=True)
     order = order[(counts[order] > 0) & (weights[order] > 0)]
     if not len(order):
         return ["  learns    all its images as they are"], None
     each = ", ".join(f"{weight:.2g}" for weight in weights[order].tolist())
-    kinds = f"{len(order)} of {int((counts > 0).sum())} kinds"
+    kinds = f"{len(order)} of {int((counts > 0).sum())} clusters"
     drawn = centres[order].view(-1, *thumbnail_shape(terms.shape))
-    return [f"  learns    {kinds}, drawn so many times as often: {each}"], drawn
+    return [f"  learns    {kinds}, sampled with these weights: {each}"], drawn
 
 
-def _generator(file: File, terms: Terms) -> tuple[list[str], Tensor]:
+def _generator(file: File, terms: NodePlan) -> tuple[list[str], Tensor]:
     node = build_generator(terms.config, terms.shape, 0)
     change = content(file.packet(0, terms.codec, (len(node.net.theta),)))
     node.net.theta.add_(change)
-    seed = derive_seed(terms.config.seed, 0, 0, "noise", "sample")
-    noise = torch.randn(_DRAWN, terms.config.latent, generator=torch.Generator().manual_seed(seed))
+    noise = torch.randn(
+        _DRAWN, terms.config.latent, generator=rng(terms.config.seed, 0, 0, "noise", "sample")
+    )
     with torch.no_grad():
         images: Tensor = node.net.module(noise)
     return [f"  weights   {len(change):,} in {terms.codec}"], images
 
 
-def _settings(terms: Terms) -> str:
+def _settings(terms: NodePlan) -> str:
     """Returns the settings that differ from dance's own, and always rounds and seed."""
     values, default = flat(terms.about()["settings"]), flat(RunConfig().to_json())
     shown = [name for name in values if name in ("rounds", "seed") or values[name] != default.get(name)]

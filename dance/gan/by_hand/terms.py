@@ -1,4 +1,4 @@
-"""What a plan says to a node and its generator repeats: the run, the node's place in it, the settings."""
+"""The checked content of offline files: a plan, names, and the shape and conversion of images."""
 
 from __future__ import annotations
 
@@ -30,10 +30,10 @@ _STRANGE = (TypeError, ValueError, AttributeError, RuntimeError, OverflowError, 
 
 
 @dataclass(frozen=True, kw_only=True)
-class Terms:
-    """The place of node `number`, from 1, in a run. share: the part of all images it is to stand for.
+class NodePlan:
+    """The plan of node `number`, from 1, which its generator repeats.
 
-    value_range: as of ImageData. run: equal in all files of one plan, and in no other.
+    share: its part of all images. value_range: as of ImageData. run: equal in all files of one plan.
     """
 
     run: str
@@ -68,7 +68,7 @@ class Terms:
         }
 
 
-def terms_of(file: File) -> Terms:
+def plan_in(file: File) -> NodePlan:
     """Returns the terms in a plan or a generator. Raises DanceError for what the hub cannot have written."""
     names = tuple(name_of(file, text) for text in file.value("names", list))
     if not 2 <= len(names) <= MOST_NODES or len(set(names)) < len(names):
@@ -88,7 +88,7 @@ def terms_of(file: File) -> Terms:
         check(config, shape)
     except _STRANGE as error:
         raise file.wrong(str(error)) from None
-    return Terms(
+    return NodePlan(
         run=file.value("run", str),
         names=names,
         number=file.value("number", int, 1, len(names)),
@@ -161,7 +161,7 @@ def range_of(file: File, name: str) -> tuple[float, float] | None:
     return float(found[0]), float(found[1])
 
 
-def about_images(images: ImageData, config: RunConfig) -> dict[str, Any]:
+def described(images: ImageData, config: RunConfig) -> dict[str, Any]:
     """Returns what a node's file says of its images: shape, value range, and how they were converted."""
     return {
         "shape": list(images.shape),

@@ -373,7 +373,12 @@ class RunConfig:
         default, given = cls(), dict(values)
         if unknown := sorted(set(given) - {f.name for f in dataclasses.fields(cls)}):
             raise ValueError(f"config: unknown field {unknown[0]!r}; written by another version of dance?")
-        if "codecs" not in given and given.get("algorithm") in ("md-gan", "fl-gan", "gossip-gan"):
+        spec = SPECS.get(given.get("algorithm", default.algorithm))
+        if (
+            "codecs" not in given
+            and spec
+            and hasattr(getattr(default, spec.group or "", None), "d_optimizer")
+        ):
             given["d_optimizer"] = None  # until dance 0.2 these read only the setting in their own group
         own = given.get("experts")
         if isinstance(own, Mapping) and own.keys() == _BEFORE_SPREAD:

@@ -16,6 +16,8 @@ class AlgorithmSpec:
 
     builder: str
     """The callable that builds its nodes, as module:name below `dance.gan.algorithms`."""
+    generator: str | None = None
+    """The class of node 0's generator, likewise; None: that of a G-Node."""
     settings: tuple[str, ...] = ()
     """Settings, and groups of them, that have no effect in algorithms that do not list them."""
     ignores: tuple[str, ...] = ()
@@ -32,6 +34,8 @@ class AlgorithmSpec:
     """The number of messages of a round that follow each other."""
     has_hub: Callable[[Any], bool] = lambda _: True
     """Whether node 0 is no D-Node."""
+    check_data: Callable[[Any, str, bool], None] = lambda *_: None
+    """Raises ValueError for data that does not fit; also takes its name, and whether it has labels."""
     d_optimizer: Optimizer = "block-adam"
     """The default optimizer of its discriminators, unless its group of settings has one."""
     dcgan_rate: float | None = None
@@ -42,7 +46,7 @@ class AlgorithmSpec:
     """Whether one node has all images."""
     own_models: bool = False
     """Whether every node has a model that no peer can replace."""
-    resizable: bool = False
+    resizable: Callable[[Any], bool] = lambda _: False
     """Whether a run can be resumed with another number of D-Nodes."""
     private: bool = False
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
@@ -65,6 +69,13 @@ def _acgan_has_hub(config: Any) -> bool:
     return not (config.layout == "data-parallel" and gossips)
 
 
+def _flgan_check_data(config: Any, name: str, labelled: bool) -> None:
+    if config.flgan.weights == "fegan" and (not labelled or config.partition == "folders"):
+        need = "classes that all nodes number alike, unlike" if labelled else "labelled data,"
+        got = "--partition folders" if labelled else f"{name} has none"
+        raise ValueError(f"flgan.weights: fegan needs {need} {got}; use --flgan.weights images")
+
+
 _OF_NETWORKS = (
     *("model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths", "channels"),
     *("local_steps", "d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds"),
@@ -75,6 +86,7 @@ _OF_NETWORKS = (
 SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "experts": AlgorithmSpec(
         builder="experts:Experts",
+        generator="experts.hub:Hub",
         settings=("experts",),
         refuses={
             "conditional": "experts train without labels, as a node may lack some classes; drop it, or use "
@@ -90,6 +102,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         dcgan_rate=1e-3,
         sends_while_training=False,
         own_models=True,
+        resizable=lambda config: config.partition == "folders",  # else all nodes would get other images
     ),
     "ac-gan": AlgorithmSpec(
         builder="acgan:acgan",
@@ -119,7 +132,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         ),
         phases=_acgan_phases,
         has_hub=_acgan_has_hub,
-        resizable=True,
+        resizable=lambda _: True,
     ),
     "md-gan": AlgorithmSpec(
         builder="mdgan:Mdgan",
@@ -132,7 +145,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         },
         kinds=lambda _: ("image", "feedback", "model"),
         phases=lambda _: 3,
-        resizable=True,
+        resizable=lambda _: True,
     ),
     "fl-gan": AlgorithmSpec(
         builder="flgan:Flgan",
@@ -141,6 +154,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         earlier_codecs={"model": "flgan.up_codec", "average": "flgan.down_codec"},
         kinds=lambda config: ("delta", "step") if config.flgan.deltas else ("model", "average"),
         phases=lambda _: 2,
+        check_data=_flgan_check_data,
     ),
     "gossip-gan": AlgorithmSpec(
         builder="gossipgan:Gossipgan",
@@ -151,10 +165,11 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
             ("model",) if config.gossipgan.variant == "a" else ("generator", "discriminator")
         ),
         has_hub=lambda _: False,
-        resizable=True,
+        resizable=lambda _: True,
     ),
     "moments": AlgorithmSpec(
         builder="moments:Moments",
+        generator="moments.generator:PrivateGenerator",
         settings=("epsilon", "delta", "secure_sums", "public_test"),
         ignores=_OF_NETWORKS,
         refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "moments trains no networks; drop it"),

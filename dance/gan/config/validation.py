@@ -13,8 +13,8 @@ from dance import topology
 from dance.bandwidth import parse_links
 from dance.gan.config import CONVOLUTIONAL, MODELS, RunConfig, codec_text, under_torchrun
 from dance.gan.config.computing import parse_computing
-from dance.gan.config.device import check_device
 from dance.gan.config.losing import parse_losses
+from dance.gan.config.process import check_device
 from dance.gan.config.settings import (
     NEED_ODDS,
     AcganConfig,

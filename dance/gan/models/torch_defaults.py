@@ -1,4 +1,4 @@
-"""torch's default settings for a block of code."""
+"""torch's global settings for a block of code, and random generators that do not depend on them."""
 
 from __future__ import annotations
 
@@ -6,6 +6,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 
 import torch
+
+from dance.codecs.packet import derive_seed
 
 
 @contextmanager
@@ -26,3 +28,19 @@ def plain_torch() -> Iterator[None]:
             yield
     finally:
         torch.set_default_dtype(dtype)
+
+
+@contextmanager
+def torch_threads(number: int) -> Iterator[None]:
+    """Sets the number of torch's threads in the block; with one, sums have the same order everywhere."""
+    before = torch.get_num_threads()
+    torch.set_num_threads(number)
+    try:
+        yield
+    finally:
+        torch.set_num_threads(before)
+
+
+def rng(seed: int, step: int, node: int, key: str, phase: str) -> torch.Generator:
+    """Returns a CPU generator, seeded by `derive_seed` of these values."""
+    return torch.Generator().manual_seed(derive_seed(seed, step, node, key, phase))

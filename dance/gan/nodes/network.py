@@ -10,7 +10,7 @@ from __future__ import annotations
 import time
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
-from dataclasses import astuple, fields
+from dataclasses import astuple, fields, replace
 from typing import Any
 
 import torch
@@ -27,7 +27,8 @@ from dance.policy import Auto, Send
 
 Edge = tuple[int, int]  # (source, target)
 
-NONE = dance.codec("none")
+HUB = 0
+NONE, FP16 = dance.codec("none"), dance.codec("fp16")
 LINK = "link"
 REPORT_EVERY = 5
 _LINK_NUMEL = len(fields(LinkEstimate))
@@ -49,11 +50,12 @@ _CANDIDATES = {
 
 
 class Network:
-    """The nodes of a run and what travels between them. `here` are the nodes of this process.
+    """The nodes of a run and their messages. `local_nodes` are those of this process.
 
-    G-Nodes, or a server, have the ids `g_ids`, which come first; D-Nodes, or workers, have `all_d_ids`, and
-    `d_ids` are those of them that are not lost. Another network is made when a node is lost or comes back.
+    G-Nodes, or the hub, have the ids `g_ids`, which come first; D-Nodes, or workers, have `all_d_ids`, and
+    `d_ids` are those that are not lost. A new network is made when a node is lost or returns.
     `texts` names the codec of each kind of message, "auto" included; `fixed` has all but those of "auto".
+    Other kinds travel uncompressed, and without link reports.
     """
 
     def __init__(self, config: RunConfig, exchange: Exchange, image_numel: int) -> None:
@@ -108,12 +110,43 @@ class Network:
         edges: of all nodes of the run, equal at each. outgoing: the tensors of the nodes that live here.
         every, codec: as in `packet`. reports: as in `deliver`.
         """
+        reports = reports if kind in self.texts else False
         outbox = [
             self.message(kind, tensor, *edge, round_index, every=every, codec=codec)
             for edge, tensor in outgoing.items()
         ]
-        expected = self.expected(kind, edges, shape, round_index, codec=codec)
+        expected = self.expected(kind, edges, shape, round_index)
+        if codec is not None:
+            expected = [replace(each, codec=codec) for each in expected]
         return self.decoded(self.deliver(outbox, expected, round_index, edges, reports=reports))
+
+    def to_hub(
+        self,
+        kind: str,
+        tensors: Mapping[int, Tensor],
+        shape: Sequence[int],
+        round_index: int = 0,
+        **options: Any,
+    ) -> dict[int, Tensor]:
+        """Calls `transfer` from every D-Node to the hub; tensors are by D-Node."""
+        outgoing = {(node, HUB): tensor for node, tensor in tensors.items()}
+        edges = [(node, HUB) for node in self.d_ids]
+        arrived = self.transfer(kind, outgoing, edges, shape, round_index, **options)
+        return {node: tensor for (node, _), tensor in arrived.items()}
+
+    def from_hub(
+        self,
+        kind: str,
+        tensors: Mapping[int, Tensor],
+        shape: Sequence[int],
+        round_index: int = 0,
+        **options: Any,
+    ) -> dict[int, Tensor]:
+        """Calls `transfer` from the hub to every D-Node; tensors are by D-Node."""
+        outgoing = {(HUB, node): tensor for node, tensor in tensors.items()}
+        edges = [(HUB, node) for node in self.d_ids]
+        arrived = self.transfer(kind, outgoing, edges, shape, round_index, **options)
+        return {node: tensor for (_, node), tensor in arrived.items()}
 
     def decoded(self, inbox: Sequence[Message]) -> dict[Edge, Tensor]:
         """Returns what messages of one kind hold, by edge, and charges the time to the targets' clocks."""
@@ -132,6 +165,8 @@ class Network:
 
         It is sent once in `every` rounds, whose time it may take; the slowest link counts.
         """
+        if kind not in self.texts:
+            return NONE
         codec = self.fixed.get(kind)
         if codec is None:
             send = Send(
@@ -175,26 +210,13 @@ class Network:
         """
         codec = codec or self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
         with self.computing(source):
-            tensor = tensor.cpu()
-            seed = derive_seed(self.seed, round_index, source, key or kind, "packet")
-            if residual is None:
-                packet = dance.encode(tensor, codec, seed=seed)
-            else:
-                packet = dance.encode_feedback(tensor, residual, codec, seed=seed)
-            packet.sender, packet.round = source, round_index
-        return packet
+            return encoded(tensor, codec, self.seed, round_index, source, key or kind, residual)
 
     def expected(
-        self,
-        kind: str,
-        edges: Sequence[Edge],
-        shape: Sequence[int],
-        round_index: int,
-        *,
-        codec: Codec | None = None,
+        self, kind: str, edges: Sequence[Edge], shape: Sequence[int], round_index: int
     ) -> list[Expected]:
         """Describes the messages that nodes of this process will receive along `edges`."""
-        codec = codec or self.fixed.get(kind)  # None: the sender's policy chooses, and any codec is accepted
+        codec = self.fixed.get(kind) if kind in self.texts else NONE  # None: any that the sender chooses
         return [
             Expected(
                 source=source, target=target, kind=kind, shape=tuple(shape), codec=codec, round=round_index
@@ -220,11 +242,11 @@ class Network:
         if not (self.is_auto and round_index % REPORT_EVERY == 0 if reports is None else reports):
             return self._judged(self.exchange.deliver(outbox, expected))
         measured = [
-            self.message(LINK, self._measured(target, source), source, target, round_index, codec=NONE)
+            self.message(LINK, self._measured(target, source), source, target, round_index)
             for source, target in edges
             if source in self.local_nodes
         ]
-        awaited = self.expected(LINK, edges, (_LINK_NUMEL,), round_index, codec=NONE)
+        awaited = self.expected(LINK, edges, (_LINK_NUMEL,), round_index)
         inbox = self.exchange.deliver([*outbox, *measured], [*expected, *awaited])
         for message in inbox[len(expected) :]:
             values = content(message.packet).tolist()
@@ -302,6 +324,25 @@ def addressed(source: int, targets: Collection[int], packets: Mapping[str, Packe
         for target in targets
         for kind, packet in packets.items()
     ]
+
+
+def encoded(
+    tensor: Tensor,
+    codec: Codec,
+    run_seed: int,
+    step: int,
+    source: int,
+    key: str,
+    residual: Tensor | None = None,
+) -> Packet:
+    """Encodes a tensor of any device, with a seed that follows from run, step, sender and key."""
+    seed = derive_seed(run_seed, step, source, key, "packet")
+    if residual is None:
+        packet = dance.encode(tensor.cpu(), codec, seed=seed)
+    else:
+        packet = dance.encode_feedback(tensor.cpu(), residual, codec, seed=seed)
+    packet.sender, packet.round = source, step
+    return packet
 
 
 def content(packet: Packet) -> Tensor:

@@ -17,7 +17,7 @@ from torch import Tensor
 
 from dance.codecs.packet import derive_seed
 from dance.gan.config import RunConfig
-from dance.gan.config.device import node_device
+from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import d_learning_rate, g_learning_rate, seeded_discriminator, seeded_generator
 from dance.gan.models.from_noise import FromNoise
@@ -159,6 +159,10 @@ class GNode(_Node):
         self.optimizer.step(self.net.theta, self.net.gradient, scale)
         self.optimizer.end_round()
         self.ema.update(self.net.theta)
+
+    @property
+    def has_raw(self) -> bool:
+        return self.ema.decay > 0
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images (n, c, h, w) of the averaged (or raw) generator, from the same noise each time.

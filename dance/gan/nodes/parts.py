@@ -94,11 +94,8 @@ def run_data(
     if config.partition == FOLDERS:
         if isinstance(data, ImageData):
             raise ValueError("partition folders: the data is read from folders; drop data=, give their path")
-        if config.spec.pooled:  # which trains on the folders of all D-Nodes
-            found = _pooled(_from_folders(replace(config, algorithm="md-gan"), None, data))
-        else:
-            found = _from_folders(config, gather, data)
-        name = config.data
+        found, name = _from_folders(config, None if config.spec.pooled else gather, data), config.data
+        found = _pooled(found) if config.spec.pooled else found
     else:
         assert not isinstance(data, Folders)
         data = data or load(config.data, fit_of(config))
@@ -112,16 +109,7 @@ def run_data(
         lines = (f"{visible(name)}: {in_a_line(data)}",) if here is None or 0 in here else ()
         found = RunData(parts=parts, real=data, num_classes=data.num_classes, lines=lines)
     labelled = all(part.labels is not None for part in found.parts)
-    fegan = config.spec.group == "flgan" and config.flgan.weights == "fegan"
-    if fegan and not labelled:
-        raise ValueError(
-            f"flgan.weights: fegan needs labelled data, {name} has none; use --flgan.weights images"
-        )
-    if fegan and config.partition == FOLDERS:
-        raise ValueError(
-            "flgan.weights: fegan's histograms need classes that all nodes number alike, which folders of "
-            "their own do not promise; use --flgan.weights images"
-        )
+    config.spec.check_data(config, name, labelled)
     if config.conditional and not labelled:
         raise ValueError(
             f"conditional: the images of {name} have no labels; use a folder with a sub-folder for "
@@ -180,7 +168,8 @@ def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = N
         indices = [np.arange(0 if number else len(data.images)) for number in range(num_parts)]
     else:
         indices = partition(labels, spec, num_parts, config.seed)
-        _check_sizes(config, [len(index) for index in indices], f"{data.name} ({spec})")
+        batch = config.batch_size * (config.d_nodes if alone else 1)
+        _check_sizes(batch, [len(index) for index in indices], f"{data.name} ({spec})")
     parts = []
     for number, index in enumerate(indices):
         chosen = torch.from_numpy(np.asarray(index))
@@ -194,11 +183,10 @@ def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = N
 
 def _first_d(config: RunConfig) -> int:
     """Returns the id of the first D-Node, which follows the G-Nodes."""
-    return config.num_nodes - config.d_nodes
+    return 1 if config.spec.pooled else config.num_nodes - config.d_nodes
 
 
-def _check_sizes(config: RunConfig, counts: Sequence[int], what: str) -> None:
-    batch = config.batch_size * (config.d_nodes if config.spec.pooled else 1)
+def _check_sizes(batch: int, counts: Sequence[int], what: str) -> None:
     smallest = min(range(len(counts)), key=lambda n: counts[n])
     if counts[smallest] < batch:
         raise ValueError(
@@ -210,7 +198,7 @@ def _check_sizes(config: RunConfig, counts: Sequence[int], what: str) -> None:
 def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | None) -> RunData:
     """Reads the folders of this process's D-Nodes, and gathers number and shape of the others' images."""
     root, first_d = Path(config.data).expanduser(), _first_d(config)
-    here = list(range(config.num_nodes)) if gather is None else [int(os.environ["RANK"])]
+    here = list(range(first_d + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
     failure: DanceError | None = None
     nodes: dict[int, ImageData] = {}
     try:
@@ -218,13 +206,12 @@ def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | No
     except DanceError as error:  # raised after the others know of it
         folders, failure = Folders(nodes=nodes, public=None), error
     own = {number: data for number, data in folders.nodes.items() if first_d + number - 1 in here}
-    mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(config.num_nodes)])
+    mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(first_d + config.d_nodes)])
     if failure is not None:
         mine[here, 0] = _UNREAD
     if config.spec.private:  # how many there are is private
         mine[:, 0] = torch.where(mine[:, 0] > 0, config.batch_size, mine[:, 0])
-    # Every process has set its own rows; the others' are zero.
-    rows = mine if gather is None else gather(mine.flatten()).view(-1, *mine.shape).sum(0)
+    rows = mine if gather is None else gather(mine[here[0]])
     ranges = [row[6:] for row in rows.tolist() if any(row[6:])]
     if isinstance(failure, UnclearRangeError) and ranges:
         text = "--image-range {:g} {:g}".format(*_range(ranges[0]))
@@ -237,7 +224,7 @@ def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | No
         raise DanceError(f"partition folders: the images of {who} cannot be read; its own terminal says why")
     described = [[int(value) for value in row] for row in rows[first_d:]]
     _check_alike(config, described)
-    _check_sizes(config, [row[0] for row in described], f"the images in its folder below {root}")
+    _check_sizes(config.batch_size, [row[0] for row in described], f"the images in its folder below {root}")
     first, real = described[0], folders.public if 0 in here else None
     shape = first[1:4]
     if real is not None and list(real.shape) != shape:

@@ -16,7 +16,7 @@ from dance.gan.config import RunConfig
 
 def is_private(config: RunConfig) -> bool:
     """Returns whether a run protects its images; on a public data set it only simulates that."""
-    return config.algorithm == "moments" and (config.data not in names() or config.partition == "folders")
+    return config.spec.private and (config.data not in names() or config.partition == "folders")
 
 
 def is_one_node(config: RunConfig) -> bool:

@@ -34,6 +34,11 @@ def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[s
     return _image_png(_sheet(images, columns, names))
 
 
+def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
+    """Returns `scatter_png` of points in the plane, and `grid_png` of other images."""
+    return scatter_png(images) if are_points(images.shape[1:]) else grid_png(images, columns, names)
+
+
 def beside_png(
     generated: torch.Tensor,
     real: torch.Tensor | None,

@@ -3,57 +3,17 @@
 from __future__ import annotations
 
 import os
-import select
-import sys
 import time
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Mapping
 from typing import TYPE_CHECKING, Any
 
 from dance.base.write_text import in_terminal, visible
+from dance.gan.config.process import SILENT
+from dance.gan.config.process import mute as mute
+from dance.gan.config.process import say as say
 
 if TYPE_CHECKING:
     from typing_extensions import Self
-
-
-# While this environment variable is set nothing is printed, here and in processes that start then.
-_SILENT = "DANCE_SILENT"
-
-
-@contextmanager
-def silent(wanted: bool = True) -> Iterator[None]:
-    """Keeps a run within the block from printing its progress; errors are still raised."""
-    if not wanted or _SILENT in os.environ:
-        yield
-        return
-    os.environ[_SILENT] = "1"
-    try:
-        yield
-    finally:
-        del os.environ[_SILENT]
-
-
-def say(text: str) -> None:
-    """Prints a line. If its reader has gone (a closed terminal or pipe), nothing is printed from then on."""
-    if _SILENT in os.environ:
-        return
-    try:
-        print(visible(text, lines=True), flush=True)
-    except OSError:
-        mute()
-
-
-def mute() -> None:
-    """Discards standard output and errors if their reader has gone, so that no run ends for that."""
-    for stream in (sys.stdout, sys.stderr):
-        with suppress(OSError, ValueError, AttributeError):  # tests and notebooks have streams without a file
-            number = stream.fileno()
-            poll = select.poll()
-            poll.register(number, 0)
-            if poll.poll(0):
-                nowhere = os.open(os.devnull, os.O_WRONLY)
-                os.dup2(nowhere, number)
-                os.close(nowhere)
 
 
 # No speed is shown before: node 0 may only have started earlier than the others.
@@ -79,7 +39,7 @@ class Progress:
 
         self._total, self._start, self._done = total, start, start
         self._title = visible(title)
-        self._show = show = show and _SILENT not in os.environ
+        self._show = show = show and SILENT not in os.environ
         self._console = Console(stderr=False, highlight=False, soft_wrap=True)
         self._live = show and (self._console.is_terminal if terminal is None else terminal)
         self._fields: dict[str, Any] = {}

@@ -15,7 +15,7 @@ from dance.base.files import clear_leftovers, write_atomic, writing
 # Names that programs import from here.
 from dance.base.files import plain as plain
 from dance.errors import DanceError, UnavailableError
-from dance.gan.output.pictures import are_points, beside_png, curves_png, grid_png, scatter_png
+from dance.gan.output.pictures import curves_png, samples_png
 from dance.gan.output.progress import Progress as Progress
 from dance.gan.output.progress import megabytes as megabytes
 from dance.policy import CallLog as CallLog
@@ -23,18 +23,17 @@ from dance.policy import CallLog as CallLog
 if TYPE_CHECKING:
     import torch
 
-# What a run writes besides config.json, which a starting process may be reading.
+# What a run writes, besides sent*.json.
 _FILES = (
-    *("config.json", "metrics.jsonl", "summary.json", "samples.png", "curves.png", "checkpoints"),
     *(
+        "config.json",
+        "metrics.jsonl",
+        "summary.json",
+        "checkpoints",
         "generator.pt2",
         "generator.safetensors",
-        "latest.png",
-        "real.png",
-        "interpolation.png",
-        "pictures",
-        "tensorboard",
     ),
+    *("samples.png", "curves.png", "latest.png", "real.png", "interpolation.png", "pictures", "tensorboard"),
 )
 
 
@@ -100,37 +99,8 @@ class RunWriter:
         columns, names: as of `grid_png`.
         """
         path = self.out / name
-        points = are_points(images.shape[1:])
-        write_atomic(path, scatter_png(images) if points else grid_png(images, columns, names))
+        write_atomic(path, samples_png(images, columns, names))
         return path
-
-    def evaluated(
-        self,
-        generated: torch.Tensor,
-        real: torch.Tensor | None,
-        round: int,
-        columns: int = 8,
-        names: Sequence[str] = (),
-    ) -> None:
-        """Writes a picture of generated images beside real ones: latest.png, and one that is kept."""
-        title = f"generated, after round {round}"
-        if are_points(generated.shape[1:]):
-            data = scatter_png(generated, real, f"{title} (grey: real)")
-        else:
-            data = beside_png(generated, real, title, columns, names)
-        path = self.picture(round)
-        with writing(path.parent):
-            path.parent.mkdir(exist_ok=True)
-        write_atomic(path, data)
-        write_atomic(self.out / "latest.png", data)
-
-    def picture(self, round: int) -> Path:
-        """Returns where the picture of an evaluation lies, if there is one."""
-        return self.out / "pictures" / f"round-{round:08d}.png"
-
-    def interpolation(self, images: torch.Tensor, columns: int) -> None:
-        """Writes rows of images, each from one to another, as interpolation.png."""
-        write_atomic(self.out / "interpolation.png", grid_png(images, columns))
 
     def curves(self, name: str = "curves.png") -> Path:
         """Draws metrics.jsonl: losses, score, FID and bytes against rounds."""
@@ -158,6 +128,13 @@ class RunWriter:
         for path in old:
             path.rename(folder / path.name)
         self.set_aside = folder
+
+
+def write_file(path: Path, data: bytes) -> None:
+    """Writes a file atomically, after creating its folder."""
+    with writing(path.parent):
+        path.parent.mkdir(parents=True, exist_ok=True)
+    write_atomic(path, data)
 
 
 def read_metrics(path: Path) -> list[dict[str, Any]]:

@@ -21,17 +21,17 @@ from torch import Tensor, nn
 
 from dance.base.files import write_atomic, writing
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
-from dance.gan.algorithms.base import build, silenced
+from dance.gan.algorithms.base import build_evaluated
 from dance.gan.config import RunConfig
 from dance.gan.models import Models
 from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import registered
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.parts import NodeData, RunData, run_data
+from dance.gan.nodes.parts import RunData, run_data
 from dance.gan.nodes.private_data import declared_range, is_private
 from dance.gan.output import checkpoint
+from dance.gan.output.progress import say
 
 PROGRAM = "generator.pt2"
 ABOUT = "about.json"  # the description's name within generator.pt2
@@ -158,7 +158,9 @@ def load_generator(
         shape = image_shape or known.get("shape") or _old_shape(config, saved.tensors["w"].numel(), folder)
         names = known.get("class_names") or [str(n) for n in range(config.num_classes)]
         span = known["range"] if "range" in known else _range_of_more_bits(config)
-        module = _restored(config, shape, saved).module(raw=raw)
+        evaluated = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
+        evaluated.load_state_dict(saved.tensors)
+        module = evaluated.module(raw=raw)
     return TrainedGenerator(
         module,
         shape,
@@ -194,22 +196,6 @@ def _config_beside(newest: Path) -> Mapping[str, Any]:
         raise DanceError(
             f"{file} is needed for the generator's networks and cannot be read: {error}"
         ) from None
-
-
-def _restored(config: RunConfig, shape: Sequence[int], saved: checkpoint.Checkpoint) -> Any:
-    """Returns the algorithm of a run with node 0 alone, as it was saved."""
-    config = dataclasses.replace(config, stack="off", simulate=True, device="cpu")
-    exchange = SimulatedExchange(saved.num_nodes)
-    exchange.nodes = (0,)
-    # Only the number and the shape of images matter to a node that will not train.
-    count = config.batch_size * config.d_nodes
-    images = torch.empty(count, *shape, device="meta")
-    part = NodeData(images=images, labels=torch.zeros(count, dtype=torch.int64))
-    parts = [part] * (1 if config.spec.pooled else config.d_nodes)
-    with silenced():  # the run has been trained already
-        algorithm = build(config, exchange, parts)
-        algorithm.restore(0, saved.tensors, saved.meta["algorithm"])
-    return algorithm
 
 
 def _old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
@@ -272,3 +258,16 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
         buffer = io.BytesIO()
         torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(about)})
     write_atomic(folder / name, buffer.getvalue())
+
+
+def export_run(folder: Path, models: Models | None = None) -> None:
+    """Exports the generator of a finished run into its folder; a failure is only reported."""
+    try:
+        export(load_generator(folder, models=models), folder)
+    except (Exception, KeyboardInterrupt) as error:  # networks that torch.export refuses, or a full disk
+        say(f"{folder / PROGRAM} is not written: {in_words(error)}")
+
+
+def in_words(error: BaseException) -> str:
+    """Returns the error of any library as one line."""
+    return f"{type(error).__name__}: {error}".strip(": ").splitlines()[0]

@@ -1,4 +1,4 @@
-"""run(RunConfig) -> Result: checks settings, reads data, and starts the nodes."""
+"""`run`: checks settings, reads data, and starts the nodes."""
 
 from __future__ import annotations
 
@@ -7,14 +7,18 @@ import json
 import logging
 import os
 import tempfile
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, nullcontext, suppress
-from dataclasses import dataclass, field
-from functools import partial
+from dataclasses import dataclass
 from pathlib import Path
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 from dance.errors import needed_by
+from dance.gan.models.build import doubt
+from dance.gan.models.torch_defaults import torch_threads
+from dance.gan.nodes.private_data import is_private
+from dance.gan.output.trained import export_run
+from dance.gan.runner.crew import HUB
 
 with needed_by(__name__):
     import torch
@@ -25,14 +29,12 @@ from dance.base.files import claimed
 from dance.base.launch import launch, orphaned
 from dance.base.write_text import in_shell
 from dance.data import ImageData, from_dataset
-from dance.data.sources import names
 from dance.distributed.exchange import Exchange, ProcessGroupExchange, SimulatedExchange
-from dance.distributed.same import Gather
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms.base import build as build
-from dance.gan.algorithms.moments.covered import check_before_reading, check_limits, covered, own_name
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.computing import parse_computing
+from dance.gan.config.process import silent
 from dance.gan.config.validation import validate
 from dance.gan.models import Models
 from dance.gan.models.build import check_models
@@ -41,51 +43,23 @@ from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
 from dance.gan.output import checkpoint
 from dance.gan.output.following import Follower, OnEvaluation, check_tensorboard
-from dance.gan.output.progress import say, silent
-from dance.gan.output.trained import PROGRAM, export, load_generator
+from dance.gan.output.progress import say
+from dance.gan.output.trained import PROGRAM
 from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.crew import Crew, MissedEndError, RestartError
+from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
 from dance.gan.runner.resolving import Resolution, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop, stopping
-from dance.gan.runner.training import Training, in_words, introduce
+from dance.gan.runner.training import Result as Result
+from dance.gan.runner.training import Training
 
 _LOG = logging.getLogger("dance.gan")
 # How often a node is started again that the system has killed.
 _RESTARTS = 3
 _BEGINNINGS = 10  # in a row, without a round, after which a node gives up
 _Run = Training  # the name that programs written for 0.1.0 know
-
-
-@dataclass(frozen=True, kw_only=True)
-class Result:
-    """The end of a run; `summary` is summary.json, and empty in processes other than that of node 0."""
-
-    folder: Path
-    rounds: int
-    interrupted: bool
-    summary: Mapping[str, Any] = field(default_factory=dict)
-
-    @property
-    def score(self) -> float | None:
-        """Inception score by our own classifier; None without labels."""
-        return self.summary.get("score")
-
-    @property
-    def fid(self) -> float | None:
-        """Frechet distance on that classifier's features; only comparable on the same data."""
-        return self.summary.get("fid")
-
-    @property
-    def bytes_sent(self) -> int:
-        """Bytes sent by all nodes, headers included."""
-        return int(self.summary.get("bytes_sent", 0))
-
-    @property
-    def raw_bytes(self) -> int:
-        """Bytes of the same messages without compression."""
-        return int(self.summary.get("raw_bytes", 0))
 
 
 @needed_by("dance.gan.run")
@@ -99,18 +73,33 @@ def run(
     named: Collection[str] = (),
     choose: bool = False,
 ) -> Result:
-    """Trains as `config` says and writes the run's folder, at its end with the generator as a file.
+    """Trains a generator and writes the run's folder (docs/runs.md).
 
-    data: an ImageData, or a Dataset or arrays (see dance.data.from_dataset), in place of `config.data`.
-    models: own networks; functions that cannot be imported by name need `simulate`.
-    on_evaluation: called after every evaluation with its figures, a line of metrics.jsonl; in this process,
-    and under torchrun in that of node 0. What it raises ends the run. progress: whether to print it.
-    Under torchrun an initialised process group is used, and kept: a script that trains several GANs should
-    make one. named: settings such as "d_nodes" that a resumed run takes over even at their defaults.
-    choose: choose the algorithm and its defaults as `dance train` does, unless "algorithm" is named.
-    Other runs over several nodes start local processes, unless they are simulated. Raises
-    ValueError for a bad value and DanceError for missing data, both before any process starts, and DanceError
-    for a failed node.
+    Several nodes run in local processes, unless they are simulated or torchrun has started them. Under
+    torchrun an initialised process group is used and kept: a script that trains several GANs should make one.
+
+    Args:
+        config: The settings.
+        data: An ImageData, a Dataset or arrays (see `dance.data.from_dataset`), in place of `config.data`.
+        models: Custom networks; functions that cannot be imported by name need `config.simulate`.
+        on_evaluation: Called with each new line of metrics.jsonl, in this process; under torchrun in that of
+            node 0. An exception there ends the run.
+        progress: Whether to print progress.
+        named: Settings, such as "d_nodes", that override a resumed run's even at their defaults.
+        choose: Choose the algorithm and its defaults as `dance train` does, unless "algorithm" is named.
+
+    Returns:
+        The folder, the rounds done and the summary.
+
+    Raises:
+        ValueError: A setting is invalid; no process has started.
+        DanceError: The data cannot be read, or a node has failed.
+        NonFiniteError: Training has diverged.
+
+    Example::
+
+        result = run(RunConfig(data="digits", d_nodes=4, simulate=True, out="runs/first"))
+        print(result.fid, result.bytes_sent)
     """
     with silent(not progress):
         resolution = resolve(config, named, choose=choose)
@@ -120,20 +109,10 @@ def run(
             for text in resolution.warnings:
                 _LOG.warning("warning: %s", text)
         result = _train(resolution, data, models, on_evaluation)
-        _export(result, models)
+        # After a stop only to replace an earlier export, which would be older than the run's pictures.
+        if result.summary and (not result.interrupted or (result.folder / PROGRAM).exists()):
+            export_run(result.folder, models)
     return result
-
-
-def _export(result: Result, models: Models | None) -> None:
-    """Writes the generator as a file, unless the run was stopped."""
-    # A file of an earlier end would otherwise be older than the run's pictures.
-    if result.summary and (not result.interrupted or (result.folder / PROGRAM).exists()):
-        try:
-            export(load_generator(result.folder, models=models), result.folder)
-        except Exception as error:  # of networks that torch.export does not take, or a full disk
-            say(f"{result.folder / PROGRAM} is not written: {in_words(error)}")
-        except KeyboardInterrupt:
-            say(f"{result.folder / PROGRAM} is not written")
 
 
 def train(
@@ -172,7 +151,8 @@ def _train(
         if config.tensorboard and os.environ.get("RANK", "0") == "0":
             check_tensorboard()
         if apart:
-            return _under_torchrun(config, given, on_evaluation, auto)
+            with stopping(apart=True) as stop:
+                return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
             found = run_data(config, given)
@@ -253,28 +233,42 @@ def _in_processes(
     return Result(folder=config.folder, rounds=summary["rounds"], interrupted=interrupted, summary=summary)
 
 
-def _under_torchrun(
-    config: RunConfig, data: ImageData | Folders | None, on_evaluation: OnEvaluation | None, auto: bool
-) -> Result:
-    """Trains with the process group of the caller, or with groups of its own, which survive lost nodes."""
-    with stopping(apart=True) as stop:
+class _Prepared(NamedTuple):
+    """What a node knows before the first round: the run's settings, its name, and its data."""
+
+    config: RunConfig
+    name: str
+    data: RunData
+
+
+@dataclass
+class _Rank:
+    """A node in its own process. auto: it resumes what it finds, which may be nothing."""
+
+    config: RunConfig
+    data: ImageData | Folders | None
+    on_evaluation: OnEvaluation | None
+    auto: bool
+    stop: Stop
+
+    def train(self) -> Result:
+        """Trains with the caller's process group, or with groups of its own, which survive lost nodes."""
+        config = self.config
         if torch.distributed.is_initialized():
-            own = _prepare(config, data, stop, _everyone, auto)
-            exchange = ProcessGroupExchange(timeout_s=config.timeout)
-            return _with_others(own, exchange, stop, on_evaluation, _everyone, auto)
+            return self._with_others(self._prepare(self.auto, None), self.auto, None)
         crew, again, failures = None, False, 0
         while True:
             kept, for_good = crew, True  # node 0's store lives as long as a crew does
             try:
                 crew = Crew(config, again=again)
-                return _in_crew(config, data, on_evaluation, auto, stop, crew)
+                return self._in_crew(crew)
             except MissedEndError as error:
                 say(str(error))
                 return Result(folder=config.folder, rounds=config.rounds, interrupted=False)
             except RestartError as error:
                 again = crew is not None and crew.again
                 failures = 0 if crew is not None and crew.progressed else failures + 1
-                if stop.wanted or orphaned() or failures > _BEGINNINGS:
+                if self.stop.wanted or orphaned() or failures > _BEGINNINGS:
                     raise
                 for_good = False
                 if os.environ["RANK"] == "1" or os.environ.get("LOCAL_RANK", "0") == "0":
@@ -283,98 +277,57 @@ def _under_torchrun(
                 if crew is not None and crew is not kept:
                     crew.close(for_good=for_good)
 
+    def _in_crew(self, crew: Crew) -> Result:
+        """Trains until the end, or raises RestartError."""
+        prepared, run = None, crew.run
+        if crew.late:  # it reads its data before the others have to wait for it
+            with suppress(DanceError, ValueError):  # irrelevant if all start again; else it is raised below
+                prepared = self._prepare(True, crew)
+        crew.enter()
+        auto = self.auto or crew.again
+        with crew.starting():
+            if prepared is None or not crew.late or crew.run != run:
+                prepared = self._prepare(auto or crew.late, crew)
+            if crew.late:
+                self.stop.join(prepared.name, crew.node, crew.num_nodes, crew.notes)
+        if crew.again:  # with what has been saved since the start
+            prepared = prepared._replace(config=dataclasses.replace(prepared.config, resume=None))
+        return self._with_others(prepared, auto, crew)
 
-def _in_crew(
-    config: RunConfig,
-    data: ImageData | Folders | None,
-    on_evaluation: OnEvaluation | None,
-    auto: bool,
-    stop: Stop,
-    crew: Crew,
-) -> Result:
-    """Trains until the end, or raises RestartError."""
-    prepare = partial(_prepare, config, data, stop, crew.everyone, crew=crew)
-    prepared, run = None, crew.run
-    if crew.late:  # it reads its data before the others have to wait for it
-        with suppress(DanceError, ValueError):  # of no matter if all begin anew; else it is raised below
-            prepared = prepare(auto=True)
-    crew.enter()
-    auto = auto or crew.again
-    with crew.starting():
-        if prepared is None or not crew.late or crew.run != run:
-            prepared = prepare(auto=auto or crew.late)
-        if crew.late:
-            _hear_others(stop, prepared.name, crew)
-    if crew.again:  # with what has been saved since the beginning
-        prepared = dataclasses.replace(prepared, config=dataclasses.replace(prepared.config, resume=None))
-    return _with_others(prepared, crew.exchange(), stop, on_evaluation, crew.everyone, auto, crew)
+    def _prepare(self, auto: bool, crew: Crew | None) -> _Prepared:
+        """Agrees with all nodes on the settings, and reads this one's data."""
+        everyone, node = crew.everyone if crew else _everyone, int(os.environ["RANK"])
+        config, name = agreed(self.config, everyone, auto=auto)
+        validate(config)
+        if self.data is None:
+            check_before_reading(config, node)
+        if crew is None or not crew.late:  # the run that it would join may have been stopped and have ended
+            self.stop.join(name, node, config.num_nodes, crew.notes if crew else None)
+        with claimed(config.folder, name, say):
+            found = run_data(config, self.data, everyone)
+            if found.real is not None and config.partition != FOLDERS:
+                check_data(found.real, everyone, private=is_private(config))
+        return _Prepared(_checked(config, found), name, found)
 
-
-def _hear_others(stop: Stop, name: str, crew: Crew | None) -> None:
-    stop.join(name, int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"]), crew.notes if crew else None)
-
-
-@dataclass(frozen=True)
-class _Prepared:
-    """What a node knows before the first round: the run's settings, its name, and its data."""
-
-    config: RunConfig
-    name: str
-    data: RunData
-
-
-def _prepare(
-    config: RunConfig,
-    data: ImageData | Folders | None,
-    stop: Stop,
-    everyone: Gather,
-    auto: bool,
-    crew: Crew | None = None,
-) -> _Prepared:
-    """Agrees with all nodes on the settings, and reads this one's data."""
-    config, name = agreed(config, everyone, auto=auto)
-    validate(config)
-    if data is None:
-        check_before_reading(config, int(os.environ["RANK"]))
-    if crew is None or not crew.late:  # the run that it would join may have been stopped and have ended
-        _hear_others(stop, name, crew)
-    with claimed(config.folder, name, say):
-        found = run_data(config, data, everyone)
-        if found.real is not None and config.partition != FOLDERS:
-            private = config.spec.private and config.data not in names()
-            check_data(found.real, everyone, private=private)
-    return _Prepared(_checked(config, found), name, found)
-
-
-def _with_others(
-    prepared: _Prepared,
-    exchange: ProcessGroupExchange,
-    stop: Stop,
-    on_evaluation: OnEvaluation | None,
-    everyone: Gather,
-    auto: bool,
-    crew: Crew | None = None,
-) -> Result:
-    config, start = prepared.config, None
-    with claimed(config.folder, prepared.name, say):
-        if (config.resume is not None or auto) and not (crew and crew.late):
-            with crew.starting() if crew else nullcontext():
-                start = _start(config, exchange.nodes[0], auto, everyone)
-        return _run(config, exchange, prepared.data, stop, start, prepared.name, on_evaluation, crew)
-
-
-def _start(config: RunConfig, node: int, auto: bool, everyone: Gather) -> Start | None:
-    """Returns where all nodes go on, or None: where there is nothing, "auto" begins."""
-    d_nodes = range(config.num_nodes - config.d_nodes, config.num_nodes)
-    folder = Path(config.resume or config.folder)
-    try:
-        return last_common(folder, node, everyone, d_nodes, own_models=config.spec.own_models)
-    except DanceError as error:
-        if not auto or isinstance(error, PeerError):
-            raise
-        if node == 0:
-            say(f"{str(error).partition(';')[0]}; starting a new run")
-        return None
+    def _with_others(self, prepared: _Prepared, auto: bool, crew: Crew | None) -> Result:
+        """Trains from the newest common checkpoint; with `auto` from the start if there is none."""
+        (config, name, data), start = prepared, None
+        exchange = crew.exchange() if crew else ProcessGroupExchange(timeout_s=config.timeout)
+        node, d_nodes = exchange.nodes[0], range(config.num_nodes - config.d_nodes, config.num_nodes)
+        folder, everyone = Path(config.resume or config.folder), crew.everyone if crew else _everyone
+        with claimed(config.folder, name, say):
+            if (config.resume is not None or auto) and not (crew and crew.late):
+                with crew.starting() if crew else nullcontext():
+                    try:
+                        start = last_common(
+                            folder, node, everyone, d_nodes, own_models=config.spec.own_models
+                        )
+                    except DanceError as error:
+                        if not auto or isinstance(error, PeerError):
+                            raise
+                        if node == HUB:
+                            say(f"{str(error).partition(';')[0]}; starting a new run")
+            return _run(config, exchange, data, self.stop, start, name, self.on_evaluation, crew)
 
 
 def _everyone(values: Tensor) -> Tensor:
@@ -397,36 +350,22 @@ def _run(
     on_evaluation: OnEvaluation | None,
     crew: Crew | None = None,
 ) -> Result:
-    threads = torch.get_num_threads()
-    torch.set_num_threads(config.threads)
+    data = redact(config, data)
+    warning = doubt(config, data.parts[0].shape[1:]) if HUB in exchange.nodes else None
+    for text in filter(None, (*data.lines, warning)):  # before networks for these images are built
+        say(text)
     try:
-        data = covered(config, data)
-        introduce(config, exchange, data)
-        algorithm = build(config, exchange, data.parts)
-        with crew.starting() if crew else nullcontext():
-            training = Training(
-                config, exchange, data, algorithm, stop, start=start, session=session, crew=crew
-            )
-        training.on_evaluation = on_evaluation
-        training.train()
-        return Result(
-            folder=config.folder,
-            rounds=training.done,
-            interrupted=training.interrupted,
-            summary=training.summary,
-        )
+        with torch_threads(config.threads):
+            algorithm = build(config, exchange, data.parts)
+            with crew.starting() if crew else nullcontext():
+                training = Training(config, data, algorithm, stop, start=start, session=session, crew=crew)
+            return training.train(on_evaluation)
     except NonFiniteError as error:
         stop.tell(str(error))
         raise
-    except RestartError:
-        if stop.wanted:
-            raise KeyboardInterrupt from None
-        raise
     except PeerError as error:
-        if (why := stop.told()) is not None:  # another node has diverged
+        if not isinstance(error, RestartError) and (why := stop.told()) is not None:  # a peer has diverged
             raise NonFiniteError(why) from error
         if stop.wanted:  # and another node has ended before its first round
             raise KeyboardInterrupt from None
         raise
-    finally:
-        torch.set_num_threads(threads)

@@ -87,7 +87,7 @@ def with_rates(config: RunConfig) -> RunConfig:
 def _chosen(config: RunConfig, named: Collection[str]) -> tuple[RunConfig, str]:
     """Returns the config with the algorithm that its settings fit, and a line that says why."""
     if config.epsilon is not None:
-        return config, "algorithm: moments, because of --epsilon"
+        return config, f"algorithm: {settled(config).algorithm}, because of --epsilon"
     fallback = RunConfig().algorithm
     misfits = {name: _misfits(spec, config, named) for name, spec in SPECS.items() if not spec.private}
     chosen: Algorithm = next((name for name, found in misfits.items() if not found), fallback)

@@ -89,7 +89,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
         if name == "d_nodes" and is_one_node(saved):  # whatever was given, the run took one
             continue
         moved = name == "data" and not {value, before[name]} & {*names()}
-        moved = moved or (name == "d_nodes" and saved.spec.resizable)
+        moved = moved or (name == "d_nodes" and saved.spec.resizable(saved))
         if name not in _FREE and not moved:
             raise ValueError(
                 f"resume: {name} is {before.get(name)!r} in {file}, got {value!r}; "
@@ -98,7 +98,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
         changes[name] = getattr(config, name)
     if node is not None:  # torchrun says how many there are
         spare = int(os.environ["WORLD_SIZE"]) - saved.num_nodes
-        if spare and saved.spec.resizable and saved.d_nodes + spare >= 1:
+        if spare and saved.spec.resizable(saved) and saved.d_nodes + spare >= 1:
             changes["d_nodes"] = saved.d_nodes + spare
     changes["device"] = config.device
     changes["out"] = config.out or str(home)  # also where the folder was moved since

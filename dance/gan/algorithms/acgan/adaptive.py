@@ -19,12 +19,12 @@ from torch import Tensor
 
 from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
-from dance.gan.algorithms.acgan.gossip import HUB
 from dance.gan.algorithms.acgan.model_parallel import ModelParallel
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.nodes.parts import NodeData
+from dance.gan.runner.crew import HUB
 
 _LOG = logging.getLogger("dance.gan")
 

@@ -21,10 +21,11 @@ from torch import Tensor
 import dance
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Message
-from dance.gan.algorithms.acgan.gossip import HUB, MOMENT
+from dance.gan.algorithms.acgan.gossip import MOMENT
 from dance.gan.algorithms.acgan.skew import SIZE, Sketcher, skew
-from dance.gan.nodes.network import NONE, Edge, Network, addressed, content
+from dance.gan.nodes.network import Edge, Network, addressed, content
 from dance.gan.nodes.node import DNode, GNode
+from dance.gan.runner.crew import HUB
 
 SKETCH = "sketch"
 
@@ -96,11 +97,11 @@ class FeedbackAverage:
         for node, vector in vectors.items():
             packets = {self.kind: self._packet(self.kind, vector, node, [HUB], turn)}
             if moments is not None and self.num_moments:
-                packets[MOMENT] = network.packet(MOMENT, moments[node], node, [HUB], turn, codec=NONE)
+                packets[MOMENT] = network.packet(MOMENT, moments[node], node, [HUB], turn)
             if sketcher is not None:
                 with network.computing(node):
                     sketch = sketcher(vector)
-                packets[SKETCH] = network.packet(SKETCH, sketch, node, [HUB], turn, codec=NONE)
+                packets[SKETCH] = network.packet(SKETCH, sketch, node, [HUB], turn)
             outbox += addressed(node, [HUB], packets)
         inbox = self._deliver(self.kind, outbox, [(node, HUB) for node in senders], turn)
         outbox, known = [], {}
@@ -166,7 +167,7 @@ class FeedbackAverage:
         packets = {self.down: self._packet(self.down, total, HUB, receivers, turn)}
         if by_kind[MOMENT]:
             mean = torch.stack([content(message.packet) for message in by_kind[MOMENT]]).mean(0)
-            packets[MOMENT] = self.network.packet(MOMENT, mean, HUB, receivers, turn, codec=NONE)
+            packets[MOMENT] = self.network.packet(MOMENT, mean, HUB, receivers, turn)
         if self.measures:
             before = self.sketches
             self.sketches = torch.stack([content(message.packet) for message in by_kind[SKETCH]])
@@ -181,9 +182,9 @@ class FeedbackAverage:
         for edge in edges:
             expected += network.expected(kind, [edge], (self.numel,), turn)
             if self.num_moments:
-                expected += network.expected(MOMENT, [edge], (self.num_moments,), turn, codec=NONE)
+                expected += network.expected(MOMENT, [edge], (self.num_moments,), turn)
             if self.measures and edge[1] == HUB:
-                expected += network.expected(SKETCH, [edge], (SIZE,), turn, codec=NONE)
+                expected += network.expected(SKETCH, [edge], (SIZE,), turn)
         reports = network.is_auto if self.every > 1 else None
         return network.deliver(outbox, expected, turn, edges, reports=reports)
 

@@ -16,12 +16,12 @@ from dance import topology
 from dance.codecs import Codec
 from dance.distributed.exchange import Expected, Message
 from dance.gan.config import RunConfig
-from dance.gan.nodes.network import NONE, Edge, Network, addressed, content
+from dance.gan.nodes.network import Edge, Network, addressed, content
 from dance.gan.nodes.node import prefixed, under
 from dance.gan.nodes.optimizers import BlockAdam
+from dance.gan.runner.crew import HUB
 from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay, default_step_size
 
-HUB = 0
 MOMENT = "moment"
 COPY = "copy"
 
@@ -103,7 +103,7 @@ class Gossip:
                     expected += gossip.expected(self.kind)
             if self.num_moments:
                 moment = self.optimizers[node].local_second_moment()
-                packet = self.network.packet(MOMENT, moment, node, peers, round_index, codec=NONE)
+                packet = self.network.packet(MOMENT, moment, node, peers, round_index)
                 outbox += addressed(node, peers, {MOMENT: packet})
             if isinstance(gossip, GossipNode):
                 expected += self._expected_moments([(peer, node) for peer in peers], round_index)
@@ -183,9 +183,7 @@ class Gossip:
             for node, peer in edges
             if node in states
         }
-        arrived = self.network.transfer(
-            COPY, outgoing, edges, (self.numel,), self.index, codec=NONE, reports=False
-        )
+        arrived = self.network.transfer(COPY, outgoing, edges, (self.numel,), self.index)
         for node, gossip in self.nodes.items():
             copies = {f"received.{source}": copy for (source, to), copy in arrived.items() if to == node}
             if f"received.{node}" in states[node]:  # a weighted sum in place of copies
@@ -209,7 +207,7 @@ class Gossip:
             moments = [content(message.packet) for message in inbox if message.kind == MOMENT]
             if moments:
                 mean = torch.stack(moments).mean(0)
-                packets[MOMENT] = network.packet(MOMENT, mean, HUB, ids, round_index, codec=NONE)
+                packets[MOMENT] = network.packet(MOMENT, mean, HUB, ids, round_index)
             outbox = addressed(HUB, ids, packets)
         expected = self._expected([(HUB, node) for node in self.nodes], round_index)
         for message in network.deliver(outbox, expected):
@@ -258,7 +256,7 @@ class Gossip:
     def _expected_moments(self, edges: Sequence[Edge], round_index: int) -> list[Expected]:
         if not self.num_moments:
             return []
-        return self.network.expected(MOMENT, edges, (self.num_moments,), round_index, codec=NONE)
+        return self.network.expected(MOMENT, edges, (self.num_moments,), round_index)
 
     def _part(self, node: int) -> HubNode | GossipNode | HubRelay | None:
         return self.relay if node == HUB and self.relay is not None else self.nodes.get(node)

@@ -22,9 +22,9 @@ from torch import Tensor
 from dance.codecs.packet import derive_seed
 from dance.ddp.powersgd import PowerSGD, make_orthonormal
 from dance.gan.algorithms.acgan.average import FeedbackAverage
-from dance.gan.algorithms.acgan.gossip import HUB
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import Network, content
+from dance.gan.runner.crew import HUB
 
 LEFT, RIGHT = "d-factor-p", "d-factor-q"
 

@@ -23,14 +23,14 @@ import torch
 from torch import Tensor
 
 from dance.distributed.exchange import Exchange, Expected, Message
+from dance.gan.algorithms.acgan.controller import Controller, make_guide
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.algorithms.acgan.team import Team
-from dance.gan.algorithms.auto.controller import Controller, make_guide
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.computing import ABSORB, FEEDBACK, GENERATE
 from dance.gan.models.losses import Weighting, loss_named
-from dance.gan.nodes.network import NONE, Edge, addressed, content
+from dance.gan.nodes.network import Edge, addressed, content
 from dance.gan.nodes.node import build_generator, discriminator_net, discriminator_optimizer
 from dance.gan.nodes.parts import NodeData
 
@@ -173,14 +173,14 @@ class ModelParallel(Algorithm):
         if self.weighting is None:
             gradients = self.team.feedback(batches)
         else:
-            expected += network.expected(_LOGIT, edges, self.batch_shape[:1], round_index, codec=NONE)
+            expected += network.expected(_LOGIT, edges, self.batch_shape[:1], round_index)
             gradients = {}
             for d_id, d in self.discriminators.items():
                 with network.computing(d_id, share=FEEDBACK):
                     answers = [d.logit_gradients(batch) for batch in batches[d_id]]
                 gradients[d_id] = [gradient for gradient, _ in answers]
                 outbox += [
-                    network.message(_LOGIT, logits, d_id, g_id, round_index, codec=NONE)
+                    network.message(_LOGIT, logits, d_id, g_id, round_index)
                     for g_id, (_, logits) in zip(served[d_id], answers, strict=True)
                 ]
         outbox += [

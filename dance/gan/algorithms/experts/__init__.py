@@ -1,17 +1,13 @@
-"""Planned experts: every node trains a generator on a few alike kinds of its images, and sends it.
+"""Planned experts: every node trains a generator on a few clusters of its images, and sends it.
 
-    node:  images, as a small network sees them (features.py) -> means of their kinds
-           (summary.py)                                                                    -> hub
-    hub:   all means -> how often each node is to draw each of its kinds (plan.py)         -> nodes
-    node:  a standalone GAN of its own, all from the same first weights; in the end the
-           running average of its generator, with more varied images (spread.py) and in
-           the steps of its codec (rounding.py), as a difference to them                   -> hub
-    hub:   all generators as one, each drawing its share of the images (mixture.py), or
-           one ordinary generator made of them (student.py)
+    node:  means and sizes of its clusters (summary.py)                                    -> hub
+    hub:   how often each node samples each of its clusters (plan.py)                      -> nodes
+    node:  a standalone GAN (node.py); at the end its averaged generator, quantized
+           (rounding.py), as a difference to the common initial weights                    -> hub
+    hub:   a mixture of all generators (mixture.py), or one distilled from them (hub.py)
 
-The steps are functions of messages; experts.py lets them travel. That alike nodes specialise by a plan is our
-own. Near to it: a generator for each part of the space (Partition-Guided GANs, Armandpour et al. 2021),
-clusters in one message (k-FED, Dennis et al. 2021).
+experts.py carries the messages. That similar nodes specialise by a plan is our own idea. Related: a generator
+for each part of the space (Armandpour et al. 2021), clusters in one message (k-FED, Dennis et al. 2021).
 """
 
 from dance.gan.algorithms.experts.experts import Experts

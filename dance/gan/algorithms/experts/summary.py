@@ -1,29 +1,47 @@
-"""What a node says about its images: the means of their kinds, and how many images each has."""
+"""A node's summary of its images: the means and sizes of their clusters, as thumbnails or as features.
+
+Features come from the first layers of a CIFAR-10 classifier that ships with the package: edges, textures and
+colours, and roughly where they are. Similar images are closer there than as pixels.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import cache
+from hashlib import sha256
 from typing import NamedTuple
 
 import torch
-from torch import Tensor
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d
 
-# A mean of few images shows those images.
+from dance.gan.metrics.network import photograph_network
+from dance.gan.nodes.parts import NodeData
+
+CLUSTERS = 32  # of a node, at most
+SUMMARY_SEED = 0  # of all runs and nodes: a summary may be older than the run that it is for
+# A mean of few images reveals those images.
 LEAST = 100
-# Images among which kinds are sought; all are then counted.
+# Images among which clusters are sought; all are then counted.
 _SOUGHT = 4000
 _STEPS = 12
 _LARGEST, _WHOLE = 16, 8  # pixels on a side of a thumbnail, and of images that are their own
+SIZE, CLASS_SIZE = 256, 32  # numbers that are kept of an image, and of its class
+# Classes then differ by about a quarter as much as images do. Without them nodes mix look-alikes.
+_CLASS_WEIGHT = 7.0
+_SIDE = 32  # pixels, of the network's images
+_CELLS = 4  # on a side of an image, in each of which the network's answers are averaged
+_TOGETHER = 100  # images that stay in cache
 
 
 class Summary(NamedTuple):
-    """The message of one node: a row for each kind; rows without images are zero."""
+    """A node's message: a row for each cluster; rows without images are zero."""
 
     centres: Tensor
-    """(kinds, d), float32: means of at least `LEAST` images each, as thumbnails or features."""
+    """(clusters, d), float32: means of at least `LEAST` images each, as thumbnails or features."""
     counts: Tensor
-    """(kinds,), float32."""
+    """(clusters,), float32."""
 
 
 def thumbnail_shape(image_shape: Sequence[int]) -> tuple[int, int, int]:
@@ -42,13 +60,10 @@ def thumbnails(images: Tensor) -> Tensor:
     return adaptive_avg_pool2d(images, (height, width)).flatten(1)
 
 
-def summarise(rows: Tensor, kinds: int, seed: int) -> Summary:
-    """Divides a node's images into at most so many kinds. A node with fewer than `LEAST` images sends zeros.
-
-    rows: of the images, (n, d): `thumbnails` or `features`. The same rows and seed give the same summary.
-    """
-    summary = Summary(torch.zeros(kinds, rows.shape[1]), torch.zeros(kinds))
-    wanted = min(kinds, len(rows) // LEAST)
+def summarise(rows: Tensor, clusters: int, seed: int) -> Summary:
+    """Groups rows (n, d), one per image, into at most `clusters`; fewer than `LEAST` images give zeros."""
+    summary = Summary(torch.zeros(clusters, rows.shape[1]), torch.zeros(clusters))
+    wanted = min(clusters, len(rows) // LEAST)
     if not wanted:
         return summary
     generator = torch.Generator().manual_seed(seed)
@@ -56,7 +71,7 @@ def summarise(rows: Tensor, kinds: int, seed: int) -> Summary:
     centres = k_means(sought, wanted, generator)
     nearest = torch.cdist(rows, centres).argmin(1)
     counts = torch.bincount(nearest, minlength=len(centres))
-    while counts.min() < LEAST:  # the smallest kind is divided among the others
+    while counts.min() < LEAST:  # the smallest cluster is divided among the others
         kept = torch.arange(len(centres)) != counts.argmin()
         centres = centres[kept]
         nearest = torch.cdist(rows, centres).argmin(1)
@@ -68,9 +83,9 @@ def summarise(rows: Tensor, kinds: int, seed: int) -> Summary:
 
 
 def image_weights(rows: Tensor, summary: Summary, weights: Tensor) -> Tensor:
-    """Returns how often a node is to draw each of its images, (n,), float64, with mean 1.
+    """Returns how often a node samples each of its images, (n,), float64, with mean 1.
 
-    rows, summary: what the node summarised and sent. weights: what it was answered, (kinds,).
+    rows, summary: as in `summarise`. weights: the plan's, (clusters,).
     """
     known = summary.counts > 0
     if not known.any():
@@ -104,3 +119,40 @@ def k_means(
         sums = torch.zeros_like(centres).index_add_(0, nearest, rows * weight.unsqueeze(1))
         centres = torch.where(mass.unsqueeze(1) > 0, sums / mass.clamp(min=1e-9).unsqueeze(1), centres)
     return centres
+
+
+@cache
+def _layers() -> tuple[nn.Module, Tensor]:
+    """Returns the network's first two convolutions, and the random directions in which they are measured."""
+    layers = photograph_network().layers[:8]
+    layers.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
+    numel = _CELLS**2 * layers(torch.zeros(1, 3, _SIDE, _SIDE)).shape[1]
+    directions = torch.randn(numel, SIZE, generator=torch.Generator().manual_seed(0)) / SIZE**0.5
+    return layers, directions
+
+
+def class_features(data: NodeData) -> Tensor:
+    """Returns a row (n, CLASS_SIZE) for the class of each image, far from those of other classes; else zeros.
+
+    It follows from the class's name alone, so that nodes need not number their classes alike.
+    """
+    if data.labels is None:
+        return torch.zeros(len(data), CLASS_SIZE)
+    names = data.class_names or [str(number) for number in range(int(data.labels.max()) + 1)]
+    digests = [sha256(name.strip().casefold().encode()).digest() for name in names]
+    seeds = [int.from_bytes(digest[:8], "little", signed=True) for digest in digests]
+    rows = [torch.randn(CLASS_SIZE, generator=torch.Generator().manual_seed(seed)) for seed in seeds]
+    return _CLASS_WEIGHT * F.normalize(torch.stack(rows), dim=1)[data.labels]
+
+
+@torch.no_grad()
+def features(images: Tensor) -> Tensor:
+    """Returns images (n, c, h, w) in [-1, 1] as rows (n, SIZE)."""
+    layers, directions = _layers()
+    rows = []
+    for part in torch.split(images, _TOGETHER):
+        same = F.interpolate(part, size=(_SIDE, _SIDE), mode="bilinear", antialias=True, align_corners=False)
+        coloured = same if same.shape[1] == 3 else same.mean(1, keepdim=True).expand(-1, 3, -1, -1)
+        seen = layers(coloured.contiguous(memory_format=torch.channels_last))
+        rows.append(F.adaptive_avg_pool2d(seen, _CELLS).flatten(1) @ directions)
+    return torch.cat(rows)

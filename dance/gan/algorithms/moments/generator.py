@@ -2,12 +2,18 @@
 
 from __future__ import annotations
 
-import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import torch
 from torch import Tensor, nn
+
+from dance.errors import DanceError
+from dance.gan.config import RunConfig
+from dance.gan.models.from_noise import FromNoise
+from dance.gan.models.torch_defaults import rng
+from dance.gan.nodes.node import shown_labels
+from dance.gan.runner.crew import HUB
 
 
 class Fitted(NamedTuple):
@@ -60,13 +66,31 @@ class MixtureOfNormals(nn.Module):
         return (2 * values).clamp(-1, 1).view(-1, *self.image_shape)
 
 
-def empty(classes: int, parts: int, size: int, image_shape: Sequence[int]) -> Fitted:
-    """Returns tensors of the shapes that a mixture has, to load one into."""
-    numel = math.prod(image_shape)
-    return Fitted(
-        torch.ones(classes, parts),
-        torch.zeros(classes, parts, size),
-        torch.zeros(classes, parts, size, size),
-        torch.zeros(numel, size),
-        torch.zeros(classes, numel),
-    )
+class PrivateGenerator:
+    """The hub's result, in a run over a network or offline; `fitted` is None until the last stage."""
+
+    has_raw = False
+
+    def __init__(self, config: RunConfig, shape: Sequence[int], fitted: Fitted | None = None) -> None:
+        self.config, self.shape, self.fitted = config, shape, fitted
+
+    def module(self, *, raw: bool = False) -> FromNoise:
+        if self.fitted is None:
+            raise DanceError("moments: node 0 has no generator yet; it comes with the first round")
+        net = MixtureOfNormals(self.fitted, self.shape)
+        return FromNoise(net, net.latent, self.config.label_shares or [1.0] * self.config.num_classes)
+
+    def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
+        """Returns images from the same noise each time, of classes 0, 1, ... in turn."""
+        module, random = self.module(), rng(self.config.seed, 0, HUB, "noise", "sample")
+        labels = torch.split(shown_labels(num_images, self.config.num_classes), 1000)
+        with torch.no_grad():
+            return torch.cat(
+                [module(torch.randn(len(y), module.noise_size, generator=random), y) for y in labels]
+            )
+
+    def state_dict(self) -> dict[str, Tensor]:
+        return {} if self.fitted is None else self.fitted._asdict()
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        self.fitted = Fitted(*(state[name] for name in Fitted._fields))

@@ -7,15 +7,14 @@ from importlib import import_module
 from typing import Any
 
 import torch
-from torch import Tensor, nn
+from torch import Tensor
 
-import dance
 from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.algorithms.moments import account
-from dance.gan.algorithms.moments.generator import Fitted, MixtureOfNormals
+from dance.gan.algorithms.moments.generator import PrivateGenerator
 from dance.gan.algorithms.moments.hub import Hub
 from dance.gan.algorithms.moments.masks import KEY_NBYTES, Masks, fingerprint, revealed
 from dance.gan.algorithms.moments.node import Node
@@ -24,21 +23,17 @@ from dance.gan.algorithms.moments.packing import pack, unpack
 from dance.gan.algorithms.moments.terms import promise, terms_of
 from dance.gan.config import RunConfig
 from dance.gan.config.computing import WHOLE
-from dance.gan.models.from_noise import FromNoise
-from dance.gan.nodes.network import NONE
-from dance.gan.nodes.node import shown_labels
+from dance.gan.nodes.network import FP16
 from dance.gan.nodes.parts import NodeData
 from dance.gan.nodes.private_data import is_one_node, is_private
 from dance.gan.output.progress import say
+from dance.gan.runner.crew import HUB
 
-HUB = 0
 KEY, SIZE, SUM, ANSWER = "key", "size", "sum", "answer"
-_FP16 = dance.codec("fp16")
-_AT_ONCE = 1000  # images that are drawn together
 
 
 class Moments(Algorithm):
-    """The hub is node 0, which has no images. `fitted` is its result.
+    """The hub is node 0, which has no images.
 
     draw: noise of the nodes; only tests set another than the system's.
     """
@@ -48,11 +43,11 @@ class Moments(Algorithm):
         self.terms = terms_of(config, self.shape)
         self.parts = dict(zip(self.network.d_ids, parts, strict=True))
         self.draw: Draw = from_system
-        self.fitted: Fitted | None = None
+        self._generator = PrivateGenerator(config, self.shape)
         self._keys: dict[str, str] = {}
 
     def round(self, round_index: int) -> None:
-        if round_index or self.fitted is not None:
+        if round_index or self._generator.fitted is not None:
             return  # each further one would spend epsilon again
         network, terms = self.network, self.terms
         nodes = {}
@@ -70,7 +65,7 @@ class Moments(Algorithm):
         except PeerError as error:
             text = "a private run needs every node to the end, and its epsilon is spent; start a new one"
             raise PeerError(f"{error}; {text}") from error.__cause__
-        self.fitted = None if hub is None else hub.fitted
+        self._generator.fitted = None if hub is None else hub.fitted
 
     def _stages(self, hub: Hub | None, nodes: Mapping[int, Node], masks: Mapping[int, Masks]) -> None:
         """Lets sums and answers travel, for those of the hub and the nodes that live in this process."""
@@ -87,14 +82,12 @@ class Moments(Algorithm):
                 with network.computing(HUB):
                     hub.hear(sent[:heard])
                     if hub.fitted is None:
-                        answers = dict.fromkeys(((HUB, node) for node in network.d_ids), hub.answer())
+                        answers = dict.fromkeys(network.d_ids, hub.answer())
             done += 1
             if done == len(stages):
                 break
-            edges = [(HUB, node) for node in network.d_ids]
-            numel = terms.answer_numel(stage, sizes)
-            arrived = network.transfer(ANSWER, answers, edges, (numel,), 0, codec=_FP16, reports=False)
-            for (_, node), answer in arrived.items():
+            shape = (terms.answer_numel(stage, sizes),)
+            for node, answer in network.from_hub(ANSWER, answers, shape, codec=FP16).items():
                 with network.computing(node):
                     nodes[node].hear(answer)
             if sizes is None:
@@ -114,14 +107,11 @@ class Moments(Algorithm):
         """Lets all nodes agree on masks; their public keys travel through the hub."""
         network = self.network
         masks = {node: Masks() for node in nodes}
-        up, down = [(node, HUB) for node in network.d_ids], [(HUB, node) for node in network.d_ids]
-        own = {(node, HUB): torch.tensor([*each.public]).float() for node, each in masks.items()}
-        arrived = network.transfer(KEY, own, up, (KEY_NBYTES,), 0, codec=NONE, reports=False)
-        every = dict.fromkeys(down, torch.cat([*arrived.values()])) if HUB in network.local_nodes else {}
-        numel = KEY_NBYTES * len(down)
-        seen = {HUB: every[down[0]]} if every else {}
-        arrived = network.transfer(KEY, every, down, (numel,), 0, codec=NONE, reports=False)
-        for node, values in (seen | {node: values for (_, node), values in arrived.items()}).items():
+        own = {node: torch.tensor([*each.public]).float() for node, each in masks.items()}
+        arrived = network.to_hub(KEY, own, (KEY_NBYTES,))
+        seen = {HUB: torch.cat([*arrived.values()])} if HUB in network.local_nodes else {}
+        every = dict.fromkeys(network.d_ids, seen[HUB]) if seen else {}
+        for node, values in (seen | network.from_hub(KEY, every, (KEY_NBYTES * len(network.d_ids),))).items():
             keys = [bytes(row.tolist()) for row in values.clamp(0, 255).to(torch.uint8).view(-1, KEY_NBYTES)]
             if node != HUB:
                 masks[node].agree(keys)
@@ -133,56 +123,27 @@ class Moments(Algorithm):
         self, nodes: Mapping[int, Node], shape: tuple[int, int], masks: Mapping[int, Masks], stage: int
     ) -> list[Tensor]:
         """Sends the nodes' next sums to the hub, and returns all of them there, or with masks their total."""
-        network = self.network
-        if self.terms.secure:
-            hidden = {}
-            for node, own in nodes.items():
-                with network.computing(node):
-                    hidden[node, HUB] = masks[node].hidden(own.next_sum(), stage)
-            edges = [(node, HUB) for node in network.d_ids]
-            hidden = network.transfer(SUM, hidden, edges, shape, 0, codec=NONE, reports=False)
-            return [revealed([*hidden.values()])] if hidden else []
-        packed = {}
+        network, sums = self.network, {}
         for node, own in nodes.items():
             with network.computing(node):
-                packed[node] = pack(own.next_sum())
-        edges = [(node, HUB) for node in network.d_ids]
-        lengths = {(node, HUB): torch.tensor([float(len(own))]) for node, own in packed.items()}
-        arrived = network.transfer(SIZE, lengths, edges, (1,), 0, codec=NONE, reports=False)
-        outbox = [network.message(SUM, own, node, HUB, 0, codec=NONE) for node, own in packed.items()]
+                sums[node] = masks[node].hidden(own.next_sum(), stage) if masks else pack(own.next_sum())
+        if self.terms.secure:
+            hidden = network.to_hub(SUM, sums, shape)
+            return [revealed([*hidden.values()])] if hidden else []
+        lengths = network.to_hub(SIZE, {node: torch.tensor([float(len(sums[node]))]) for node in sums}, (1,))
+        outbox = [network.message(SUM, own, node, HUB, 0) for node, own in sums.items()]
         expected = []
         most = shape[0] * shape[1]  # of float32: more than three bytes a number
-        for edge, length in arrived.items():
+        for node, length in lengths.items():
             if not 1 <= length.item() <= most + 8:
-                raise DanceError(f"moments: node {edge[0]} announces {length.item():g} numbers")
-            expected += network.expected(SUM, [edge], (int(length.item()),), 0, codec=NONE)
+                raise DanceError(f"moments: node {node} announces {length.item():g} numbers")
+            expected += network.expected(SUM, [(node, HUB)], (int(length.item()),), 0)
         found = network.decoded(network.deliver(outbox, expected, reports=False))
         return [unpack(own, shape[0] * shape[1]).view(shape) for own in found.values()]
 
-    # ---- what the hub has ----------------------------------------------------------------------------------
-
     @property
-    def has_raw(self) -> bool:
-        return False
-
-    def module(self, *, raw: bool = False) -> nn.Module:
-        if self.fitted is None:
-            raise DanceError("moments: node 0 has no generator yet; it comes with the first round")
-        net = MixtureOfNormals(self.fitted, self.shape)
-        return FromNoise(net, net.latent, self.config.label_shares or [1.0] * self.terms.classes)
-
-    def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        """Returns images from the same noise each time, of classes 0, 1, ... in turn."""
-        module = self.module()
-        seed = derive_seed(self.config.seed, 0, HUB, "noise", "sample")
-        random = torch.Generator().manual_seed(seed)
-        labels = shown_labels(num_images, self.terms.classes)
-        images = []
-        with torch.no_grad():
-            for part in torch.split(labels, _AT_ONCE):
-                noise = torch.randn(len(part), int(module.noise_size), generator=random)  # type: ignore[arg-type]
-                images.append(module(noise, part))
-        return torch.cat(images)
+    def evaluated(self) -> PrivateGenerator:
+        return self._generator
 
     def metrics(self) -> dict[str, Any]:
         return promise(self.config) | self._keys
@@ -190,11 +151,9 @@ class Moments(Algorithm):
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         """Returns at the hub the generator, and nothing of a node's images."""
         tensors, meta = super().state(node)
-        if node == HUB and self.fitted is not None:
-            tensors |= self.fitted._asdict()
-        return tensors, meta
+        return (tensors | self._generator.state_dict() if node == HUB else tensors), meta
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         super().restore(node, tensors, meta)
         if node == HUB:
-            self.fitted = Fitted(**{name: tensors[name] for name in Fitted._fields})
+            self._generator.load_state_dict(tensors)

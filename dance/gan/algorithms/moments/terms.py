@@ -9,6 +9,7 @@ from dataclasses import replace
 from numbers import Real
 from typing import Any
 
+from dance.data.images import shape_text
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
 from dance.gan.algorithms.moments.stages import Terms
 from dance.gan.config import RunConfig, under_torchrun
@@ -110,3 +111,11 @@ def promise(config: RunConfig) -> dict[str, Any]:
         ),
         "privacy_assumes": assumed,
     }
+
+
+def unprotected(shape: tuple[int, ...], classes: int) -> str:
+    """Returns a line about what leaves a node without noise."""
+    return (
+        f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; one "
+        "image can decide them, unless --image-size, --image-channels and class folders or --num-classes do"
+    )

@@ -1,15 +1,20 @@
-"""The device on which the nodes of this process train: the CPU or a GPU.
+"""What a process takes from its environment: its device, and the terminal that it prints to.
 
-A node's networks, their optimizers and its images are there. What nodes send to each other is on the CPU, and
-so is every random number drawn, so that it does not depend on the device.
+A node's networks, optimizers and images are on its device. Messages and random numbers are always on the CPU,
+so that results do not depend on the device.
 """
 
 from __future__ import annotations
 
 import os
 import re
+import select
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from dance.base.write_text import visible
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
 
@@ -17,6 +22,8 @@ if TYPE_CHECKING:
     import torch
 
 _NAMES = re.compile(r"auto|cpu|cuda(:\d+)?")
+# While this environment variable is set nothing is printed, here and in processes that start then.
+SILENT = "DANCE_SILENT"
 
 
 def check_device(text: str) -> None:
@@ -55,3 +62,39 @@ def node_device(config: RunConfig) -> torch.device:
     if under_torchrun() and not config.simulate:
         return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
     return torch.device("cuda", torch.cuda.current_device())
+
+
+@contextmanager
+def silent(wanted: bool = True) -> Iterator[None]:
+    """Keeps a run within the block from printing its progress; errors are still raised."""
+    if not wanted or SILENT in os.environ:
+        yield
+        return
+    os.environ[SILENT] = "1"
+    try:
+        yield
+    finally:
+        del os.environ[SILENT]
+
+
+def say(text: str) -> None:
+    """Prints a line. If its reader has gone (a closed terminal or pipe), nothing is printed from then on."""
+    if SILENT in os.environ:
+        return
+    try:
+        print(visible(text, lines=True), flush=True)
+    except OSError:
+        mute()
+
+
+def mute() -> None:
+    """Discards standard output and errors if their reader has gone, so that no run ends for that."""
+    for stream in (sys.stdout, sys.stderr):
+        with suppress(OSError, ValueError, AttributeError):  # tests and notebooks have streams without a file
+            number = stream.fileno()
+            poll = select.poll()
+            poll.register(number, 0)
+            if poll.poll(0):
+                nowhere = os.open(os.devnull, os.O_WRONLY)
+                os.dup2(nowhere, number)
+                os.close(nowhere)

@@ -1,4 +1,4 @@
-"""What surrounds a private run's sums: checks before it starts, and what it prints, evaluates and shows."""
+"""The privacy side of a run: checks of ledgers before it starts, and what it may print, evaluate and show."""
 
 from __future__ import annotations
 
@@ -9,10 +9,9 @@ from pathlib import Path
 
 from dance.base.write_text import visible
 from dance.data import ImageData
-from dance.data.images import shape_text
 from dance.data.sources import names
 from dance.gan.algorithms.moments import account
-from dance.gan.algorithms.moments.terms import terms_of
+from dance.gan.algorithms.moments.terms import terms_of, unprotected
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
 from dance.gan.nodes.parts import FOLDERS, RunData
@@ -22,7 +21,7 @@ from dance.gan.runner.agreement import RUN
 
 def own_name(config: RunConfig, data: ImageData) -> ImageData:
     """Returns a caller's images, in a private run under a name that no public data set has."""
-    if config.algorithm != "moments":
+    if not config.spec.private:
         return data
     if RUN in os.environ:  # the launching process has read them, and its config says whether they are public
         return replace(data, name=config.data)
@@ -32,7 +31,7 @@ def own_name(config: RunConfig, data: ImageData) -> ImageData:
 def check_before_reading(config: RunConfig, node: int) -> None:
     """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
     root, number = Path(config.data).expanduser(), node - config.num_nodes + config.d_nodes + 1
-    if config.algorithm not in ("moments", "standalone") and root.exists():
+    if not (config.spec.private or config.spec.pooled) and root.exists():
         if config.partition != FOLDERS:
             account.check([None if config.data in names() else root], None)
         elif number > 0:
@@ -42,16 +41,16 @@ def check_before_reading(config: RunConfig, node: int) -> None:
 def check_limits(config: RunConfig, data: RunData) -> None:
     """Raises DanceError if a run of any algorithm would pass the limit of its images; nothing is spent."""
     places = [part.source for part in data.parts]
-    if config.algorithm not in ("moments", "standalone"):
+    if not (config.spec.private or config.spec.pooled):
         account.check(places, None)
-    if config.algorithm == "moments" and config.resume is None:  # a resumed one has nothing left to send
+    if config.spec.private and config.resume is None:  # a resumed one has nothing left to send
         if config.secure_sums and is_one_node(config):
             text = "without --partition folders private images are one node; add that, or drop it"
             raise refusal("secure_sums", text)
         account.check(places, terms_of(config, data.parts[0].shape[1:]))
 
 
-def covered(config: RunConfig, data: RunData) -> RunData:
+def redact(config: RunConfig, data: RunData) -> RunData:
     """Returns the data of a run; of a private one without counts, and without real images unless public."""
     if not is_private(config):
         return data
@@ -87,11 +86,3 @@ def _lines(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]
         yield "score and FID are not measured; if anybody may see the test images, add --public-test"
     if not config.public_test and any(config.folder.glob("**/real.png")):
         yield f"{visible(config.folder)} holds real images of an earlier run; delete them before you share it"
-
-
-def unprotected(shape: tuple[int, ...], classes: int) -> str:
-    """Returns a line about what leaves a node without noise."""
-    return (
-        f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; one "
-        "image can decide them, unless --image-size, --image-channels and class folders or --num-classes do"
-    )

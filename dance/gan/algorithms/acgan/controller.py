@@ -22,12 +22,12 @@ from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec
 from dance.distributed.exchange import Message
 from dance.errors import PeerError
-from dance.gan.algorithms.auto.forecast import Forecast, RoundTraffic
-from dance.gan.algorithms.auto.recipes import KINDS, ROUNDS, Recipe, RecipeTable, read_recipes
+from dance.gan.algorithms.acgan.forecast import Forecast, RoundTraffic
+from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe, RecipeTable, read_recipes
 from dance.gan.config import POINT, RunConfig
-from dance.gan.nodes.network import NONE, Network, addressed, codec_named, content
+from dance.gan.nodes.network import Network, addressed, codec_named, content
+from dance.gan.runner.crew import HUB
 
-HUB = 0
 DWELL = 30  # a multiple of every period, so that each window has as many gossips per round
 RECIPE = "recipe"
 _GAIN = 0.04  # the least gain for which recipes change: less may be noise
@@ -122,9 +122,9 @@ class Controller:
         if HUB in network.local_nodes:
             self._decide(round_index)
             decision = torch.tensor([self.index, self.guide.digest], dtype=torch.float32)
-            packet = network.packet(RECIPE, decision, HUB, targets, round_index, codec=NONE)
+            packet = network.packet(RECIPE, decision, HUB, targets, round_index)
             outbox = addressed(HUB, targets, {RECIPE: packet})
-        expected = network.expected(RECIPE, [(HUB, node) for node in targets], (2,), round_index, codec=NONE)
+        expected = network.expected(RECIPE, [(HUB, node) for node in targets], (2,), round_index)
         for message in network.exchange.deliver(outbox, expected):
             index, digest = map(int, content(message.packet).tolist())
             if digest != self.guide.digest or not 0 <= index < len(self.guide.recipes):

@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkEstimate
-from dance.gan.algorithms.auto.recipes import Recipe
+from dance.gan.algorithms.acgan.recipes import Recipe
 
 Array = npt.NDArray[np.float64]
 _KEPT = 8  # times of rounds; medians ignore one that an evaluation or a stall lengthened

@@ -1,0 +1,163 @@
+"""The hub of experts: it plans, and merges the nodes' generators into a mixture or distills them into one.
+
+An expert's image is a function of its noise, so distillation has one right answer for every noise and expert.
+No mode is lost, as it may be with a discriminator.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Mapping, Sequence
+
+import torch
+from torch import Tensor, nn
+
+from dance.codecs.packet import derive_seed
+from dance.errors import DanceError
+from dance.gan.algorithms.experts.mixture import Mixture, even_column
+from dance.gan.algorithms.experts.plan import planned
+from dance.gan.algorithms.experts.summary import Summary
+from dance.gan.config import RunConfig
+from dance.gan.config.process import node_device
+from dance.gan.models import FlatModule
+from dance.gan.models.build import g_learning_rate, seeded_generator
+from dance.gan.models.from_noise import FromNoise
+from dance.gan.models.torch_defaults import rng
+from dance.gan.models.written import written_generator
+from dance.gan.nodes.node import build_generator
+from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
+from dance.gan.runner.crew import HUB
+
+BATCH = 128
+# Times the rate of a GAN, whose generator follows a discriminator that moves.
+_FASTER = 3
+
+
+class Hub:
+    """Node 0, in a run over a network or offline. It has no images; the others are nodes 1 to N.
+
+    sizes: their numbers of images. A generator arrives as its difference to `first`, the initial weights.
+    `received` has those that arrived; `shown` those to sample from, which a simulated run need not have sent.
+    """
+
+    def __init__(self, config: RunConfig, shape: Sequence[int], sizes: Sequence[int] = ()) -> None:
+        self.config, self.shape = config, shape
+        self.sizes = sizes or [1] * config.d_nodes
+        self.shares = [size / sum(self.sizes) for size in self.sizes]
+        self.first = build_generator(config, shape, HUB).net.theta.cpu()
+        self.received: dict[int, Tensor] = {}
+        self.shown: dict[int, Tensor] = {}
+        self.student: FlatModule | None = None
+
+    def plan(self, summaries: Mapping[int, Summary]) -> dict[int, Tensor]:
+        """Returns the weights of each node's clusters, and sets its share; a lost node keeps its own."""
+        sizes = [self.sizes[node - 1] for node in summaries]
+        seed = derive_seed(self.config.seed, 0, HUB, "centre", "plan")
+        plan = planned([*summaries.values()], sizes, least=self.config.experts.least_images, seed=seed)
+        for node, share in zip(summaries, plan.shares, strict=True):
+            self.shares[node - 1] = share * (sum(sizes) / sum(self.sizes))
+        return dict(zip(summaries, plan.weights, strict=True))
+
+    def receive(self, changes: Mapping[int, Tensor], *, keep: bool = True) -> None:
+        """Samples from these generators, and from those that other nodes have sent before."""
+        found = self.received | {node: self.first + change for node, change in changes.items()}
+        self.shown = dict(sorted(found.items()))
+        if keep:
+            self.received, self.student = self.shown, None
+
+    def finish(self, tell: Callable[[str], None]) -> bool:
+        """Distills the mixture, if that is wanted and not done yet. Returns whether it did."""
+        if not self.config.experts.distil or self.student is not None:
+            return False
+        tell(f"distilling the experts into one generator, in {self.config.experts.distil:,} rounds")
+        self.student = distill(self._mixture().to(node_device(self.config)), self.config, self.shape)
+        return True
+
+    def _mixture(self) -> Mixture:
+        if not self.shown:
+            raise DanceError(
+                "experts: node 0 has no generators before the end of a run; finish it with "
+                "`dance train --resume FOLDER`, or train with --experts.previews"
+            )
+        nets = []
+        for theta in self.shown.values():
+            net = seeded_generator(0, self.config, self.shape)
+            net.theta.copy_(theta)
+            nets.append(net.module)
+        return Mixture(nets, [self.shares[node - 1] for node in self.shown], self.config.latent)
+
+    @property
+    def has_raw(self) -> bool:
+        return self.student is not None
+
+    def module(self, *, raw: bool = False) -> nn.Module:
+        """Returns the distilled generator; the mixture if there is none, or if `raw`."""
+        if self.student is None or raw:
+            return self._mixture()
+        shares = [self.shares[node - 1] for node in self.shown]
+        return FromNoise(self.student.module, self.config.latent, shares).cpu()
+
+    def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
+        """Returns images from the same noise each time, from every expert its exact share."""
+        config, device = self.config, node_device(self.config)
+        noise = torch.randn(num_images, config.latent, generator=rng(config.seed, 0, HUB, "noise", "sample"))
+        module = self.module(raw=raw).to(device)
+        given = torch.cat([noise, even_column(num_images).unsqueeze(1)], 1).to(device)
+        with torch.no_grad():
+            return torch.cat([module(part) for part in torch.split(given, 1000)]).cpu()
+
+    def state_dict(self) -> dict[str, Tensor]:
+        state = {"shares": torch.tensor(self.shares, dtype=torch.float64)}
+        if self.received:
+            state["received"] = torch.stack([*self.received.values()])
+            if len(self.received) < len(self.sizes):
+                state["received.nodes"] = torch.tensor([*self.received])
+        return state if self.student is None else {**state, "student": self.student.theta}
+
+    def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
+        """Loads a state, also one of more or fewer nodes; new ones count by their images."""
+        saved, count = state["shares"].tolist(), len(self.shares)
+        part = 1.0 if len(saved) == count else sum(self.shares[: len(saved)]) / sum(saved[:count])
+        self.shares[: len(saved)] = [part * share for share in saved[:count]]
+        if "received" in state:
+            nodes = state.get("received.nodes", torch.arange(len(saved)) + 1).tolist()
+            received = zip(nodes, state["received"].clone(), strict=True)
+            self.received = self.shown = {node: theta for node, theta in received if node <= count}
+        if "student" in state and len(saved) == count:
+            self.student = new_student(self.config, self.shape, len(self.received))
+            self.student.theta.copy_(state["student"])
+
+
+def new_student(config: RunConfig, image_shape: Sequence[int], num_experts: int) -> FlatModule:
+    """Returns an untrained generator that takes an expert's number as its label.
+
+    Its first layer has weights for each expert, and all others are shared. Custom networks get a class.
+    """
+    if ":" in (config.generator or config.model):
+        config = dataclasses.replace(config, conditional=True, num_classes=num_experts)
+    else:
+        config = dataclasses.replace(config, mixture=num_experts)
+    seed = derive_seed(config.seed, 0, 0, "w", "init")
+    return seeded_generator(seed, config, image_shape, node_device(config))
+
+
+def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> FlatModule:
+    """Returns the generator after `config.experts.distil` rounds; the same for the same mixture and seed."""
+    net, rounds = new_student(config, image_shape, len(mixture.experts)), config.experts.distil
+    rates = Rates(learning_rate=_FASTER * g_learning_rate(config), beta1=0.9, beta2=0.99)
+    optimizer = make_optimizer("adam", net.sizes, rates, net.theta.device)
+    written = written_generator(net)
+    for round_index in range(rounds):
+        random = rng(config.seed, round_index, 0, "noise", "student")
+        noise = torch.randn(BATCH, mixture.noise_size, generator=random).to(net.theta.device)
+        with torch.no_grad():
+            wanted = mixture(noise)
+        given = noise[:, : mixture.latent], mixture.choice(noise[:, mixture.latent])
+        # The gradient of the distance |x - y|: the squared one forgives small errors, and images blur.
+        if written is not None:
+            written.backward((written(*given) - wanted).sign_() / BATCH)
+        else:
+            images = net.module(*given)
+            net.backward(images, (images.detach() - wanted).sign_() / BATCH)
+        optimizer.step(net.theta, net.gradient, decayed(round_index, rounds))
+    return net
