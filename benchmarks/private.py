@@ -28,7 +28,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
 from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.terms import settled
-from dance.gan.metrics.membership import membership
+from dance.gan.metrics.usefulness import membership
 from dance.gan.nodes.parts import parts_of
 
 RESULTS = Path(__file__).parent / "results"

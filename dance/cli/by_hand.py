@@ -1,4 +1,4 @@
-"""The commands `dance by-hand ...`: a run whose nodes send files instead of opening ports."""
+"""The commands `dance by-hand ...`: offline runs, whose nodes exchange files."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class SummaryConfig:
     data: str = ""
     """Folder of images, a file of arrays, or the name of a data set."""
     name: str = ""
-    """Name of this node, by which the others will know it."""
+    """Name of this node, as the other sites will see it."""
     out: str | None = None
     """File to write; None: NAME.summary."""
     image_size: int | None = None
@@ -33,8 +33,8 @@ class SummaryConfig:
 
 
 def _summary(arguments: list[str]) -> int:
-    description = """At a node: write what it says of its images, in a file for the hub. The file
-holds how many images there are, and small pictures: each the mean of at least 100 images that are alike.
+    description = """At a node: write a summary of its images, as a file for the hub. It holds
+the number of images, and cluster means as thumbnails, each of at least 100 images.
 
 example:
   dance by-hand summary --data photos --name clinic-a"""
@@ -58,8 +58,7 @@ class PlanConfig:
 
 def _plan(arguments: list[str]) -> int:
     description = """At the hub: write a plan for each node into the folder --out, from the summaries
-of all. It says which of its images the node is to learn, and has all settings of the run, so that nodes train
-alike.
+of all. A plan holds the clusters that the node trains on, and all settings of the run.
 
 example:
   dance by-hand plan *.summary --out plans --rounds 5000"""
@@ -88,7 +87,7 @@ class TrainConfig:
 
 def _train(arguments: list[str]) -> int:
     description = """At a node: train a generator by the hub's plan, and write it to a file for the
-hub. Ctrl-C stops and saves; the same command goes on from there.
+hub. Ctrl-C stops and saves; the same command resumes.
 
 example:
   dance by-hand train --data photos --plan clinic-a.plan"""
@@ -101,7 +100,7 @@ example:
     result = by_hand.train(config.plan, config.data, out, threads=config.threads, device=config.device)
     mute()  # a terminal that was closed
     if result.interrupted:
-        print(visible(f"stopped after {result.rounds} rounds; the same command goes on from there"))
+        print(visible(f"stopped after {result.rounds} rounds; the same command resumes"))
         return INTERRUPTED
     return _to_send(out)
 
@@ -111,7 +110,7 @@ class PrivateConfig(SummaryConfig):
     out: str | None = None
     """File to write; None: NAME.private."""
     epsilon: float = 1.0
-    """Privacy of each image: 1 is a strong promise, 10 a weak one (docs/privacy.md)."""
+    """Privacy of each image: 1 is strong, 10 weak (docs/privacy.md)."""
     delta: float = 1e-5
     """The additive term of the guarantee; well below 1 / images."""
     num_classes: int = 0
@@ -120,8 +119,8 @@ class PrivateConfig(SummaryConfig):
 
 
 def _private(arguments: list[str]) -> int:
-    description = """At a node: write a generator of its labelled images that is differentially private for
-each of them, in a file for the hub. No plan is needed before; `dance by-hand join` joins those of all nodes.
+    description = """At a node: write a differentially private generator of its labelled images, as a file
+for the hub. It needs no plan; `dance by-hand join` merges those of all nodes.
 
 example:
   dance by-hand private --data photos --name clinic-a --epsilon 1"""
@@ -144,8 +143,8 @@ class JoinConfig:
 
 
 def _join(arguments: list[str]) -> int:
-    description = """At the hub: make one generator of those of the nodes, in the folder --out. Where some are
-missing it draws from those that are there; add a late one with the same --out.
+    description = """At the hub: merge the nodes' generators into one, in the folder --out. Some may be
+missing; add a late one with the same --out.
 
 example:
   dance by-hand join *.generator --out runs/joined
@@ -178,8 +177,8 @@ class ShowConfig:
 
 
 def _show(arguments: list[str]) -> int:
-    description = """Print what a file says and draw what it shows: the means in a summary, the kinds
-of images that a plan lets a node learn, or images by a generator.
+    description = """Describe a file and draw its content: a summary's cluster means, the clusters
+that a plan assigns to a node, or a generator's samples.
 
 example:
   dance by-hand show clinic-a.summary"""
@@ -212,10 +211,10 @@ def _written(path: Path) -> str:
 
 # By word: the summary in the help, the function and its arguments.
 COMMANDS: dict[str, tuple[str, Callable[[list[str]], int], type[Any]]] = {
-    "summary": ("at a node: sum up its images for the hub", _summary, SummaryConfig),
-    "plan": ("at the hub: say what each node is to learn", _plan, PlanConfig),
+    "summary": ("at a node: summarise its images for the hub", _summary, SummaryConfig),
+    "plan": ("at the hub: assign clusters of images to the nodes", _plan, PlanConfig),
     "train": ("at a node: train its generator by that plan", _train, TrainConfig),
     "private": ("at a node: write a private generator of its images", _private, PrivateConfig),
-    "join": ("at the hub: make one generator of all", _join, JoinConfig),
-    "show": ("print and draw what one of these files says", _show, ShowConfig),
+    "join": ("at the hub: merge the nodes' generators", _join, JoinConfig),
+    "show": ("describe and draw one of these files", _show, ShowConfig),
 }

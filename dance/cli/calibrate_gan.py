@@ -2,7 +2,7 @@
 
     time to target = (compute + code + bytes / rate + latency) * rounds
 
-for each recipe of dance.gan.algorithms.auto.recipes, mean rate and deviation: rounds through a hub are
+for each recipe of dance.gan.algorithms.acgan.recipes, mean rate and deviation: rounds through a hub are
 simulated over a seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here. All
 links have the rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
 """
@@ -164,11 +164,10 @@ def _round_s(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """
     import torch
 
+    from dance.gan.models.torch_defaults import torch_threads
     from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 
-    threads = torch.get_num_threads()
-    torch.set_num_threads(run.threads)
-    try:
+    with torch_threads(run.threads):
         images = torch.zeros((run.batch_size, *shape))
         g = build_generator(run, shape, 0)
         batches = Batches(images=images, size=run.batch_size, seed=run.seed, node=1)
@@ -184,8 +183,6 @@ def _round_s(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
             g.step_from_feedback(dict.fromkeys(d_ids, feedback), run.d_nodes * run.batch_size)
             times.append(time.perf_counter() - began)
         return float(np.median(times)), d.net.theta.numel()
-    finally:
-        torch.set_num_threads(threads)
 
 
 def print_recipes(table: RecipeTable) -> None:

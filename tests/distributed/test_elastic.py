@@ -269,7 +269,7 @@ def test_a_full_disk_does_not_end_training(tmp_path: Path, monkeypatch: pytest.M
     monkeypatch.setattr("dance.base.files.os.fsync", full)
     for step in range(3, 7):
         counter.values += 1
-        with pytest.warns(UserWarning, match=r"goes on, but cannot write .*disk is full.* step 2 stays"):
+        with pytest.warns(UserWarning, match=r"continues, but cannot write .*disk is full.* step 2 stays"):
             saved.save(step)
     monkeypatch.setattr("dance.base.files.os.fsync", write)
     assert Checkpoints(tmp_path / "here", counter=counter).resume() == 2

@@ -13,8 +13,8 @@ from torch import nn
 
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.config.validation import validate
-from dance.gan.models.attention import Attention
 from dance.gan.models.build import discriminator, generator
+from dance.gan.models.layers import Attention
 
 Floats = NDArray[np.float64]
 
@@ -73,7 +73,7 @@ def test_both_networks_attend_at_half_the_size(model: str, side: int, seen: int)
 
 def test_networks_without_maps_are_refused() -> None:
     validate(RunConfig(model="mlp", discriminator="dcgan", attention=True))
-    with pytest.raises(ValueError, match=r"--attention: .*--model dcgan or sngan, or drop --attention"):
+    with pytest.raises(ValueError, match=r"--attention: .*--model dcgan or sngan"):
         validate(RunConfig(attention=True))
 
 

@@ -15,7 +15,7 @@ from dance.bandwidth.units import BYTES_PER_MEGABIT
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig, run
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.config.computing import ABSORB, FEEDBACK, GENERATE, UPDATE, parse_computing
+from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE, UPDATE, parse_computing
 from dance.gan.config.validation import validate
 from dance.gan.runner.engine import build
 

@@ -14,8 +14,7 @@ from dance.bandwidth import Link, LinkEstimate, Links
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig
 from dance.gan.algorithms.acgan import ModelParallel
-from dance.gan.algorithms.acgan.controller import DWELL, make_guide
-from dance.gan.algorithms.acgan.forecast import Forecast, RoundTraffic
+from dance.gan.algorithms.acgan.controller import DWELL, Forecast, RoundTraffic, make_guide
 from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate

@@ -158,9 +158,9 @@ def test_every_algorithm_gives_the_same_labels_to_both_sides(
     def note_told(images: Tensor, labels: Tensor, _: Tensor) -> None:
         told.extend((x.detach().numpy().tobytes(), int(y)) for x, y in zip(images, labels, strict=True))
 
-    from dance.gan.models import mlp, written
+    from dance.gan.models import manual_backward, mlp
 
-    for net, name in ((mlp, "forward"), (written, "__call__")):  # with autograd, and without
+    for net, name in ((mlp, "forward"), (manual_backward, "__call__")):  # with autograd, and without
         for kind, note in ((net.Generator, note_made), (net.Discriminator, note_told)):
             monkeypatch.setattr(kind, name, watched(getattr(kind, name), note))
     algorithm = build(config, SimulatedExchange(config.num_nodes), parts_of(config, labelled(part(24))))

@@ -14,7 +14,7 @@ from dance.gan.config import MODELS, RunConfig
 from dance.gan.models import FlatModule, Models, NetShape, SpectralConv2d, SpectralLinear
 from dance.gan.models.build import check_models, discriminator, generator, seeded_discriminator
 from dance.gan.models.custom import factory_named, registered
-from dance.gan.models.shape import one_hot
+from dance.gan.models.layers import one_hot
 
 CONFIG = RunConfig(latent=5, g_widths=(7,), d_widths=(6, 5), channels=4)
 CASES = [

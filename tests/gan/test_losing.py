@@ -17,7 +17,7 @@ from dance.distributed.exchange import Expected, Message, SimulatedExchange
 from dance.errors import PeerError
 from dance.gan import AcganConfig, FlganConfig, GossipganConfig, MdganConfig, RunConfig
 from dance.gan.algorithms.base import Algorithm
-from dance.gan.config.losing import parse_losses
+from dance.gan.config.simulation import parse_losses
 from dance.gan.runner.engine import build, train
 from dance.gan.runner.regrouping import own_copy, regrouped
 

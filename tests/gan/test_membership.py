@@ -2,15 +2,12 @@
 
 from __future__ import annotations
 
-import math
-
 import pytest
 import torch
-from scipy.stats import mannwhitneyu
 from torch import Tensor
 
 from dance.data import ImageData
-from dance.gan.metrics.membership import auc, membership
+from dance.gan.metrics.usefulness import membership
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 
@@ -37,9 +34,3 @@ def test_without_unseen_images_nothing_is_said() -> None:
     own = images(300, 0)
     assert membership(own, data(own, own)) is None
     assert membership(own, data(own, images(99, 1))) is None
-
-
-def test_auc_is_that_of_scipy() -> None:
-    one, other = (torch.randint(9, (count,)).double() for count in (40, 70))
-    expected = mannwhitneyu(one, other).statistic / (40 * 70)
-    assert math.isclose(auc(one, other), expected)

@@ -20,9 +20,8 @@ from dance.gan import RunConfig, load_generator, run
 from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.fit import counted
 from dance.gan.algorithms.moments.packing import pack, unpack
-from dance.gan.algorithms.moments.sums import Means
+from dance.gan.algorithms.moments.sums import Means, dct_basis
 from dance.gan.algorithms.moments.terms import settled
-from dance.gan.algorithms.moments.waves import waves
 from dance.gan.nodes.parts import NodeData, parts_of
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -212,7 +211,7 @@ def test_whole_numbers_are_packed_and_unpacked() -> None:
 
 @pytest.mark.parametrize("shape", [(1, 8, 8), (3, 5, 4), (1, 28, 28)])
 def test_waves_are_orthonormal(shape: tuple[int, ...]) -> None:
-    basis = waves(shape, 50)
+    basis = dct_basis(shape, 50)
     torch.testing.assert_close(basis.T @ basis, torch.eye(50, dtype=torch.float64))
     constant = torch.ones(math.prod(shape), dtype=torch.float64)
     torch.testing.assert_close(basis @ (basis.T @ constant), constant)

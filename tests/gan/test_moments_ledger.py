@@ -18,7 +18,7 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan.algorithms.moments.account import Account, allow, check, spend
 from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
-from dance.gan.algorithms.moments.stages import Terms
+from dance.gan.algorithms.moments.stages import PrivacyParams
 
 DELTA = 1e-5
 LINKS = {
@@ -30,8 +30,8 @@ LINKS = {
 }
 
 
-def terms(epsilon: float, delta: float = DELTA, secure: int = 0) -> Terms:
-    return Terms((1, 4, 4), 2, epsilon, delta, secure)
+def terms(epsilon: float, delta: float = DELTA, secure: int = 0) -> PrivacyParams:
+    return PrivacyParams((1, 4, 4), 2, epsilon, delta, secure)
 
 
 @pytest.fixture

@@ -20,7 +20,7 @@ from dance.gan import RunConfig
 from dance.gan.algorithms.moments import moments
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw
-from dance.gan.algorithms.moments.stages import Terms
+from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.nodes.parts import NodeData
 from dance.gan.output import folder as run_folder
 from dance.gan.runner.engine import train
@@ -76,7 +76,7 @@ def test_only_the_sums_depend_on_private_images(
         sent.extend((m.source, m.target, m.kind, bytes(m.packet.to_bytes())) for m in outbox)
         return deliver(exchange, outbox, expected)  # type: ignore[arg-type]
 
-    def node(data: NodeData, terms: Terms, draw: Draw) -> Node:
+    def node(data: NodeData, terms: PrivacyParams, draw: Draw) -> Node:
         Node(data, terms, draw)  # which may refuse images
         return Node(public, terms, draw)
 

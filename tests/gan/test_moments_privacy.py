@@ -22,15 +22,14 @@ from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.joining import alone
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system, released
-from dance.gan.algorithms.moments.stages import Sizes, Terms
-from dance.gan.algorithms.moments.sums import unpacked, within
-from dance.gan.algorithms.moments.waves import waves
+from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
+from dance.gan.algorithms.moments.sums import dct_basis, unpacked, within
 from dance.gan.nodes.parts import NodeData, run_data
 from dance.gan.runner.agreement import check_data
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 SHAPE, CLASSES = (1, 4, 8), 3
-TERMS = Terms(SHAPE, CLASSES, 10.0, 1e-5)
+TERMS = PrivacyParams(SHAPE, CLASSES, 10.0, 1e-5)
 SIZES = {1: Sizes(1, 9, 4), 2: Sizes(2, 9, 4)}
 # Rounding to whole deviations adds the variance of a uniform number.
 ROUNDED = math.sqrt(1 + 1 / 12)
@@ -111,7 +110,7 @@ def attacked(draw: Draw) -> list[tuple[float, float]]:
     The attacker knows all images but one, and what that one would add to each sum.
     """
     images, labels = some_images(6)
-    stripes = waves(SHAPE, math.prod(SHAPE))[:, -1].sign().float().view(1, *SHAPE)  # no image is longer
+    stripes = dct_basis(SHAPE, math.prod(SHAPE))[:, -1].sign().float().view(1, *SHAPE)  # no image is longer
     more = torch.cat([images, stripes]), torch.cat([labels, torch.tensor([0])])
     said = answers(2, 0.01, 1.0, seed=0)  # with so small a radius the image adds as much as it can
     without, inside = raw_sums(node_with(images, labels), said), raw_sums(node_with(*more), said)
@@ -187,7 +186,7 @@ def test_who_reads_the_message_of_a_small_node_finds_members_only_without_noise(
     noisy: bool, least: float, most: float
 ) -> None:
     """At epsilon 1, by an attacker who knows how images of the kind are spread, and none of the node's."""
-    terms, random = Terms((1, 12, 12), 1, 1.0, 1e-5), torch.Generator().manual_seed(0)
+    terms, random = PrivacyParams((1, 12, 12), 1, 1.0, 1e-5), torch.Generator().manual_seed(0)
     size, found = terms.frequencies, []
     said = torch.zeros(terms.answer_numel("first", None))
     said[:4] = torch.tensor([4.0, 1.0, size, size])
@@ -197,7 +196,7 @@ def test_who_reads_the_message_of_a_small_node_finds_members_only_without_noise(
         node.next_sum()
         node.hear(said)
         sent = node.next_sum().double() * terms.noises(1)[1][1] if noisy else node._sum("second")
-        rows = images.flatten(1).double() / 2 @ waves(terms.image_shape, size)
+        rows = images.flatten(1).double() / 2 @ dct_basis(terms.image_shape, size)
         shortened = within(rows, 4.0)
         expected = shortened[100:].T @ shortened[100:] / 1200
         more = unpacked(sent[0], size) - 100 * expected
@@ -213,7 +212,7 @@ def test_who_has_the_generator_of_a_small_node_finds_members_only_without_noise(
 ) -> None:
     """At epsilon 1, by how likely the generator is to draw an image."""
     images = load("digits").images
-    terms = Terms((1, 8, 8), 1, 1.0 if noisy else 1e4, 1e-5)
+    terms = PrivacyParams((1, 8, 8), 1, 1.0 if noisy else 1e4, 1e-5)
     found = []
     for seed in range(5 if noisy else 1):
         order = torch.randperm(len(images), generator=torch.Generator().manual_seed(seed))
@@ -257,7 +256,7 @@ def test_noise_is_normal_and_follows_from_no_seed() -> None:
 @pytest.mark.parametrize("epsilon", [0.1, 1.0, 10.0, 50.0])
 @pytest.mark.parametrize("parts", [1, 2])
 def test_the_messages_cost_epsilon(epsilon: float, parts: int) -> None:
-    noises = [noise for _, noise in Terms(SHAPE, CLASSES, epsilon, 1e-5).noises(parts)]
+    noises = [noise for _, noise in PrivacyParams(SHAPE, CLASSES, epsilon, 1e-5).noises(parts)]
     assert together(noises) == pytest.approx(noise_for(epsilon, 1e-5), rel=1e-9)
     assert epsilon_of(together(noises), 1e-5) == pytest.approx(epsilon, rel=1e-6)
     assert delta_of(together(noises), epsilon) == pytest.approx(1e-5, rel=1e-4)
@@ -276,7 +275,7 @@ def test_the_search_for_noise_never_overshoots(epsilon: float, delta: float) -> 
 def test_another_accountant_agrees(epsilon: float) -> None:
     accounting = pytest.importorskip("dp_accounting", reason="pip install dp-accounting")
     accountant = accounting.pld.PLDAccountant()
-    for _, noise in Terms(SHAPE, CLASSES, epsilon, 1e-5).noises(2):
+    for _, noise in PrivacyParams(SHAPE, CLASSES, epsilon, 1e-5).noises(2):
         accountant.compose(accounting.GaussianDpEvent(noise))
     assert accountant.get_epsilon(1e-5) == pytest.approx(epsilon, abs=0.01)
 

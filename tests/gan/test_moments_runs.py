@@ -25,6 +25,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.algorithms.moments.account import Account, allow
 from dance.gan.algorithms.moments.node import Node
+from dance.gan.output import folder as run_folder
 from dance.gan.output import report
 from dance.gan.runner import engine
 from dance.gan.runner.engine import train

@@ -18,7 +18,7 @@ from dance.gan import RunConfig
 from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.masks import LARGEST, Masks, revealed
-from dance.gan.algorithms.moments.stages import SECURE_STEPS, Terms
+from dance.gan.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.parts import NodeData
 
@@ -76,7 +76,7 @@ def test_keys_of_other_nodes_are_needed() -> None:
 @pytest.mark.parametrize("nodes", [3, 4, 9])
 def test_a_total_of_rounded_numbers_keeps_its_epsilon(epsilon: float, nodes: int) -> None:
     """By the exact distribution of a total, with the noise that honest nodes add; the others' is known."""
-    terms = Terms((1, 4, 4), 2, epsilon, 1e-5, nodes)
+    terms = PrivacyParams((1, 4, 4), 2, epsilon, 1e-5, nodes)
     noise = noise_for(epsilon, 1e-5) * terms.part_of_noise
     step = noise_for(epsilon, 1e-5) * terms.unit
     assert step == noise / SECURE_STEPS

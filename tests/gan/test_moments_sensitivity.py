@@ -24,13 +24,13 @@ from dance.gan import RunConfig
 from dance.gan.algorithms.moments import node as node_module
 from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.node import Node
-from dance.gan.algorithms.moments.stages import Terms
+from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.parts import NodeData, run_data
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 SHAPE, CLASSES, NUMEL, DIRECTIONS = (1, 8, 8), 2, 64, 60
-TERMS = Terms(SHAPE, CLASSES, 1.0, 1e-5)
+TERMS = PrivacyParams(SHAPE, CLASSES, 1.0, 1e-5)
 # torch.cdist changes its algorithm above 25 rows, BLAS at small powers of two; nodes work in blocks of 1,024.
 SIZES = (0, 1, 2, 3, 4, 7, 8, 15, 16, 24, 25, 26, 31, 32, 63, 64, 128, 256, 1023, 1024)
 HUBS = ("ordinary", "one part", "tied", "cancelling", "zero", "tiny radius", "huge", "huge radius", "far")
@@ -158,7 +158,7 @@ def test_an_image_of_16_bits_leaves_those_of_8_as_they_are(tmp_path: Path, sent:
 def test_no_order_of_requests_and_answers_spends_more_than_the_budget(sent: Sent) -> None:
     random = torch.Generator().manual_seed(0)
     data = NodeData(images=torch.zeros(1, 1, 2, 2), labels=torch.zeros(1, dtype=torch.int64))
-    terms = Terms((1, 2, 2), 1, 1.0, 1e-5)
+    terms = PrivacyParams((1, 2, 2), 1, 1.0, 1e-5)
     said = [torch.tensor([1.0, 2, 4, 1, 0, 0, 0, 0]), torch.ones(7), torch.ones(3)]
     orders = [[3, 0, 3, 1, 3, 2, 3, 2, 3, 2, 3], [3, 3, 3, 0, 1, 3, 3]]  # 3: a sum is requested
     orders += torch.randint(6, (100, 30), generator=random).tolist()

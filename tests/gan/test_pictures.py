@@ -10,8 +10,8 @@ import torch
 from torch import Tensor, nn
 
 from dance.data import ImageData
-from dance.gan.output.pictures import beside_png
-from dance.gan.output.shown import STEPS, column_names, columns_for, interpolated, real_images
+from dance.gan.output.folder import STEPS, interpolated, real_images
+from dance.gan.output.pictures import beside_png, column_names, columns_for
 
 Image = pytest.importorskip("PIL.Image")
 

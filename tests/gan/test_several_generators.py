@@ -121,7 +121,7 @@ def test_every_algorithm_trains_them_and_a_last_number_chooses(config: RunConfig
         ({"conditional": True}, "drop --conditional"),
         ({"discriminator": "nets:judge"}, "nets:judge has no classifier.*--model mlp, dcgan or sngan"),
         ({"loss": "d2gan"}, "another --loss"),
-        ({"acgan": AcganConfig(feedback_weights="f2u")}, "f2u leaves out who drew; use mean"),
+        ({"acgan": AcganConfig(feedback_weights="f2u")}, "f2u omits their classifier; use mean"),
         ({"stack": "on"}, "--stack off"),
     ],
 )

@@ -62,12 +62,7 @@ class Algorithm(ABC):
     """
 
     def __init__(
-        self,
-        config: RunConfig,
-        exchange: Exchange,
-        parts: Sequence[NodeData],
-        *,
-        network: Network | None = None,
+        self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData], network: Network | None = None
     ) -> None:
         self.config = config
         self.shape = tuple(parts[0].shape[1:])
@@ -90,7 +85,7 @@ class Algorithm(ABC):
         return False
 
     def talks(self, round_index: int) -> bool:
-        """Returns whether nodes exchange messages in a round, and may so break it off for each other."""
+        """Returns whether nodes exchange messages in a round, which a lost peer can interrupt."""
         return True
 
     def collect(self, round_index: int, when: When) -> bool:
@@ -101,9 +96,9 @@ class Algorithm(ABC):
         return True
 
     def finish(self, tell: Callable[[str], None]) -> bool:
-        """Makes, at node 0, what takes long of what `collect` has brought. Returns whether it made anything.
+        """Does slow work at node 0 after `collect`, such as distillation. Returns whether there was any.
 
-        A stop may break it off; it is called again when the run is resumed. tell: prints a line.
+        A stop may interrupt it; it is called again when the run is resumed. tell: prints a line.
         """
         return False
 
@@ -113,8 +108,7 @@ class Algorithm(ABC):
         return self.generators[HUB]
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        """Returns images of the generator that is evaluated, node 0's; raw: not of its running average."""
-        return self.generators[0].sample(num_images, raw=raw)
+        return self.evaluated.sample(num_images, raw=raw)
 
     def module(self, *, raw: bool = False) -> nn.Module:
         return self.evaluated.module(raw=raw)
@@ -153,10 +147,9 @@ class Algorithm(ABC):
             average.restore(node, under(f"{name}.", tensors), meta.get(name, {}))
 
     def admit(self, nodes: Collection[int]) -> None:
-        """Begins the work of another group of nodes, after each has restored its state.
+        """Starts a new group of nodes, after each has restored its state; all of them call it together.
 
-        `nodes` have joined it with the state of a peer, and drop what was only that peer's. All nodes of the
-        group call it together.
+        `nodes` have joined with the state of a peer, and drop its residuals and link measurements.
         """
         for node in nodes:
             if node in self.network.local_nodes:
@@ -168,12 +161,8 @@ class Algorithm(ABC):
         """Warns, at the server, where a run ends before its first exchange, after `period` rounds."""
         if 0 in self.generators and self.config.rounds < period:
             _LOG.warning(
-                "%s: %d rounds are less than the %d between two exchanges, so the generator that is "
-                "evaluated is never trained; take more --rounds%s",
-                self.config.algorithm,
-                self.config.rounds,
-                period,
-                remedies,
+                f"{self.config.algorithm}: {self.config.rounds} rounds are less than the {period} between "
+                f"two exchanges, so the evaluated generator is never trained; take more --rounds{remedies}"
             )
 
     def _serve(self, w: Tensor, rounds: int) -> None:
@@ -195,19 +184,14 @@ class Algorithm(ABC):
         averages: whether they all step along one averaged gradient, which decides on their optimizer.
         first_seed: the number from which the first one's batches follow; None: its id.
         """
-        ids = self.network.all_d_ids
-        offset = 0 if first_seed is None else first_seed - ids[0]
-        config = self.config
-        optimizer = config.choose_d_optimizer(averages=averages)
-        return {
-            node: build_discriminator(
-                config,
-                optimizer,
-                Batches(images=part, size=config.batch_size, seed=config.seed, node=node + offset),
-            )
-            for node, part in zip(ids, parts, strict=True)
-            if node in self.network.local_nodes
-        }
+        config, ids, found = self.config, self.network.all_d_ids, {}
+        for number, (node, part) in enumerate(zip(ids, parts, strict=True), first_seed or ids[0]):
+            if node in self.network.local_nodes:
+                batches = Batches(images=part, size=config.batch_size, seed=config.seed, node=number)
+                found[node] = build_discriminator(
+                    config, config.choose_d_optimizer(averages=averages), batches
+                )
+        return found
 
 
 def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:

@@ -25,17 +25,16 @@ from dance.gan.algorithms.acgan.average import ModelAverage
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import WHOLE
+from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.node import build_generator, discriminator_net
 from dance.gan.nodes.parts import NodeData
-
-SERVER = 0
+from dance.gan.runner.crew import HUB
 
 
 def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:
     """Returns the workers that train in a period, in order: a share of them, at least one."""
     count = max(1, round(share * len(workers)))
-    drawn = random.Random(derive_seed(seed, period, SERVER, "participants", "model"))
+    drawn = random.Random(derive_seed(seed, period, HUB, "participants", "model"))
     return sorted(drawn.sample(list(workers), count))
 
 
@@ -109,22 +108,19 @@ class Flgan(Algorithm):
 
     def _send_histograms(self) -> None:
         """Sends the server the workers' numbers of images per class, from which their weights follow."""
-        edges = [(node, SERVER) for node in self.network.d_ids]
-        outgoing = {(node, SERVER): histogram for node, histogram in self.histograms.items()}
-        arrived = self.network.transfer("histogram", outgoing, edges, (self.num_classes,), 0)
-        if arrived:
+        if arrived := self.network.to_hub("histogram", self.histograms, (self.num_classes,)):
             weights = fegan_weights(torch.stack(list(arrived.values())))
             self.shares |= dict(zip(self.network.d_ids, weights.tolist(), strict=True))
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors, meta = super().state(node)
-        if node == SERVER:
+        if node == HUB:
             tensors["weights"] = torch.tensor(list(self.shares.values()), dtype=torch.float64)
         return tensors, meta
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         super().restore(node, tensors, meta)
-        if node == SERVER:
+        if node == HUB:
             self.shares = dict(zip(self.network.all_d_ids, tensors["weights"].tolist(), strict=True))
 
 

@@ -21,7 +21,7 @@ from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import WHOLE
+from dance.gan.config.simulation import WHOLE
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import content
 from dance.gan.nodes.node import build_generator

@@ -18,18 +18,17 @@ from dance.codecs.packet import derive_seed
 from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import ABSORB, GENERATE
+from dance.gan.config.simulation import ABSORB, GENERATE
 from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.parts import NodeData
 from dance.gan.nodes.stacked import DiscriminatorGroup
-
-SERVER = 0
+from dance.gan.runner.crew import HUB
 
 
 def swap_pairs(seed: int, round_index: int, nodes: Sequence[int]) -> list[tuple[int, int]]:
     """Returns random disjoint pairs of all nodes (all but one of an odd number), equal at every node."""
     order = list(nodes)
-    random.Random(derive_seed(seed, round_index, SERVER, "pairs", "swap")).shuffle(order)
+    random.Random(derive_seed(seed, round_index, HUB, "pairs", "swap")).shuffle(order)
     return list(zip(order[0::2], order[1::2], strict=False))
 
 
@@ -41,8 +40,8 @@ class Mdgan(Algorithm):
         settings = config.mdgan
         self.num_batches = settings.batches or max(2, int(math.log(config.d_nodes)))
         self.swap_every = settings.swap_epochs * epoch_rounds(config, parts)
-        if SERVER in self.network.local_nodes:
-            self.generators[SERVER] = build_generator(config, self.shape, SERVER)
+        if HUB in self.network.local_nodes:
+            self.generators[HUB] = build_generator(config, self.shape, HUB)
         self.discriminators = self._build_discriminators(parts)
         self.workers = DiscriminatorGroup(config, self.network, self.discriminators)
 
@@ -62,29 +61,25 @@ class Mdgan(Algorithm):
     def _images(self, round_index: int) -> dict[int, Tensor]:
         """Sends each worker two batches of images, one to answer and one to train against."""
         outgoing = {}
-        if SERVER in self.generators:
-            with self.network.computing(SERVER, share=GENERATE):
-                batches = self.generators[SERVER].generate(round_index, range(self.num_batches))
+        if HUB in self.generators:
+            with self.network.computing(HUB, share=GENERATE):
+                batches = self.generators[HUB].generate(round_index, range(self.num_batches))
                 for node in self.network.d_ids:
                     both = batches[self._batch(node)], batches[self._batch(node + 1)]
-                    outgoing[SERVER, node] = torch.stack(both)
-        edges = [(SERVER, node) for node in self.network.d_ids]
-        shape = (2, self.config.batch_size, *self.shape)
-        arrived = self.network.transfer("image", outgoing, edges, shape, round_index)
-        return {node: images for (_, node), images in arrived.items()}
+                    outgoing[node] = torch.stack(both)
+        return self.network.from_hub("image", outgoing, (2, self.config.batch_size, *self.shape), round_index)
 
     def _feedback(self, round_index: int, images: Mapping[int, Sequence[Tensor]]) -> None:
         """Sends gradients at the first batch to the server, which sums those of one batch and steps."""
-        outgoing = {(node, SERVER): found[0] for node, found in self.workers.feedback(images).items()}
-        edges = [(node, SERVER) for node in self.network.d_ids]
+        outgoing = {node: found[0] for node, found in self.workers.feedback(images).items()}
         shape = (self.config.batch_size, *self.shape)
-        arrived = self.network.transfer("feedback", outgoing, edges, shape, round_index)
-        if SERVER in self.generators:
-            with self.network.computing(SERVER, share=ABSORB):
+        arrived = self.network.to_hub("feedback", outgoing, shape, round_index)
+        if HUB in self.generators:
+            with self.network.computing(HUB, share=ABSORB):
                 total = {batch: torch.zeros(shape) for batch in range(self.num_batches)}
-                for (node, _), gradient in arrived.items():
+                for node, gradient in arrived.items():
                     total[self._batch(node)] += gradient
-                self.generators[SERVER].step_from_feedback(total, len(edges) * self.config.batch_size)
+                self.generators[HUB].step_from_feedback(total, len(arrived) * self.config.batch_size)
 
     def _swap(self, round_index: int) -> None:
         """Swaps the discriminators of random pairs of workers."""

@@ -25,21 +25,11 @@ from dance.gan.by_hand.container import File, read, write
 from dance.gan.by_hand.node import summary_in
 from dance.gan.by_hand.private import KIND as PRIVATE
 from dance.gan.by_hand.private import merged
-from dance.gan.by_hand.terms import (
-    IMAGES,
-    NodePlan,
-    check,
-    images_of,
-    name_of,
-    plan_in,
-    range_of,
-    shape_of,
-    size,
-)
+from dance.gan.by_hand.terms import IMAGES, NodePlan, check, images_of, name_of, plan_in, range_of, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import BY_HAND, refusal
 from dance.gan.metrics import Evaluation
-from dance.gan.models.build import doubt, generator
+from dance.gan.models.build import count_parameters, doubt, generator
 from dance.gan.models.torch_defaults import plain_torch, torch_threads
 from dance.gan.nodes.network import NONE, content, encoded
 from dance.gan.nodes.parts import fit_of
@@ -50,7 +40,7 @@ from dance.gan.output.rows import file_row, line
 from dance.gan.output.trained import export_run
 from dance.gan.runner.crew import HUB
 from dance.gan.runner.resolving import with_rates
-from dance.gan.runner.stopping import stopping
+from dance.gan.runner.stopping import Stop
 
 
 @plain_torch()
@@ -259,7 +249,7 @@ def _join(
         about = {"interrupted": False, "missing": missing}
         about |= promise(replace(config, public_test=real is not None)) if private else {}
         rows = [file_row(names.index(name) + 1, kind, len(file.raw)) for name, file in given.items()]
-        with stopping() as stop:
+        with Stop() as stop:
             shown, resumed = None if private else real, done if kept else None
             folder = RunFolder(config, images, stop, scored=real, shown=shown, resume_round=resumed)
             with stop.saving():
@@ -291,7 +281,7 @@ def _experts(given: Mapping[str, File], newest: File) -> tuple[Hub, float]:
     """Returns the hub with these generators of one plan, and the share of the images of missing nodes."""
     first, came = plan_in(newest), [(plan_in(file), file) for file in given.values()]
     config, count = first.config, len(first.names)
-    numel = size(generator, config, first.shape)
+    numel = count_parameters(generator, config, first.shape)
     share = max(0.0, 1.0 - sum(terms.share for terms, _ in came)) if len(came) < count else 0.0
     changes = {terms.number: content(file.packet(0, first.codec, (numel,))) for terms, file in came}
     hub = Hub(config, first.shape)

@@ -46,7 +46,7 @@ from dance.gan.output.progress import say
 from dance.gan.runner.crew import HUB
 from dance.gan.runner.engine import Result
 from dance.gan.runner.resuming import Start
-from dance.gan.runner.stopping import stopping
+from dance.gan.runner.stopping import Stop
 from dance.gan.runner.training import Training
 
 CENTRES = dance.codec("int8")
@@ -161,7 +161,7 @@ def train(
             RunData(parts=[expert.data], real=images, num_classes=0),
             _Node(own, expert, file.digest),
         )
-        with stopping() as stop, torch_threads(threads):
+        with Stop() as stop, torch_threads(threads):
             result = Training(
                 own, run_data, node, stop, start=start, session=session, offline=terms.name
             ).train()

@@ -20,17 +20,16 @@ from dance.gan.algorithms.moments.budget import LEAST_EPSILON
 from dance.gan.algorithms.moments.generator import Fitted, PrivateGenerator
 from dance.gan.algorithms.moments.joining import alone, joined
 from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS
-from dance.gan.algorithms.moments.terms import MOST_DELTA, settled, terms_of, unprotected
+from dance.gan.algorithms.moments.terms import MOST_DELTA, params_of, settled, unprotected
 from dance.gan.by_hand.container import File, writable, write
 from dance.gan.by_hand.terms import LARGEST_SIDE, check_name, described, name_of, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import FP16, NONE, content
-from dance.gan.nodes.parts import FOLDERS, NodeData, check_labels, fit_of
-from dance.gan.nodes.private_data import as_declared
+from dance.gan.nodes.parts import FOLDERS, NodeData, as_declared, check_labels, fit_of
+from dance.gan.output.pictures import columns_for
 from dance.gan.output.progress import say
-from dance.gan.output.shown import columns_for
 
 KIND = "private"
 _MOST_CLASSES = 10_000
@@ -70,7 +69,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
             f"{visible(images.name)} has {images.num_classes:,} classes of {shape_text(images.shape)}; "
             f"at most {_MOST_CLASSES:,} and {LARGEST_SIDE} pixels a side fit: merge some, or add --image-size"
         )
-    terms = terms_of(replace(config, num_classes=images.num_classes), images.shape)
+    terms = params_of(replace(config, num_classes=images.num_classes), images.shape)
     say(unprotected(images.shape, images.num_classes))
     account.spend([images.source], terms)
     fitted, counts = alone(NodeData(images=images.images, labels=images.labels), terms, seed=0)

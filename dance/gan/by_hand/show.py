@@ -21,8 +21,7 @@ from dance.gan.config.named_settings import flat
 from dance.gan.models.torch_defaults import plain_torch, rng
 from dance.gan.nodes.network import content
 from dance.gan.nodes.node import build_generator
-from dance.gan.output.pictures import samples_png
-from dance.gan.output.shown import column_names, columns_for
+from dance.gan.output.pictures import column_names, columns_for, samples_png
 
 _DRAWN = 64
 

@@ -3,12 +3,9 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
-
-import torch
-from torch import nn
 
 from dance.base.write_text import visible
 from dance.codecs import Codec
@@ -18,7 +15,7 @@ from dance.gan.by_hand.container import File
 from dance.gan.config import MODELS, RunConfig
 from dance.gan.config.settings import BY_HAND
 from dance.gan.config.validation import validate
-from dance.gan.models.build import discriminator, generator
+from dance.gan.models.build import count_parameters, discriminator, generator
 from dance.gan.nodes.network import codec_named
 
 # Those that bring images of a folder to one shape. A node's summary has them, and its plan brings them back.
@@ -112,21 +109,13 @@ def check(config: RunConfig, shape: Sequence[int]) -> None:
         raise ValueError("--codec: summaries are always int8; name that of generators: --codecs model=int8")
     if config.codec_of("expert") == "auto":
         raise ValueError("--codecs: there is no link that auto could measure; use model=int4 or int8")
-    largest = max(size(make, config, shape) for make in (generator, discriminator))
+    largest = max(count_parameters(make, config, shape) for make in (generator, discriminator))
     if largest > _MOST_PARAMETERS:
         raise ValueError(
             f"a network for images of {shape_text(shape)} has {largest:,} parameters, and "
             f"{_MOST_PARAMETERS:,} are the most; make the summaries again with --image-size 32, or take "
             "smaller networks"
         )
-
-
-def size(
-    make: Callable[[RunConfig, Sequence[int]], nn.Module], config: RunConfig, shape: Sequence[int]
-) -> int:
-    """Returns the number of a network's parameters, without memory for them."""
-    with torch.device("meta"):
-        return sum(parameter.numel() for parameter in make(config, shape).parameters())
 
 
 def name_of(file: File, text: Any) -> str:

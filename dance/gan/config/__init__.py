@@ -58,51 +58,55 @@ EXPERIMENTAL = (
     *("acgan.feedback_weights", "acgan.weight_sharpness"),
 )
 
-AUTO = "auto"  # as the folder to resume: that of `out`, if there is something to go on with
+AUTO = "auto"  # as the folder to resume: that of `out`, if it has a checkpoint
 _PATHS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 steps of int4 are too few.
 POINT = 2
 # The bounds that the block of an int8 or sign packet has (docs/format.md).
 MIN_BLOCK, MAX_BLOCK = 32, 4096
-# All settings of experts in runs that began before generators' noise was scaled. They go on without it.
+# All settings of experts in runs that began before generators' noise was scaled. They resume without it.
 _BEFORE_SPREAD = {"plan", "least_images", "batches", "distil", "previews"}
 
 
 @dataclass(frozen=True, kw_only=True)
 class RunConfig:
-    """Settings of one training run. In a round every node makes `local_steps` D steps and one G step."""
+    """Settings of one training run. In a round every node makes `local_steps` D steps and one G step.
+
+    Each field is also a flag of `dance train`. Values are checked by `run`.
+
+    Example::
+
+        config = RunConfig(algorithm="experts", data="photos", image_size=32, model="dcgan", d_nodes=4)
+    """
 
     algorithm: Algorithm = "ac-gan"
-    """Algorithm that trains: experts (each node trains a generator of its own), moments (noisy sums, with a
-    guarantee of privacy), ac-gan, its rivals md-gan, fl-gan and gossip-gan, or standalone, which has all data
-    in one place. Without it `dance train` takes experts with --experts.previews, or says which of the given
-    settings needs another one. In Python the default is ac-gan."""
+    """Training algorithm: experts (a generator per node), moments (differentially private), ac-gan, the
+    baselines md-gan, fl-gan and gossip-gan, or standalone (all data in one place). `dance train` defaults to
+    experts with --experts.previews, unless a given setting needs another one; Python to ac-gan."""
     d_nodes: int = 4
     """Discriminator nodes, each with a private part of the data; standalone multiplies its batch by them."""
     rounds: int = 2000
     """Rounds to train."""
 
     data: str = "digits"
-    """Name of a data set (dance data list), a folder of images, or a file of arrays (docs/data.md)."""
+    """Name of a dataset (dance data list), a folder of images, or a file of arrays (docs/data.md)."""
     partition: str = "iid"
     """Split of the images over the D-Nodes: iid, classes:2 (two classes per node), dirichlet:0.2 (skewed),
     or folders (each D-Node reads DATA/node-1, DATA/node-2, ... itself; FID compares with DATA/test)."""
     image_size: int | None = None
-    """Resize and centre-crop images of a folder to this many pixels per side; None: all must have one
-    size."""
+    """Resize and centre-crop images to this many pixels per side; None: all must have the same size."""
     image_fit: Literal["crop", "pad"] = "crop"
-    """With image_size: crop what is not square to its middle, or pad it with the colour of its border."""
+    """With image_size: centre-crop images that are not square, or pad them with their border's colour."""
     image_channels: int | None = None
     """Convert images of a folder to 1 (grey) or 3 (colour) channels; None: grey if all are grey."""
     image_range: tuple[float, float] | None = None
     """Values of black and white in images of more than 8 bits, arrays and masks, for example 0 4095 for 12
     bits or -160 240 for a window of a CT scan; None: found from the values, or an error that names them."""
     augment: tuple[Change, ...] = ()
-    """Changes to all images that a discriminator sees, so that it does not learn few images by heart: colour,
-    shift, cutout or several. They do not show in generated images."""
+    """Differentiable augmentation of the discriminator's inputs, against overfitting on few images: colour,
+    shift, cutout or several. It does not leak into samples."""
     mirror: bool = False
-    """Turn half of the real images left to right: for photos that could be real that way round, not for text.
-    Generated images are then both ways, too."""
+    """Flip half of the real images horizontally. Samples are then flipped too, so not for text."""
     conditional: bool = False
     """Give labels to G and D. D-Nodes need labelled data."""
     num_classes: int = 0
@@ -111,26 +115,24 @@ class RunConfig:
     """Shares of the classes among the generated images of a conditional run; none given: equal shares."""
 
     epsilon: float | None = None
-    """Privacy of each image: whatever leaves a node is (epsilon, delta)-differentially private. 1 is a strong
-    promise, 10 a weak one (docs/privacy.md). It takes --algorithm moments; None: 1 there, no promise
-    elsewhere."""
+    """Privacy per image: a node's messages are (epsilon, delta)-differentially private. 1 is strong, 10 weak
+    (docs/privacy.md). It selects --algorithm moments; None: 1 there, no guarantee elsewhere."""
     delta: float = 1e-5
     """With epsilon: the additive term of the guarantee; well below 1 / images of a node."""
     secure_sums: bool = False
-    """With epsilon: let the hub see only the sum of what all nodes send, which needs less noise. All nodes
-    have to stay until the end, and a limit counts more than epsilon."""
+    """With epsilon: secure aggregation: the hub sees only the total, which needs less noise. All nodes
+    must stay until the end, and a ledger is charged more than epsilon."""
     public_test: bool = False
-    """With epsilon: declare the test images (DATA/test or val) public, so that the run evaluates on them and
-    shows them in its pictures."""
+    """With epsilon: declare the test images (DATA/test or val) public, to evaluate on them and show them."""
 
     model: str = "mlp"
     """Networks of G and D: mlp, dcgan (from 8 x 8 pixels) or sngan (residual, made for 32 x 32)."""
     generator: str | None = None
-    """Another generator: one of those, or your own function as module:function (docs/tutorial.md)."""
+    """Another generator: one of those models, or a custom function as module:function (docs/tutorial.md)."""
     discriminator: str | None = None
     """Another discriminator, likewise."""
     d_norm: Norm | None = None
-    """Norm of the discriminator: none, spectral or layer; None: the model's own (sngan: spectral)."""
+    """Normalization in the discriminator: none, spectral or layer; None: the model's (sngan: spectral)."""
     latent: int = 64
     """Length of the generator's noise vector."""
     g_widths: tuple[int, ...] = (256, 256)
@@ -138,17 +140,17 @@ class RunConfig:
     d_widths: tuple[int, ...] = (256, 128)
     """Hidden widths of an mlp discriminator."""
     channels: int = 32
-    """Width of dcgan (at its largest map) and of sngan."""
+    """Channels of dcgan (at its largest feature map) and of sngan."""
     attention: bool = False
     """Add a self-attention block to dcgan and sngan, at half the image's size or 32 pixels."""
     grow_rounds: int = 0
-    """Rounds in which the images of sngan grow from 4 to 7 pixels a side to their full size; 0: they have it
-    from the start. It spares time with images of 64 pixels and more."""
+    """Rounds of progressive growing of sngan, from 4 to 7 pixels a side to the full size; 0: none. It saves
+    time with images of 64 pixels and more."""
     mixture: int = 1
-    """Generators in one, which draw in turn and share all layers but the first. If there are several, the
-    discriminator also learns which one drew, and they learn to be told apart."""
+    """Number of generators that share all layers but the first (MGAN). The discriminator also classifies
+    which one made a sample, which drives them to different modes."""
     mixture_weight: float = 0.1
-    """With mixture: weight of being told apart in the generators' loss."""
+    """With mixture: weight of the classification term in the generators' loss."""
 
     seed: int = 0
     """Seed of the run: weights, data, noise and packets follow from it."""
@@ -157,17 +159,14 @@ class RunConfig:
     local_steps: int = 1
     """D steps per round (L)."""
     d_optimizer: Optimizer | None = None
-    """Optimizer of the discriminators; None: block-adam, which shares its second moment between nodes, but
-    adam where all step along one averaged gradient (acgan.aggregation) and for all algorithms but ac-gan,
-    moments and standalone."""
+    """Optimizer of the discriminators. None: block-adam, which shares its second moment between nodes, for
+    standalone and for ac-gan unless it averages gradients (acgan.aggregation); else adam."""
     g_optimizer: Optimizer = "adam"
     """Optimizer of the generators."""
     d_learning_rate: float | None = None
-    """Learning rate of the discriminators; None: the model's own (mlp 1e-3, others 2e-4; dcgan
-    in new runs of experts 1e-3)."""
+    """Learning rate of the discriminators; None: 1e-3 for mlp and for new dcgan experts, else 2e-4."""
     g_learning_rate: float | None = None
-    """Learning rate of the generators; None: the model's own (mlp 1e-3, others 2e-4; dcgan
-    in new runs of experts 1e-3)."""
+    """Learning rate of the generators; None: 1e-3 for mlp and for new dcgan experts, else 2e-4."""
     d_decay_rounds: int = 0
     """Rounds over which the discriminators' learning rate falls linearly to 0; 0: it stays constant."""
     g_decay_rounds: int = 0
@@ -186,9 +185,9 @@ class RunConfig:
     r1_every: int = 4
     """Apply R1 every N rounds, scaled by N (lazy regularisation)."""
     ema: float = 0.995
-    """Decay per round of the averaged generator that is evaluated; 0: evaluate the raw one."""
+    """Decay per round of the generator's moving average, which is evaluated; 0: evaluate the raw one."""
     timeout: float = 1800.0
-    """Seconds that a node waits for others: for a message of one that lives, and for node 0 to come back."""
+    """Seconds that a node waits for a message from a live peer, and for node 0 to return."""
     threads: int = 1
     """Torch threads of one node."""
     device: str = "cpu"
@@ -196,8 +195,7 @@ class RunConfig:
     or auto (cuda, if there is one)."""
 
     codec: str | None = None
-    """Codec of all messages, for example none, int8 or auto (chosen by what the links carry); it overrides
-    --codecs."""
+    """Codec of all messages, such as none, int8 or auto (chosen by link speed); it overrides --codecs."""
     codecs: Mapping[str, str] = field(default_factory=dict)
     """Codecs by kind of message, for example image=int4 feedback=sign; auto is one, too. ac-gan sends image,
     feedback, gossip, model, gradient and factor (of low-rank); md-gan image, feedback and model; fl-gan
@@ -213,11 +211,11 @@ class RunConfig:
     """Stop earlier, once a D-Node has sent and received this many MB (1 MB = 1,000,000 bytes) on average."""
 
     outlier: float | None = None
-    """Refuse what a D-Node sends if its norm is so many times the median of the others', such as 1000; the
-    node then takes the model of another. It costs another decoding (not with --simulate)."""
+    """Reject a D-Node's message if its norm exceeds the others' median by this factor, such as 1000; the node
+    then copies a peer's model. It costs another decoding (not with --simulate)."""
 
     simulate: bool = False
-    """Run all nodes in this process, with the same bits as in processes of their own."""
+    """Run all nodes in this process, with bit-identical results."""
     links: str | None = None
     """Simulated links: 10mbit,5ms (rate, delay), 10mbit/50mbit (up, down), a trace's file, or a synthetic
     trace such as steps:100,10@30s or markov:100,10@10s,seed={node} in Mbit/s. Groups of nodes may differ:
@@ -226,22 +224,20 @@ class RunConfig:
     """Virtual time that a node trains per round, such as 20ms or 20ms,spread=0.5,jitter=0.1 (lognormal over
     nodes, and over rounds), by groups like links; None: measured here (needs --simulate)."""
     stragglers: str | None = None
-    """With compute: how often and how much a node is slow in a round, such as 0.1x5, by groups like
-    links."""
+    """With compute: probability and factor of a slow round, such as 0.1x5, by groups like links."""
     lose: tuple[str, ...] = ()
     """D-Nodes that a simulated run loses, and after how many rounds: 3@200 (node 3, for good), 5@300-400
     (node 5 is back after 100 rounds), 2,6-9@50 (several)."""
     virtual_seconds: float | None = None
     """Stop earlier, after this many seconds of the virtual clock (needs --simulate)."""
     stack: Stack = "off"
-    """Compute the discriminators of simulated nodes together: off (the bits of real nodes), on (equal up to
-    rounding) or auto (on for mlp without labels; docs/simulation.md has the gain)."""
+    """Batch the discriminators of simulated nodes: off (bit-identical to real nodes), on (equal up to
+    rounding) or auto (on for mlp without labels)."""
 
     out: str | None = None
     """Folder that the run writes to; None: runs/ALGORITHM-DATA."""
     resume: str | None = None
-    """Continue the run in this folder from its last checkpoint; auto: that of --out, if it has one, else
-    begin."""
+    """Resume the run in this folder from its last checkpoint; auto: resume --out, or start a new run."""
     evaluate_every: int = 500
     """Rounds between two evaluations; 0: only at the end."""
     evaluate_at: tuple[int, ...] = ()
@@ -251,12 +247,12 @@ class RunConfig:
     evaluate_images: int = 10_000
     """Images to generate for an evaluation."""
     evaluate_accuracy: Literal["auto", "on", "off"] = "auto"
-    """At the end, how well a classifier that learned from generated images alone knows real ones: on, off or
-    auto (on from 1,000 rounds). It takes some seconds, and labelled data."""
+    """At the end, measure the test accuracy of a classifier trained on samples: on, off or auto (on from
+    1,000 rounds). It takes some seconds, and needs labels."""
     checkpoint_every: int = 500
     """Rounds between two checkpoints; 0: only at the end."""
     tensorboard: bool = False
-    """Write evaluations and pictures for TensorBoard, too, into the folder tensorboard of the run."""
+    """Also write metrics and pictures for TensorBoard, into the run's folder tensorboard."""
 
     layout: Layout = "adaptive"
     """Place of G and D: model-parallel (on different nodes), data-parallel (both at every worker)

@@ -21,7 +21,7 @@ WHERE_AND_WHEN = (
     *("evaluate_every", "evaluate_at", "evaluate_megabytes", "evaluate_images", "evaluate_accuracy"),
     "tensorboard",
 )
-# Fields of RunConfig that a plan sent by hand brings to all nodes. None names a path, or a function of a
+# Fields of RunConfig that an offline plan brings to all nodes. None names a path, or a function of a
 # module, which would be imported.
 BY_HAND = (
     *("seed", "rounds", "model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths"),
@@ -51,7 +51,11 @@ class AlgorithmSettings:
     """Base of the settings of one algorithm."""
 
     def validate(self) -> None:
-        """Raises ValueError, naming value and remedy, for a value that is not allowed."""
+        """Checks the values.
+
+        Raises:
+            ValueError: A value is not allowed; the message names it and the remedy.
+        """
         check_fields(self, _LEAST[self._prefix], self._prefix)
 
     @property
@@ -66,12 +70,12 @@ class AlgorithmSettings:
 
 @dataclass(frozen=True, kw_only=True)
 class AcganConfig(AlgorithmSettings):
-    """Settings that only ac-gan has."""
+    """Settings of ac-gan, as in ``RunConfig(layout="model-parallel", acgan=AcganConfig(period=4))``."""
 
     aggregation: Literal["parameters", "gradient", "low-rank"] | None = None
-    """Average of D-Nodes: of parameters (gossip), gradient (at the hub, every step) or low-rank (the
-    gradient, each matrix as two thin factors). None: low-rank in the adaptive layout, unless --codecs names
-    a codec for gossip or --topology is not hub; else parameters."""
+    """What D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank (the
+    gradient, as PowerSGD factors). None: low-rank in the adaptive layout, unless --codecs names a codec for
+    gossip or --topology is not hub; else parameters."""
     rank: int = 2
     """Rank of the factors of low-rank."""
     period: int = 1
@@ -80,7 +84,7 @@ class AcganConfig(AlgorithmSettings):
     """Step size of the gossip, not a learning rate. None: the default for its codec (sign 0.5, through a hub
     0.95; int8 0.9; none 1.0)."""
     order: Order = "fresh"
-    """Time of the gossip: fresh (before they answer the generators) or overlap (while answers travel)."""
+    """When D-Nodes gossip: fresh (before they send feedback) or overlap (together with the feedback)."""
     attachment: Literal["all", "partition"] = "all"
     """G-Nodes that a D-Node serves: all, or partition (one of them, in turn)."""
     rotate_every: int = 100
@@ -94,14 +98,13 @@ class AcganConfig(AlgorithmSettings):
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the
     most extreme one."""
     g_sync: Literal["delta", "choco", "gradient", "exact"] = "delta"
-    """Data parallel: exchange that keeps generators together: delta (G and D, every sync_period rounds),
-    choco (gossip, every sync_period rounds), gradient (averaged every step, compressed) or exact (averaged
-    every step, uncompressed)."""
+    """Data parallel: how workers synchronize: delta (G and D) or choco (gossip of G), every sync_period
+    rounds; gradient (compressed) or exact (uncompressed), averaged every step."""
     sync_period: int = 200
     """Data parallel and adaptive: rounds between two exchanges of models."""
     switch_above: float = 0.24
-    """Adaptive: skew above which the run goes model parallel. Skew is what workers' changes do not share,
-    the same way in one exchange as in the next, relative to what they share."""
+    """Adaptive: skew above which the run switches to model parallel. Skew is the persistent disagreement
+    between the workers' updates, relative to their common part."""
     switch_after: int = 800
     """Adaptive: the first exchange after this many rounds, at the earliest the third, decides whether the
     run goes model parallel."""
@@ -115,9 +118,7 @@ class AcganConfig(AlgorithmSettings):
     def validate(self) -> None:
         super().validate()
         if not 0 <= self.weight_sharpness < math.inf:
-            raise refusal(
-                "acgan.weight_sharpness", f"{self.weight_sharpness} must be 0 or more, for example 1"
-            )
+            raise refusal("acgan.weight_sharpness", f"{self.weight_sharpness} must be 0 or more, such as 1")
         if self.step_size is not None and not 0 < self.step_size <= 1:
             raise refusal("acgan.step_size", f"{self.step_size} must be in (0, 1], for example 0.5")
         if math.isnan(self.switch_above):
@@ -126,7 +127,7 @@ class AcganConfig(AlgorithmSettings):
 
 @dataclass(frozen=True, kw_only=True)
 class MdganConfig(AlgorithmSettings):
-    """Settings that only md-gan has (Hardy et al. 2019)."""
+    """Settings of md-gan (Hardy et al. 2019), as in ``RunConfig(mdgan=MdganConfig(swap_epochs=2))``."""
 
     batches: int | None = None
     """Batches that the server generates per round (k); None: max(2, floor(ln N))."""
@@ -144,13 +145,12 @@ class MdganConfig(AlgorithmSettings):
 
 @dataclass(frozen=True, kw_only=True)
 class FlganConfig(AlgorithmSettings):
-    """Settings that only fl-gan has (federated averaging of whole GANs)."""
+    """Settings of fl-gan, FedAvg of whole GANs, as in ``RunConfig(flgan=FlganConfig(epochs=2))``."""
 
     epochs: int = 1
     """Local epochs between two averages (E). The last average is evaluated."""
     deltas: bool = False
-    """Send differences to the last average, with error feedback both ways, so that codecs such as int4
-    work."""
+    """Send differences to the last average, with error feedback both ways, as codecs such as int4 need."""
     participation: float = 1.0
     """Share of the workers that trains and sends, drawn again after each average (FedAvg)."""
     weights: Literal["images", "fegan"] = "images"
@@ -168,16 +168,17 @@ class FlganConfig(AlgorithmSettings):
         if not 0 < self.participation <= 1:
             raise refusal("flgan.participation", f"{self.participation} must be in (0, 1], for example 0.5")
         if self.deltas and self.participation < 1:
+            text = (
+                f"{self.participation} with deltas, but a worker that skips an average lacks their reference"
+            )
             raise refusal(
-                "flgan.participation",
-                f"{self.participation} with deltas, but a worker that skips an average does not know what "
-                "the next difference refers to; drop --flgan.deltas or use --flgan.participation 1",
+                "flgan.participation", f"{text}; drop --flgan.deltas or use --flgan.participation 1"
             )
 
 
 @dataclass(frozen=True, kw_only=True)
 class GossipganConfig(AlgorithmSettings):
-    """Settings that only gossip-gan has (Hardy et al. 2018)."""
+    """Settings of gossip-gan (Hardy et al. 2018), as in ``RunConfig(gossipgan=GossipganConfig())``."""
 
     variant: Literal["a", "b"] = "a"
     """a: G and D go to one random peer together; b: to peers that are drawn independently."""
@@ -191,22 +192,21 @@ class GossipganConfig(AlgorithmSettings):
 
 @dataclass(frozen=True, kw_only=True)
 class ExpertsConfig(AlgorithmSettings):
-    """Settings that only experts has."""
+    """Settings of experts, as in ``RunConfig(algorithm="experts", experts=ExpertsConfig(distil=6000))``."""
 
     plan: Literal["features", "kinds", "none"] = "features"
-    """Images that a node trains on: a few alike kinds of its own, chosen at the hub by what a small network
-    sees in them and by their classes (features) or by thumbnails (kinds); none: all, each node alone."""
+    """How the hub assigns clusters of images to nodes: by a small network's features and the classes
+    (features), or by thumbnails (kinds); none: every node trains on all its images."""
     least_images: int = 300
-    """With plan kinds: images that a node learns from, at least, where it has as many."""
+    """With a plan: the minimum number of images that a node trains on, if it has that many."""
     batches: int = 4
-    """Batches that a node takes as one, in every round, which costs time and no messages."""
+    """Multiple of the batch size that a node trains on per round; it costs time, but no traffic."""
     distil: int = 0
-    """Rounds in which the hub makes one ordinary generator of all, without messages; 0: it keeps all."""
+    """Rounds in which the hub distills the experts into one generator; 0: it keeps the mixture."""
     previews: bool = False
-    """Send generators also before earlier evaluations, which then can draw; a simulated run need not."""
+    """Also send generators at every evaluation, for pictures and scores; a simulated run need not."""
     spread: float = 2.0
-    """Most that a finished generator's noise is scaled by, so that its images vary as much as the node's own;
-    1: not at all."""
+    """Largest factor on a trained generator's noise, to match the variance of the node's images; 1: none."""
 
 
 def refusal(name: str, text: str) -> ValueError:

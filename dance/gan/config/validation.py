@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterator
+from collections.abc import Callable
 from contextlib import suppress
 from math import inf
 from operator import attrgetter
+from typing import Any
 
 import dance
 from dance import topology
 from dance.bandwidth import parse_links
 from dance.gan.config import CONVOLUTIONAL, MODELS, RunConfig, codec_text, under_torchrun
-from dance.gan.config.computing import parse_computing
-from dance.gan.config.losing import parse_losses
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import (
     NEED_ODDS,
@@ -23,6 +22,7 @@ from dance.gan.config.settings import (
     one_of,
     refusal,
 )
+from dance.gan.config.simulation import parse_computing, parse_losses
 from dance.gan.config.specs import SPECS
 
 PARTITIONS = ("iid", "classes:2", "dirichlet:0.2", "folders")
@@ -36,6 +36,16 @@ _LEAST = {
 }
 _POSITIVE = {"megabytes": 30.0, "virtual_seconds": 600.0, "round_ms": 100.0, "timeout": 60.0}  # with examples
 _POSITIVE |= {"d_learning_rate": 0.001, "g_learning_rate": 0.001}
+_RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
+    **dict.fromkeys(("beta1", "beta2", "ema"), (lambda x: 0 <= x < 1, "in [0, 1)")),
+    **dict.fromkeys(("r1", "gradient_penalty", "mixture_weight"), (lambda x: 0 <= x < inf, "0 or positive")),
+    **dict.fromkeys(("g_widths", "d_widths"), (lambda x: min(x, default=1) >= 1, "widths of at least 1")),
+    "label_shares": (
+        lambda x: not x or (min(x) >= 0 and 0 < sum(x) < inf),
+        "shares of at least 0, not all 0",
+    ),
+    "image_channels": (lambda x: x in (None, 1, 3), "1 (grey) or 3 (colour)"),
+}
 
 
 def validate(config: RunConfig, *, world_size: bool = True) -> None:
@@ -58,8 +68,9 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
         _check_topology(config)
         _check_layout(config)
     elif config.g_nodes > 1:
-        text = f"{config.algorithm} has one generator, got {config.g_nodes}; use --g-nodes 1"
-        raise refusal("g_nodes", text)
+        raise refusal(
+            "g_nodes", f"{config.algorithm} has one generator, got {config.g_nodes}; use --g-nodes 1"
+        )
     _check_codecs(config)
     _check_recipes(config)
     if world_size and under_torchrun():
@@ -82,26 +93,16 @@ def _check_numbers(config: RunConfig) -> None:
         value = getattr(config, name)
         if value is not None and not 0 < value < inf:
             raise refusal(name, f"expected a positive number, for example {example:g}, got {value}")
-    for name in ("beta1", "beta2", "ema"):
-        if not 0 <= getattr(config, name) < 1:
-            raise refusal(name, f"{getattr(config, name)} must be in [0, 1)")
-    for name in ("r1", "gradient_penalty", "mixture_weight"):
-        if not 0 <= getattr(config, name) < inf:
-            raise refusal(name, f"{getattr(config, name)} must be 0 (no effect) or positive")
-    for name in ("g_widths", "d_widths"):
-        if not all(width >= 1 for width in getattr(config, name)):
-            raise refusal(name, f"every width must be at least 1, got {getattr(config, name)}")
-    shares = config.label_shares
-    if shares and not (min(shares) >= 0 and 0 < sum(shares) < inf):
-        raise refusal("label_shares", f"{shares} must be shares of at least 0, not all 0")
-    if config.image_channels not in (None, 1, 3):
-        raise refusal("image_channels", f"{config.image_channels} must be 1 (grey) or 3 (colour)")
+    for name, (fits, expected) in _RANGES.items():
+        if not fits(value := getattr(config, name)):
+            raise refusal(name, f"{value} must be {expected}")
     if config.image_fit == "pad" and config.image_size is None:
         raise refusal("image_fit", "pad needs the size to pad to; add --image-size 32")
     low, high = config.image_range or (0, 1)
     if not -inf < low < high < inf:
-        text = f"{low:g} {high:g} must be two numbers, black before white, such as 0 4095"
-        raise refusal("image_range", text)
+        raise refusal(
+            "image_range", f"{low:g} {high:g} must be two numbers, black before white, such as 0 4095"
+        )
 
 
 def _check_networks(config: RunConfig) -> None:
@@ -109,40 +110,32 @@ def _check_networks(config: RunConfig) -> None:
         text = getattr(config, name)
         if text is not None and (name == "model" or ":" not in text):
             one_of(name, text, MODELS)
-    default = RunConfig()
-    for name, unfit, text in _misfits(config):
-        if unfit and getattr(config, name) != getattr(default, name):
-            raise refusal(name, text)
-    if ":" in (config.discriminator or "") and config.d_norm is not None:
-        raise refusal(
-            "d_norm",
-            f"{config.d_norm!r} has no effect on {config.discriminator}; build it in with "
-            "dance.gan.models.SpectralLinear and SpectralConv2d, and drop --d-norm",
-        )
-
-
-def _misfits(config: RunConfig) -> Iterator[tuple[str, object, str]]:
-    """Yields a setting of networks, whether others do not go with it, and what they are told."""
     both = [config.generator or config.model, config.discriminator or config.model]
     own = next((text for text in both if ":" in text), None)
-    weights = config.acgan.feedback_weights
-    unfit: object
-    text = "only dcgan and sngan have maps for it; add --model dcgan or sngan, or drop --attention"
-    yield "attention", not {*both} & {*CONVOLUTIONAL}, text
-    for unfit, text in (
-        (both != ["sngan"] * 2, "only networks of sngan grow; use --model sngan, or drop --grow-rounds"),
-        (config.attention, "growing networks have no attention; drop --attention or --grow-rounds"),
-        (config.stack == "on", "a stack keeps its size; use --stack off"),
-    ):
-        yield "grow_rounds", unfit, text
-    for unfit, text in (
-        (config.conditional, "generators are given a class or their number, not both; drop --conditional"),
-        (own, f"{own} has no classifier of generators; use --model mlp, dcgan or sngan for both"),
-        (config.loss == "d2gan", "d2gan has no discriminator that could tell them apart; use another --loss"),
-        (weights != "mean", f"--acgan.feedback-weights {weights} leaves out who drew; use mean"),
-        (config.stack == "on", "a stack knows no labels, which say who draws; use --stack off"),
-    ):
-        yield "mixture", unfit, text
+    weights, stack = config.acgan.feedback_weights, config.stack == "on"
+    # By setting: what contradicts it, and the remedy.
+    conflicts: dict[str, list[tuple[object, str]]] = {
+        "attention": [(not {*both} & {*CONVOLUTIONAL}, "it needs feature maps; add --model dcgan or sngan")],
+        "grow_rounds": [
+            (both != ["sngan"] * 2, "only networks of sngan grow; use --model sngan, or drop --grow-rounds"),
+            (config.attention, "growing networks have no attention; drop --attention or --grow-rounds"),
+            (stack, "a stack keeps its size; use --stack off"),
+        ],
+        "mixture": [
+            (config.conditional, "generators get a class or their number, not both; drop --conditional"),
+            (own, f"{own} has no classifier of generators; use --model mlp, dcgan or sngan for both"),
+            (config.loss == "d2gan", "d2gan has no classifier of generators; use another --loss"),
+            (weights != "mean", f"--acgan.feedback-weights {weights} omits their classifier; use mean"),
+            (stack, "a stack takes no labels, which select the generator; use --stack off"),
+        ],
+    }
+    for name, cases in conflicts.items():
+        for conflict, text in cases:
+            if conflict and getattr(config, name) != getattr(RunConfig, name):
+                raise refusal(name, text)
+    if ":" in both[1] and config.d_norm is not None:
+        remedy = "build it in with dance.gan.models.SpectralLinear and SpectralConv2d, and drop --d-norm"
+        raise refusal("d_norm", f"{config.d_norm!r} has no effect on {config.discriminator}; {remedy}")
 
 
 def _check_topology(config: RunConfig) -> None:
@@ -153,79 +146,47 @@ def _check_topology(config: RunConfig) -> None:
     except ValueError as error:
         raise refusal("topology", f"{error}; or hub") from None
     if not graph.symmetric or (config.d_nodes > 1 and graph.spectral_gap() == 0):
-        raise refusal("topology", f"{graph} does not bring its nodes to agreement; use hub or ring")
+        raise refusal("topology", f"{graph} does not reach consensus; use hub or ring")
 
 
 def _check_layout(config: RunConfig) -> None:
     """Refuses settings of ac-gan that contradict each other, or that no message of the run would use."""
-    settings = config.acgan
-    if config.layout == "data-parallel" and config.g_nodes > 1:
-        raise refusal(
-            "g_nodes",
-            f"data parallel workers have generators of their own, got {config.g_nodes}; "
-            "use --g-nodes 1 or --layout model-parallel",
-        )
+    settings, data_parallel = config.acgan, config.layout == "data-parallel"
+    weights = settings.feedback_weights
+    changed = {name: value for name, value in vars(settings).items() if value != getattr(AcganConfig, name)}
+    if data_parallel and config.g_nodes > 1:
+        text = f"data parallel workers have their own generators, got {config.g_nodes}"
+        raise refusal("g_nodes", f"{text}; use --g-nodes 1 or --layout model-parallel")
     if settings.attachment == "partition" and config.d_nodes < config.g_nodes:
-        raise refusal(
-            "acgan.attachment",
-            f"partition leaves G-Nodes without a D-Node, with {config.g_nodes} G-Nodes and {config.d_nodes} "
-            "D-Nodes; use more --d-nodes or --acgan.attachment all",
-        )
+        text = f"partition needs a D-Node for each of {config.g_nodes} G-Nodes, got {config.d_nodes}"
+        raise refusal("acgan.attachment", f"{text}; use more --d-nodes or --acgan.attachment all")
     if config.layout == "adaptive" and settings.g_sync != "delta":
-        raise refusal(
-            "acgan.g_sync",
-            f"the adaptive layout exchanges delta, got {settings.g_sync}; use --layout data-parallel",
-        )
-    if config.layout == "data-parallel" and settings.g_sync == "delta" and config.aggregation != "parameters":
-        raise refusal(
-            "acgan.aggregation",
-            f"{config.aggregation} averages gradients of discriminators, but --acgan.g-sync delta exchanges "
-            "the discriminators themselves; use --acgan.g-sync gradient or exact",
-        )
-    if settings.feedback_weights != "mean" and config.loss == "d2gan":
-        raise refusal(
-            "acgan.feedback_weights",
-            f"{settings.feedback_weights} weighs one logit of each D-Node, and d2gan has two; use another "
-            "--loss, or weights mean",
-        )
-    if settings.feedback_weights in NEED_ODDS and config.loss not in ("non-saturating", "minimax"):
-        raise refusal(
-            "acgan.feedback_weights",
-            f"{settings.feedback_weights} reads logits as odds, which those of {config.loss} are not; "
-            "use --loss non-saturating, or weights f2u or gman",
-        )
-    if settings.feedback_weights == "ua" and not config.r1:
-        text = "ua without R1 collapses to one mode; use --r1 0.5 or other weights"
+        text = f"the adaptive layout exchanges delta, got {settings.g_sync}; use --layout data-parallel"
+        raise refusal("acgan.g_sync", text)
+    if data_parallel and settings.g_sync == "delta" and config.aggregation != "parameters":
+        text = f"{config.aggregation} averages gradients, but --acgan.g-sync delta exchanges whole models"
+        raise refusal("acgan.aggregation", f"{text}; use --acgan.g-sync gradient or exact")
+    if weights != "mean" and config.loss == "d2gan":
+        text = f"{weights} weighs one logit of each D-Node, and d2gan has two; use another --loss, or mean"
         raise refusal("acgan.feedback_weights", text)
-    if config.aggregation != "parameters":
-        for name, value in _gossip_settings(config):
+    if weights in NEED_ODDS and config.loss not in ("non-saturating", "minimax"):
+        text = f"{weights} reads logits as odds, which those of {config.loss} are not"
+        raise refusal("acgan.feedback_weights", f"{text}; use --loss non-saturating, or weights f2u or gman")
+    if weights == "ua" and not config.r1:
+        raise refusal("acgan.feedback_weights", "ua without R1 collapses to one mode; use --r1 0.5")
+    gossip = {"codecs gossip": config.codecs.get("gossip"), "gossip_codec": config.gossip_codec}
+    gossip = {"topology": None if config.topology == "hub" else config.topology, **gossip}
+    names = ("period", "order") if settings.g_sync == "choco" else ("period", "order", "step_size")
+    for name, value in (gossip | {f"acgan.{name}": changed.get(name) for name in names}).items():
+        if value is not None and config.aggregation != "parameters":
+            text = f"{value} is for discriminators that gossip, but here they average gradients at the hub"
             raise refusal(
-                name,
-                f"{value} is for discriminators that gossip, but here they average gradients at the hub "
-                f"({config.aggregation}); add --acgan.aggregation parameters, or drop it",
+                name, f"{text} ({config.aggregation}); add --acgan.aggregation parameters, or drop it"
             )
-    if config.layout == "data-parallel":
-        for name in ("order", "fake_batch_size", "feedback_weights"):
-            if getattr(settings, name) != getattr(AcganConfig(), name):
-                raise refusal(
-                    f"acgan.{name}",
-                    f"{getattr(settings, name)} is for images that travel, and data parallel workers send "
-                    "none; use --layout model-parallel, or drop it",
-                )
-
-
-def _gossip_settings(config: RunConfig) -> Iterator[tuple[str, object]]:
-    """Yields the settings, with their values, that have an effect only where discriminators gossip."""
-    if config.topology != "hub":
-        yield "topology", config.topology
-    if "gossip" in config.codecs:
-        yield "codecs gossip", config.codecs["gossip"]
-    if config.gossip_codec is not None:
-        yield "gossip_codec", config.gossip_codec
-    names = ("period", "order") if config.acgan.g_sync == "choco" else ("period", "order", "step_size")
-    for name in names:
-        if getattr(config.acgan, name) != getattr(AcganConfig(), name):
-            yield f"acgan.{name}", getattr(config.acgan, name)
+    for name in ("order", "fake_batch_size", "feedback_weights"):
+        if data_parallel and name in changed:
+            text = f"{changed[name]} is for images that travel, and data parallel workers send none"
+            raise refusal(f"acgan.{name}", f"{text}; use --layout model-parallel, or drop it")
 
 
 def _check_codecs(config: RunConfig) -> None:
@@ -255,21 +216,13 @@ def _check_recipes(config: RunConfig) -> None:
         if config.table is not None and config.round_ms is not None and config.layout == "model-parallel":
             text = f"{config.round_ms} has no effect beside --table, which has the codecs; drop one"
             raise refusal("round_ms", text)
-        return
-    if config.table is None:
-        return
-    through_hub = "table" in config.spec.settings and config.topology == "hub"
-    if not through_hub or config.layout == "data-parallel" or config.aggregation != "parameters":
-        raise refusal(
-            "table",
-            "recipes are for ac-gan's gossip through the hub, model parallel or adaptive; "
-            "drop --table, or use --topology hub and --acgan.aggregation parameters",
-        )
-    raise refusal(
-        "table",
-        f"{config.table} chooses codecs, but that of gossip is {config.codec_of('gossip')}; "
-        "use --codecs gossip=auto, or drop --table",
-    )
+    elif config.table is not None:
+        through_hub = "table" in config.spec.settings and config.topology == "hub"
+        if not through_hub or config.layout == "data-parallel" or config.aggregation != "parameters":
+            text = "recipes are for ac-gan's gossip through the hub, model parallel or adaptive; drop --table"
+            raise refusal("table", f"{text}, or use --topology hub and --acgan.aggregation parameters")
+        text = f"{config.table} chooses codecs, but that of gossip is {config.codec_of('gossip')}"
+        raise refusal("table", f"{text}; use --codecs gossip=auto, or drop --table")
 
 
 def _check_simulation(config: RunConfig) -> None:
@@ -284,7 +237,9 @@ def _check_simulation(config: RunConfig) -> None:
     if config.stack == "on" and (config.augment or config.mirror):
         raise refusal("stack", "a stack changes no images; use --stack off, or drop --augment and --mirror")
     if config.outlier is not None and (config.simulate or not config.outlier > 1.0):
-        raise refusal("outlier", f"expected more than 1, and nodes of their own, got {config.outlier:g}")
+        raise refusal(
+            "outlier", f"expected more than 1, and a run without --simulate, got {config.outlier:g}"
+        )
     needed = ["virtual_seconds", "evaluate_megabytes", "lose"]
     if not config.spec.pooled:
         needed += ["links", "compute", "stack"]
@@ -297,10 +252,9 @@ def _check_simulation(config: RunConfig) -> None:
 def _check_world_size(config: RunConfig) -> None:
     world = int(os.environ["WORLD_SIZE"])
     if config.simulate and world > 1:
+        text = f"all nodes live in one process, but torchrun started {world}"
         raise refusal(
-            "simulate",
-            f"all nodes live in one process, but torchrun started {world}; "
-            "run `dance train --simulate` without torchrun, or drop --simulate",
+            "simulate", f"{text}; run `dance train --simulate` without torchrun, or drop --simulate"
         )
     if not config.simulate and world != config.num_nodes:
         raise ValueError(

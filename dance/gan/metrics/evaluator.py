@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import math
 import warnings
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -28,14 +28,16 @@ _KID_SUBSET, _KID_SUBSETS = 1000, 20
 
 @dataclass(frozen=True, kw_only=True)
 class Evaluation:
-    """One evaluation; score, class_histogram and entropy are None for images without labels.
+    """The scores of one set of samples.
 
-    score: inception score with our classifier, from 1 to the number of classes; fid, kid: on its penultimate
-    features, None where there are no real images to compare with; class_histogram: the share of each class
-    among the generated images; entropy: of it, in nats.
-    Of points drawn from modes: fid and kid on the points themselves, class_histogram by the nearest mode;
-    modes: modes that have over 2 % of all points within 4 deviations; near: the share of points within 4
-    deviations of any. None for images.
+    Attributes:
+        score: The inception score by our classifier, from 1 to the number of classes; None without labels.
+        fid, kid: On its penultimate features (for point data, on the points); None without real images.
+        class_histogram: The share of each class, or of each nearest mode; None without labels.
+        entropy: Of that histogram, in nats.
+        num_images, num_real: The numbers of images compared.
+        modes: For point data, the modes with over 2 % of the points within 4 deviations.
+        near: For point data, the share of points within 4 deviations of any mode.
     """
 
     score: float | None
@@ -71,13 +73,25 @@ class _Identity(nn.Module):
 
 
 class Evaluator:
-    """Evaluates a generator against the real images of `data`.
+    """Scores samples against real images.
 
-    The classifier of digits, MNIST, Fashion-MNIST and CIFAR-10 comes with the package, so that their figures
-    compare between machines. That of other data is trained on its first use (a minute or two) and cached
-    under `cache_dir` (default: $DANCE_CACHE or the platform's cache folder). For images without labels the
-    network is an autoencoder's encoder, and there is no score.
-    accuracy: the classifier's share of right answers on images it has not seen; None without labels.
+    Classifiers for digits, MNIST, Fashion-MNIST and CIFAR-10 ship with the package, so their figures compare
+    between machines. For other data one is trained on first use, in a minute or two, and cached; without
+    labels it is an autoencoder, and there is no score. `accuracy` is its test accuracy, or None.
+
+    Args:
+        data: The real images.
+        seed: The seed of the classifier and of the metrics' subsets.
+        cache_dir: The folder of trained classifiers; None: $DANCE_CACHE or the platform's cache folder.
+        num_images: The number of samples per evaluation.
+        on_training: Called with progress lines while a classifier is trained.
+
+    Raises:
+        ValueError: `num_images` is below 2, or the images are smaller than 4 x 4.
+
+    Example::
+
+        Evaluator(load("digits")).evaluate(lambda n: generator(torch.randn(n, generator.noise_size))).fid
     """
 
     accuracy: float | None
@@ -95,9 +109,7 @@ class Evaluator:
         if num_images < 2:
             raise ValueError(f"Evaluator: expected num_images of at least 2, got {num_images}; use 10,000")
         if data.centres is None and min(data.shape[1:]) < 4:
-            raise ValueError(
-                f"Evaluator: images of {data.shape[1:]} are too small for its network; use 4 x 4 or more"
-            )
+            raise ValueError(f"Evaluator: images of {data.shape[1:]} are too small; use 4 x 4 or more")
         if data.num_classes == 1:  # a folder in a folder: a classifier would have nothing to learn
             data = replace(data, labels=None, test_labels=None)
         self.num_images = num_images
@@ -113,20 +125,24 @@ class Evaluator:
         self.num_real = len(data.test_images)
 
     def evaluate(self, sample: Callable[[int], Tensor]) -> Evaluation:
-        """Evaluates `num_images` images, which calls of `sample(n)` return as (n, c, h, w) in [-1, 1].
+        """Scores `num_images` samples. Equal samples give equal results.
 
-        Equal images give equal results, as torch's threads and global generator are set during the call.
-        Raises NonFiniteError for NaN or infinite pixels.
+        Args:
+            sample: Returns n images (n, c, h, w) in [-1, 1]; it is called several times.
+
+        Returns:
+            The scores.
+
+        Raises:
+            ValueError: The samples have another shape than the real images.
+            NonFiniteError: They hold NaN or infinity.
         """
         features = []
         with reproducible(self._seed):
             for start in range(0, self.num_images, BATCH):
                 images = sample(min(BATCH, self.num_images - start)).detach().to("cpu", torch.float32)
-                if images.shape[1:] != self._data.test_images.shape[1:]:
-                    raise ValueError(
-                        f"Evaluator: expected images of {tuple(self._data.test_images.shape[1:])}, "
-                        f"got {tuple(images.shape[1:])}; the generator must make the data's shape"
-                    )
+                if (shape := tuple(images.shape[1:])) != self._data.shape:
+                    raise ValueError(f"Evaluator: expected images of {self._data.shape}, got {shape}")
                 if not bool(torch.isfinite(images).all()):
                     raise NonFiniteError(
                         "the generated images hold NaN or infinity: training has diverged; use a smaller "
@@ -215,26 +231,25 @@ def _frechet(num_features: int) -> Any:
 def _kernel_distance(real: Tensor, fake: Tensor) -> float:
     from torchmetrics.image.kid import KernelInceptionDistance
 
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore", UserWarning)  # that it keeps the features: here 64 an image
-        metric: Any = KernelInceptionDistance(
-            feature=_Identity(real.shape[1]),
-            subsets=_KID_SUBSETS,
-            subset_size=min(_KID_SUBSET, len(real), len(fake)),
-            sync_on_compute=False,
-        )
-    metric.update(real, real=True)
-    metric.update(fake, real=False)
-    return float(metric.compute()[0])
+    size = min(_KID_SUBSET, len(real), len(fake))
+    return _computed(
+        KernelInceptionDistance, [(real, True), (fake, False)], subsets=_KID_SUBSETS, subset_size=size
+    )
 
 
 def _inception_score(logits: Tensor) -> float:
     from torchmetrics.image.inception import InceptionScore
 
+    return _computed(InceptionScore, [(logits,)], splits=min(10, max(1, len(logits) // 100)))
+
+
+def _computed(kind: Any, updates: Sequence[tuple[Any, ...]], **options: Any) -> float:
+    """Returns the mean that a metric of torchmetrics computes from features."""
     with warnings.catch_warnings():
-        # That it keeps the features, here 10 numbers an image, and that one split has no deviation.
-        warnings.simplefilter("ignore", UserWarning)
-        splits = min(10, max(1, len(logits) // 100))
-        metric: Any = InceptionScore(feature=_Identity(logits.shape[1]), splits=splits, sync_on_compute=False)
-        metric.update(logits)
+        warnings.simplefilter(
+            "ignore", UserWarning
+        )  # that it keeps all features; that one split has no spread
+        metric = kind(feature=_Identity(updates[0][0].shape[1]), sync_on_compute=False, **options)
+        for arguments in updates:
+            metric.update(*arguments)
         return float(metric.compute()[0])

@@ -20,7 +20,7 @@ from torch import Tensor, nn
 from dance.base.files import write_atomic
 from dance.data import ImageData, cache_dir
 from dance.errors import DanceError
-from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.models.torch_defaults import plain_torch, torch_threads
 
 # Part of the key: raise it whenever network or training change, and train those of the package again.
 _VERSION = 1
@@ -107,14 +107,9 @@ def photograph_network() -> ColourNetwork:
 @contextmanager
 def reproducible(seed: int) -> Iterator[None]:
     """Runs the block on one thread, without gradients and with a seed for torchmetrics' shuffle."""
-    threads = torch.get_num_threads()
-    torch.set_num_threads(1)
-    try:
-        with plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
-            torch.manual_seed(seed)
-            yield
-    finally:
-        torch.set_num_threads(threads)
+    with torch_threads(1), plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
+        torch.manual_seed(seed)
+        yield
 
 
 def cached_network(
@@ -170,16 +165,11 @@ def _key(data: ImageData, seed: int) -> str:
 
 def _read(path: Path, network: FeatureNetwork) -> tuple[float | None] | None:
     """Loads weights into `network` and returns (accuracy,); None if the file is missing or damaged."""
-    import json
-
-    from safetensors import SafetensorError
-    from safetensors.torch import load
+    from safetensors import SafetensorError, safe_open
 
     try:
-        payload = path.read_bytes()
-        length = int.from_bytes(payload[:8], "little")
-        about = json.loads(payload[8 : 8 + length])["__metadata__"]
-        tensors = load(payload)
+        with safe_open(path, "pt") as file:
+            about, tensors = file.metadata(), {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
         if about["sha256"] != _digest(tensors):
             return None
         network.load_state_dict(tensors)
@@ -224,33 +214,40 @@ def _train(
         for module in network.modules():
             if isinstance(module, (nn.Conv2d, nn.Linear, nn.BatchNorm2d)):
                 module.reset_parameters()
-        network.train().requires_grad_(True)
         if labels is None or test_labels is None:
             say(f"training a feature network for {data.name} (once; it is cached)")
-            _fit_autoencoder(network, images, random)
-            network.eval().requires_grad_(False)
+            _fit_network(network, images, None, random)
             return None
         say(f"training the classifier of {data.name} that scores the images (once; it is cached)")
-        _fit_classifier(network, images, labels, random)
-        network.eval().requires_grad_(False)
-        found = torch.cat([network(x).argmax(1) for x in torch.split(test_images, BATCH)])
-        accuracy = int((found == test_labels).sum()) / max(1, len(test_images))
+        _fit_network(network, images, labels, random)
+        accuracy = accuracy_of(network, test_images, test_labels)
         say(f"the classifier is right on {accuracy:.2%} of {len(test_images)} images it has not seen")
         return accuracy
 
 
-def _fit_classifier(network: FeatureNetwork, images: Tensor, labels: Tensor, random: torch.Generator) -> None:
-    # Small sets need many passes, large ones few: about 450 steps on digits, 1,900 on 60,000 images.
-    batch = 64 if len(images) < 10_000 else 128
-    epochs = 20 if len(images) < 10_000 else 4
-    if isinstance(network, ColourNetwork):
-        # Mirrored and shifted by up to 4 pixels, an image a pass; more passes, since each is another.
-        def loss(x: Tensor, chosen: Tensor) -> Tensor:
-            return F.cross_entropy(network(_shifted(x, random)), labels[chosen])
+def _fit_network(
+    network: FeatureNetwork, images: Tensor, labels: Tensor | None, random: torch.Generator
+) -> None:
+    """Trains a classifier; without labels, the encoder of an autoencoder."""
+    # Small sets need many epochs, large ones few: about 450 steps on digits, 1,900 on 60,000 images.
+    batch, epochs = (64, 20) if len(images) < 10_000 else (64 if labels is None else 128, 4)
+    trained, augments = nn.ModuleList([network]), isinstance(network, ColourNetwork)
+    if labels is None:
+        layers = nn.Linear(network.num_features, 256), nn.ReLU(), nn.Linear(256, images[0].numel()), nn.Tanh()
+        trained.append(nn.Sequential(*layers))
+    batch, epochs = min(batch, len(images)), 3 * epochs // 2 if augments else epochs
+    steps = len(images) // batch
 
-        _fit(network, images, batch, 3 * epochs // 2, random, loss)
-        return
-    _fit(network, images, batch, epochs, random, lambda x, i: F.cross_entropy(network(x), labels[i]))
+    def losses() -> Iterator[Tensor]:
+        for _ in range(epochs):
+            for chosen in torch.split(torch.randperm(len(images), generator=random), batch)[:steps]:
+                x = _shifted(images[chosen], random) if augments else images[chosen]
+                if labels is None:
+                    yield F.mse_loss(trained[1](network.features(x)), x.flatten(1))
+                else:
+                    yield F.cross_entropy(network(x), labels[chosen])
+
+    fit(trained, losses(), epochs * steps, 0.01)
 
 
 def _shifted(images: Tensor, random: torch.Generator) -> Tensor:
@@ -262,37 +259,19 @@ def _shifted(images: Tensor, random: torch.Generator) -> Tensor:
     return F.pad(images, (4, 4, 4, 4))[:, :, top : top + height, left : left + width]
 
 
-def _fit_autoencoder(network: FeatureNetwork, images: Tensor, random: torch.Generator) -> None:
-    pixels = images[0].numel()
-    decoder = nn.Sequential(
-        nn.Linear(network.num_features, 256), nn.ReLU(), nn.Linear(256, pixels), nn.Tanh()
-    )
-    both = nn.ModuleList([network, decoder])
-
-    def loss(x: Tensor, _: Tensor) -> Tensor:
-        return F.mse_loss(decoder(network.features(x)), x.flatten(1))
-
-    _fit(both, images, 64, 20 if len(images) < 10_000 else 4, random, loss)
-
-
-def _fit(
-    network: nn.Module,
-    images: Tensor,
-    batch: int,
-    epochs: int,
-    random: torch.Generator,
-    loss: Callable[[Tensor, Tensor], Tensor],
-) -> None:
-    batch = min(batch, len(images))
-    steps = max(1, len(images) // batch)
-    optimizer = torch.optim.Adam([p for p in network.parameters() if p.requires_grad], 0.01)
-    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, 0.01, total_steps=epochs * steps)
+def fit(network: nn.Module, losses: Iterator[Tensor], steps: int, rate: float) -> None:
+    """Takes an Adam step, with a one-cycle schedule, for each loss; leaves the network in eval mode."""
+    optimizer = torch.optim.Adam(network.train().requires_grad_(True).parameters(), rate)
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, rate, total_steps=steps)
     with torch.enable_grad():
-        for _ in range(epochs):
-            order = torch.randperm(len(images), generator=random)
-            for step in range(steps):
-                chosen = order[step * batch : (step + 1) * batch]
-                optimizer.zero_grad()
-                torch.autograd.backward(loss(images[chosen], chosen))
-                optimizer.step()
-                schedule.step()
+        for loss in losses:
+            optimizer.zero_grad()
+            torch.autograd.backward(loss)
+            optimizer.step()
+            schedule.step()
+    network.eval().requires_grad_(False)
+
+
+def accuracy_of(network: FeatureNetwork, images: Tensor, labels: Tensor) -> float:
+    found = torch.cat([network(x).argmax(1) for x in torch.split(images, BATCH)])
+    return int((found == labels).sum()) / max(1, len(labels))

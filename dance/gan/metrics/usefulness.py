@@ -1,7 +1,8 @@
-"""The worth of generated images as training data: a classifier learns from them and is tested on real ones.
+"""What samples are worth, and what they reveal.
 
-Ravuri and Vinyals 2019 call it the classification accuracy score. The same small network also learns from as
-many real images, for the accuracy to compare with.
+The classification accuracy score (Ravuri and Vinyals 2019) trains on samples and tests on real
+images. The membership test uses that a memorized image has a closer sample than an unseen one has; it is one
+simple attack, and others may find more.
 """
 
 from __future__ import annotations
@@ -13,26 +14,33 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.data import ImageData
-from dance.gan.metrics.network import BATCH, FeatureNetwork, reproducible
+from dance.gan.metrics.network import FeatureNetwork, accuracy_of, fit, reproducible
 
 # Enough for 97 % on digits; more images and steps raise both accuracies alike.
 MOST_IMAGES = 5000
 _STEPS, _BATCH, _RATE = 300, 64, 0.005
+_JUDGED = 1000  # of the images learned from, and of others
+_MOST = 5000  # images among which the nearest is sought
 
 
 @dataclass(frozen=True, kw_only=True)
 class Usefulness:
-    """Shares of right answers on the same real images, after training on generated or on real ones."""
+    """Test accuracies on the same real images, after training on generated or on real ones."""
 
     generated: float
     real: float
 
 
 def usefulness(images: Tensor, labels: Tensor, data: ImageData) -> Usefulness:
-    """Trains on generated images (n, c, h, w) with labels (n,), and on as many real ones of `data`.
+    """Trains a small classifier on generated images, and another on as many real ones.
 
-    Of the generated ones up to `MOST_IMAGES` are taken, of each class as large a part as among the real ones,
-    if there are so many. Both are tested on the test part; without one a fifth of the images is held back.
+    Args:
+        images: Generated images (n, c, h, w) in [-1, 1]. Up to 5,000 are used, in the real class shares.
+        labels: Their classes, (n,).
+        data: Labelled real images. Without a test split, a fifth is held out.
+
+    Returns:
+        Both test accuracies; for example, ``usefulness(images, labels, load("digits")).generated``.
     """
     assert data.labels is not None
     assert data.test_labels is not None
@@ -45,10 +53,9 @@ def usefulness(images: Tensor, labels: Tensor, data: ImageData) -> Usefulness:
         held, order = order[: len(order) // 5], order[len(order) // 5 :]
         test_images, test_labels = data.images[held], data.labels[held]
     order = order[: len(images)]
-    sets = {"generated": (images, labels), "real": (data.images[order], data.labels[order])}
-    return Usefulness(
-        **{name: _accuracy(*own, test_images, test_labels, data.num_classes) for name, own in sets.items()}
-    )
+    test = test_images, test_labels, data.num_classes
+    real = _accuracy(data.images[order], data.labels[order], *test)
+    return Usefulness(generated=_accuracy(images, labels, *test), real=real)
 
 
 def as_common(labels: Tensor, real: Tensor, most: int) -> Tensor:
@@ -59,24 +66,41 @@ def as_common(labels: Tensor, real: Tensor, most: int) -> Tensor:
     return torch.cat(places)
 
 
+def membership(drawn: Tensor, data: ImageData) -> float | None:
+    """Returns how often the attack tells an image of `data.images` from one of the test part.
+
+    0.5 is guessing, 1 means always. drawn: generated images (n, c, h, w) of a generator that learned from
+    `data.images`. None where there are no 100 images that it has not seen.
+    """
+    from sklearn.metrics import roc_auc_score
+
+    if data.test_images is data.images or min(len(data.images), len(data.test_images)) < 100:
+        return None
+    random = torch.Generator().manual_seed(0)
+    inside = data.images[torch.randperm(len(data.images), generator=random)[:_JUDGED]].flatten(1)
+    others = data.test_images[torch.randperm(len(data.test_images), generator=random)].flatten(1)
+    # The test part is both judged and, for how near unseen images are, compared with: never the same images.
+    half = min(_JUDGED, len(others) // 2)
+    outside, known = others[:half], others[half : half + _MOST]
+    scores = torch.cat([_nearness(rows, drawn.flatten(1)[:_MOST], known) for rows in (inside, outside)])
+    return float(roc_auc_score([1] * len(inside) + [0] * len(outside), scores.numpy()))
+
+
+def _nearness(rows: Tensor, drawn: Tensor, known: Tensor) -> Tensor:
+    """Returns how much nearer the nearest generated image is than the nearest real one, as a logarithm."""
+    near, usual = (torch.cdist(rows, others).min(1).values.clamp(min=1e-6) for others in (drawn, known))
+    return (usual / near).log()
+
+
 def _accuracy(
-    images: Tensor, labels: Tensor, test_images: Tensor, test_labels: Tensor, num_classes: int
+    images: Tensor, labels: Tensor, test_images: Tensor, test_labels: Tensor, classes: int
 ) -> float:
     channels, height, width = images.shape[1:]
     with reproducible(0):
         random = torch.Generator().manual_seed(0)
-        network = FeatureNetwork((channels, height, width), num_classes)
+        network = FeatureNetwork((channels, height, width), classes)
         network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # as in `cached_network`
         images = images.contiguous(memory_format=torch.channels_last)
-        optimizer = torch.optim.Adam(network.parameters(), _RATE)
-        schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, _RATE, total_steps=_STEPS)
-        with torch.enable_grad():
-            for _ in range(_STEPS):
-                chosen = torch.randint(len(images), (_BATCH,), generator=random)
-                optimizer.zero_grad()
-                torch.autograd.backward(F.cross_entropy(network(images[chosen]), labels[chosen]))
-                optimizer.step()
-                schedule.step()
-        network.eval()
-        found = torch.cat([network(x).argmax(1) for x in torch.split(test_images, BATCH)])
-    return int((found == test_labels).sum()) / len(test_labels)
+        batches = [torch.randint(len(images), (_BATCH,), generator=random) for _ in range(_STEPS)]
+        fit(network, (F.cross_entropy(network(images[i]), labels[i]) for i in batches), _STEPS, _RATE)
+        return accuracy_of(network, test_images, test_labels)

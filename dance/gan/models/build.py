@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any, NamedTuple
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -12,38 +13,23 @@ from dance.gan.config import RunConfig
 from dance.gan.models import dcgan, growing, mlp, sngan
 from dance.gan.models.custom import factory_named
 from dance.gan.models.flat import FlatModule
+from dance.gan.models.layers import NetShape
 from dance.gan.models.losses import loss_named
-from dance.gan.models.shape import NetShape
+
+# Learning rates. That of mlp: benchmarks/results/study_a.md. The other is that of the papers (Radford et al.
+# 2016, Miyato et al. 2018); benchmarks/studies/models.py sweeps it.
+_MLP_RATE, _RATE = 1e-3, 2e-4
 
 
-class _Defaults(NamedTuple):
-    """The values of a model for settings that the config leaves open (None)."""
-
-    norm: str
-    learning_rate: float
-
-
-# Rates of mlp: benchmarks/results/study_a.md. Those of the convolutions are what their papers use with Adam
-# (Radford et al. 2016, Miyato et al. 2018) and are not swept here: benchmarks/studies/models.py does it.
-_DEFAULTS = {
-    "mlp": _Defaults("none", 1e-3),
-    "dcgan": _Defaults("none", 2e-4),
-    "sngan": _Defaults("spectral", 2e-4),
-}
 _PHOTO = 24  # pixels a side; smaller colour images may be icons
 _LARGE = 128  # of which a round on a CPU takes seconds
 _MODELS: dict[str, Any] = {"mlp": mlp, "dcgan": dcgan, "sngan": sngan}
 
 
 def net_shape(config: RunConfig, image_shape: Sequence[int]) -> NetShape:
-    """Returns the sizes of a run's networks for images of this shape."""
-    channels, height, width = image_shape
-    return NetShape(
-        latent=config.latent,
-        image=(channels, height, width),
-        classes=config.num_classes if config.conditional else 0,
-        generators=config.mixture,
-    )
+    (channels, height, width), classes = image_shape, config.num_classes if config.conditional else 0
+    image = channels, height, width
+    return NetShape(latent=config.latent, image=image, classes=classes, generators=config.mixture)
 
 
 def generator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
@@ -84,7 +70,7 @@ def _discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     shape, text = net_shape(config, image_shape), config.discriminator or config.model
     if text not in _MODELS:
         return factory_named(text)(shape)
-    norm = config.d_norm or _DEFAULTS[text].norm
+    norm = config.d_norm or ("spectral" if text == "sngan" else "none")
     if text == "mlp":
         return mlp.Discriminator(shape, config.d_widths, norm)
     if config.grow_rounds:
@@ -94,38 +80,35 @@ def _discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
 
 
 def g_learning_rate(config: RunConfig) -> float:
-    """Returns the config's learning rate, or the generator's own default."""
-    return config.g_learning_rate or _learning_rate(config.generator or config.model)
+    return config.g_learning_rate or (_MLP_RATE if (config.generator or config.model) == "mlp" else _RATE)
 
 
 def d_learning_rate(config: RunConfig) -> float:
-    """Returns the config's learning rate, or the discriminator's own default."""
-    return config.d_learning_rate or _learning_rate(config.discriminator or config.model)
+    return config.d_learning_rate or (_MLP_RATE if (config.discriminator or config.model) == "mlp" else _RATE)
 
 
-def _learning_rate(text: str) -> float:
-    return _DEFAULTS[text].learning_rate if text in _DEFAULTS else 2e-4
-
-
-def seeded_generator(
-    seed: int, config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
+def _seeded(
+    make: Callable[[RunConfig, Sequence[int]], nn.Module],
+    seed: int,
+    config: RunConfig,
+    image_shape: Sequence[int],
+    device: torch.device | None = None,
 ) -> FlatModule:
-    """Returns a generator with weights that follow from `seed`; torch's own random state does not change.
-
-    device: None is the CPU, where weights are always drawn.
-    """
+    """Returns a network with weights drawn on the CPU from `seed`; torch's random state does not change."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
-        return FlatModule(generator(config, image_shape).to(device))
+        return FlatModule(make(config, image_shape).to(device))
 
 
-def seeded_discriminator(
-    seed: int, config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
-) -> FlatModule:
-    """Returns a discriminator, as `seeded_generator` returns a generator."""
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
-        return FlatModule(discriminator(config, image_shape).to(device))
+seeded_generator, seeded_discriminator = partial(_seeded, generator), partial(_seeded, discriminator)
+
+
+def count_parameters(
+    make: Callable[[RunConfig, Sequence[int]], nn.Module], config: RunConfig, shape: Sequence[int]
+) -> int:
+    """Returns the number of a network's parameters, without allocating them."""
+    with torch.device("meta"):
+        return sum(parameter.numel() for parameter in make(config, shape).parameters())
 
 
 def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
@@ -145,14 +128,16 @@ def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
     """Tries both networks once. Raises ValueError that names what does not fit, and the remedy."""
     shape = net_shape(config, image_shape)
     logits = loss_named(config.loss).discriminators + (shape.generators > 1)
-    for text, make, seeded, given, wanted in (
-        (config.generator, generator, seeded_generator, (2, shape.latent), (2, *shape.image)),
-        (config.discriminator, discriminator, seeded_discriminator, (2, *shape.image), (2, logits)),
+    for text, make, given, wanted in (
+        (config.generator, generator, (2, shape.latent), (2, *shape.image)),
+        (config.discriminator, discriminator, (2, *shape.image), (2, logits)),
     ):
         text = text or config.model
         # Those of dance take no memory here, which for large images they need much of.
         with torch.no_grad(), torch.device("meta" if text in _MODELS else "cpu"):
-            net = make(config, image_shape) if text in _MODELS else seeded(0, config, image_shape).module
+            net = (
+                make(config, image_shape) if text in _MODELS else _seeded(make, 0, config, image_shape).module
+            )
             labels = [torch.zeros(2, dtype=torch.int64)] if shape.classes or shape.generators > 1 else []
             try:
                 made = tuple(net(torch.zeros(given), *labels).shape)

@@ -1,7 +1,7 @@
-"""The user's own networks: functions that make a module for a NetShape, given by name or as they are.
+"""Custom networks: functions that build a module for a NetShape, given directly or by name.
 
-A text is "module:function", importable in every process of a run. A function without such a name (a lambda,
-or one of a script) is known in this process only, and while `registered` is open.
+A name is "module:function", importable in every process of a run. A function without one (a lambda, or one of
+a script) is known in this process only, and while `registered` is open.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any, cast
 
 from torch import nn
 
-from dance.gan.models.shape import NetShape
+from dance.gan.models.layers import NetShape
 
 Factory = Callable[[NetShape], nn.Module]
 
@@ -25,12 +25,18 @@ _registered: dict[str, Factory] = {}
 
 @dataclass(frozen=True, kw_only=True)
 class Models:
-    """Own networks for `run(config, models=...)`; None keeps the one that the config names.
+    """Custom networks for `run`; None keeps the one that the config names.
 
-    generator(shape) makes a module called with noise (n, latent) that gives images (n, *shape.image) in
-    [-1, 1]; discriminator(shape) one called with images that gives logits (n, 1). In a conditional run
-    (shape.classes > 0) both are called with labels, int64 (n,), as a second argument.
-    All state must be float32 parameters: no BatchNorm, whose statistics nodes could not average.
+    All their state must be float32 parameters: no BatchNorm, whose statistics nodes could not average. In a
+    conditional run (shape.classes > 0) both modules also get labels, int64 (n,), as a second argument.
+
+    Args:
+        generator: Takes a `NetShape`; its module maps noise (n, latent) to (n, *shape.image) in [-1, 1].
+        discriminator: Takes a `NetShape`; its module maps images to logits (n, 1).
+
+    Example::
+
+        run(RunConfig(simulate=True), models=Models(generator=lambda shape: MyGenerator(shape.latent)))
     """
 
     generator: Factory | None = None

@@ -7,9 +7,18 @@ from __future__ import annotations
 
 from torch import Tensor, nn
 
-from dance.gan.models.attention import Attention, attended
-from dance.gan.models.layers import Logit, after, beside, conv, noise_width
-from dance.gan.models.shape import NetShape, cropped, pyramid
+from dance.gan.models.layers import (
+    Attention,
+    Logit,
+    NetShape,
+    after,
+    attended,
+    beside,
+    conv,
+    cropped,
+    noise_width,
+    pyramid,
+)
 
 _WIDEST = 8
 

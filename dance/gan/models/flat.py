@@ -10,7 +10,13 @@ class FlatModule:
     """A module whose parameters and gradients are views into two flat float32 vectors, in name order.
 
     `theta` and `gradient` may be changed in place, but not between a forward pass and its `backward`, which
-    would not notice; never rebind them. Raises ValueError for a module with state besides its parameters.
+    would not notice; never rebind them. For example, ``FlatModule(nn.Linear(4, 2)).theta`` has 10 elements.
+
+    Args:
+        module: The module; its parameters move into `theta`.
+
+    Raises:
+        ValueError: It has persistent buffers, no parameters, or one that is frozen or not float32.
     """
 
     def __init__(self, module: nn.Module) -> None:
@@ -25,9 +31,7 @@ class FlatModule:
 
     def place_of(self, parameter: Tensor) -> Tensor:
         """Returns the part of `gradient` that belongs to a parameter, in its shape."""
-        return next(
-            place for own, place in zip(self._parameters, self._gradients, strict=True) if own is parameter
-        )
+        return self._gradients[[*map(id, self._parameters)].index(id(parameter))]
 
     def parts(self, flat: Tensor) -> dict[str, Tensor]:
         """Returns the parts of a vector like `theta`, as views of it in their parameters' shapes, by name."""

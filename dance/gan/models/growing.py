@@ -12,8 +12,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, interpolate, relu
 
-from dance.gan.models.layers import Logit, beside, conv, noise_width
-from dance.gan.models.shape import NetShape, cropped, pyramid
+from dance.gan.models.layers import Logit, NetShape, beside, conv, cropped, noise_width, pyramid
 from dance.gan.models.sngan import Down, Up, to_image
 
 

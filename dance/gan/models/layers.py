@@ -1,30 +1,28 @@
-"""Layers with spectral or layer normalisation, and the inputs for labels and for several generators.
+"""The building blocks of the networks: sizes, normalized layers, conditioning and self-attention.
 
-Spectral normalisation divides a weight by its largest singular value (Miyato et al. 2018). The paper keeps a
-vector u from step to step. Here every forward pass repeats the power iteration from one fixed start, so that
-a layer is a function of its parameters alone.
+Spectral normalization (Miyato et al. 2018) here repeats the power iteration from a fixed start in every
+forward pass, where the paper keeps a vector, so that a layer is a function of its parameters alone.
 
-G gets the label's one-hot vector beside its noise (Mirza and Osindero 2014). D adds the inner product of its
-features with an embedding of the label to its logit (Miyato and Koyama 2018, eq. 5).
-
-Several generators in one share all layers but the first, and D has a classifier that tells them apart by the
-features from which it judges (Hoang et al. 2018).
+G gets the one-hot label beside its noise (Mirza and Osindero 2014); D is a projection discriminator (Miyato
+and Koyama 2018, eq. 5). Several generators in one share all layers but the first, and D classifies them by
+its last features (Hoang et al. 2018).
 """
 
 from __future__ import annotations
 
 import math
+from dataclasses import dataclass
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.gan.models.shape import NetShape, one_hot
-
 # The value found is up to 6 % too small for weights as drawn at the start of a run, and exact to 0.1 % once
 # one direction leads (tests/gan/test_gan_models.py).
 STEPS = 16
 _START_SEED = 0x5EED
+_LARGEST = 32  # places on the short side of a map: memory grows with the fourth power of it
 
 
 class _Start(nn.Module):
@@ -35,9 +33,8 @@ class _Start(nn.Module):
     def __init__(self, rows: int) -> None:
         super().__init__()
         generator = torch.Generator().manual_seed(_START_SEED)
-        self.register_buffer(
-            "start", F.normalize(torch.randn(rows, generator=generator), dim=0), persistent=False
-        )
+        start = F.normalize(torch.randn(rows, generator=generator), dim=0)
+        self.register_buffer("start", start, persistent=False)
 
     def forward(self, weight: Tensor) -> Tensor:
         """Returns `weight` (rows, ...) over its largest singular value as a matrix of `rows` rows."""
@@ -51,7 +48,11 @@ class _Start(nn.Module):
 
 
 class SpectralLinear(nn.Linear):
-    """nn.Linear with a weight of spectral norm 1."""
+    """``nn.Linear`` with spectral normalization and no buffers, as in ``SpectralLinear(128, 1)``.
+
+    Args:
+        in_features, out_features, bias: As for ``nn.Linear``.
+    """
 
     def __init__(self, in_features: int, out_features: int, bias: bool = True) -> None:
         super().__init__(in_features, out_features, bias)
@@ -62,7 +63,11 @@ class SpectralLinear(nn.Linear):
 
 
 class SpectralConv2d(nn.Conv2d):
-    """nn.Conv2d whose weight, as a matrix with a row for each output channel, has spectral norm 1."""
+    """``nn.Conv2d`` with spectral normalization and no buffers, as in ``SpectralConv2d(3, 64, 4, 2, 1)``.
+
+    Args:
+        in_channels, out_channels, kernel_size, stride, padding, bias: As for ``nn.Conv2d``.
+    """
 
     def __init__(
         self,
@@ -152,3 +157,83 @@ class Logit(nn.Module):
         assert labels is not None
         projected: Tensor = self.embedding(features) * one_hot(labels, self.classes)
         return logits + projected.sum(1, keepdim=True)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NetShape:
+    """The sizes that a custom generator or discriminator is built for; see `Models`."""
+
+    latent: int
+    """Length of a noise vector."""
+    image: tuple[int, int, int]
+    """(channels, height, width)."""
+    classes: int = 0
+    """Classes whose labels both are given; 0: they are called without labels."""
+    generators: int = 1
+    """Generators in one; if there are several, the labels are their numbers."""
+
+
+class Pyramid(NamedTuple):
+    """Maps from (height, width) to the image by `doublings`; the excess is cropped."""
+
+    doublings: int
+    height: int
+    width: int
+
+
+def pyramid(model: str, image: tuple[int, int, int]) -> Pyramid:
+    """Returns the maps from 4 to 7 pixels on the short side. Raises ValueError below 8 x 8 pixels."""
+    _, height, width = image
+    if min(height, width) < 8:
+        raise ValueError(
+            f"model {model}: images of {height} x {width} are too small for its convolutions; "
+            "use images of 8 x 8 or more, or --model mlp"
+        )
+    doublings = (min(height, width) // 4).bit_length() - 1
+    scale = 2**doublings
+    return Pyramid(doublings=doublings, height=-(-height // scale), width=-(-width // scale))
+
+
+def cropped(images: Tensor, image: tuple[int, int, int]) -> Tensor:
+    """Returns the middle of images (n, c, h, w) that may be a few pixels too large."""
+    _, height, width = image
+    top, left = (images.shape[2] - height) // 2, (images.shape[3] - width) // 2
+    return images[:, :, top : top + height, left : left + width]
+
+
+class Attention(nn.Module):
+    """Self-attention (Zhang et al. 2019): every position of maps (n, c, h, w) attends to all positions.
+
+    With 1 x 1 convolutions Q, K (c / 8 channels), V (c / 2) and W, and max over a 2 x 2 window:
+        y_i = x_i + gamma W sum_j softmax_j(Q x_i . max K x_j) max V x_j
+    gamma is learnt and starts at 0, where the block is the identity.
+    """
+
+    def __init__(self, channels: int, norm: str = "none") -> None:
+        super().__init__()
+        narrow, half = max(1, channels // 8), max(1, channels // 2)
+        # Without biases: the softmax takes that of keys out again, and Adam would still move it.
+        self.query = conv(norm, (channels, narrow), 1, bias=False)
+        self.key = conv(norm, (channels, narrow), 1, bias=False)
+        self.value = conv(norm, (channels, half), 1, bias=False)
+        self.last = conv(norm, (half, channels), 1, bias=False)
+        self.gamma = nn.Parameter(torch.zeros(1))
+
+    def forward(self, x: Tensor) -> Tensor:
+        queries: Tensor = self.query(x).flatten(2)
+        keys, values = (F.max_pool2d(layer(x), 2).flatten(2) for layer in (self.key, self.value))
+        weights = torch.softmax(queries.mT @ keys, dim=2)  # (n, places, windows)
+        taken: Tensor = (values @ weights.mT).reshape(-1, values.shape[1], *x.shape[2:])
+        added: Tensor = self.last(taken)
+        return x + self.gamma * added
+
+
+def attended(maps: Pyramid) -> int:
+    """Returns after how many doublings the attention stands: at half the image's size, or 32 places."""
+    side = min(maps.height, maps.width)
+    return min(maps.doublings - 1, (_LARGEST // side).bit_length() - 1)
+
+
+def one_hot(labels: Tensor, classes: int) -> Tensor:
+    """Returns labels (n,) as float32 rows (n, classes); unlike torch's, also on the meta device."""
+    return (labels.unsqueeze(-1) == torch.arange(classes, device=labels.device)).to(torch.float32)

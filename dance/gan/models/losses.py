@@ -13,7 +13,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, relu, softplus
 
-from dance.gan.config.settings import SCHEMES
+from dance.gan.config.settings import SCHEMES, one_of
 
 # A discriminator with its parameters: images (n, c, h, w) -> logits (n, 1), or a column for each of several.
 Discriminate = Callable[[Tensor], Tensor]
@@ -107,13 +107,6 @@ LOSSES: dict[str, Loss] = {
 }
 
 
-def loss_named(name: str) -> Loss:
-    """Returns the loss of that name. Raises ValueError that names the valid ones."""
-    if name not in LOSSES:
-        raise ValueError(f"loss: unknown {name!r}; choose from {', '.join(LOSSES)}")
-    return LOSSES[name]
-
-
 def told_apart(loss: Loss, weight: float) -> Loss:
     """Returns the game of several generators, with a classifier of which one drew (Hoang et al. 2018, eq. 2).
 
@@ -203,3 +196,8 @@ class Weighting:
         for slope, gradient in zip(slopes, gradients, strict=True):
             total += slope.view(-1, *[1] * (gradient.dim() - 1)) * gradient
         return total
+
+
+def loss_named(name: str) -> Loss:
+    one_of("loss", name, tuple(LOSSES))
+    return LOSSES[name]

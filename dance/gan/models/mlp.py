@@ -7,8 +7,7 @@ from collections.abc import Sequence
 
 from torch import Tensor, nn
 
-from dance.gan.models.layers import Logit, after, beside, linear, noise_width
-from dance.gan.models.shape import NetShape
+from dance.gan.models.layers import Logit, NetShape, after, beside, linear, noise_width
 
 
 class Generator(nn.Module):

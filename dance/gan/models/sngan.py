@@ -8,9 +8,18 @@ from __future__ import annotations
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-from dance.gan.models.attention import Attention, attended
-from dance.gan.models.layers import Logit, after, beside, conv, noise_width
-from dance.gan.models.shape import NetShape, cropped, pyramid
+from dance.gan.models.layers import (
+    Attention,
+    Logit,
+    NetShape,
+    after,
+    attended,
+    beside,
+    conv,
+    cropped,
+    noise_width,
+    pyramid,
+)
 
 
 class Up(nn.Module):

@@ -1,8 +1,7 @@
-"""Changes to the images that a discriminator sees, so that it cannot learn few of them by heart.
+"""Augmentation of the discriminator's inputs, against overfitting on few images.
 
-Real and generated images are changed alike, and the generator learns through the change (DiffAugment, Zhao et
-al. 2020). So it learns to draw images that look real after every change, which are those without one:
-nothing of the changes leaks into what it draws. Mirroring is another thing, for it changes real images only.
+Real and generated images are augmented alike, and the generator learns through it (DiffAugment, Zhao et al.
+2020), so nothing leaks into samples. Mirroring is different: it changes real images only.
 """
 
 from __future__ import annotations
@@ -17,10 +16,10 @@ HOLE = 1 / 2  # a side of what `cutout` covers, of the image's
 
 
 def augmented(images: Tensor, kinds: Sequence[str], seed: int) -> Tensor:
-    """Returns images (n, c, h, w) in [-1, 1], each changed by numbers of its own that follow from `seed`.
+    """Returns images (n, c, h, w) in [-1, 1], each augmented differentiably, at random by `seed`.
 
     kinds: colour (brightness, saturation and contrast), shift (by up to an eighth, over grey) and cutout (a
-    grey rectangle of half the height and width). The result can be differentiated by the images.
+    grey rectangle of half the height and width).
     """
     random = torch.Generator().manual_seed(seed)
     # Drawn whatever is asked for, so that one kind does not change the numbers of another.
@@ -52,7 +51,7 @@ def augmented(images: Tensor, kinds: Sequence[str], seed: int) -> Tensor:
 
 
 def mirrored(images: Tensor, seed: int) -> Tensor:
-    """Returns images of which about half, as `seed` decides, are turned left to right."""
+    """Returns images of which about half are flipped horizontally."""
     random = torch.Generator().manual_seed(seed)
     turned = torch.rand(len(images), 1, 1, 1, generator=random) < 0.5
     return torch.where(turned.to(images.device), images.flip(3), images)

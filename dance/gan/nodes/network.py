@@ -41,7 +41,6 @@ _ROUND_MS = 100.0  # where the config has none
 _MODEL = ("none", "fp16", "int8")
 _CANDIDATES = {
     "image": (*_MODEL, "int4"),
-    "point": _MODEL,
     "feedback": (*_MODEL, "sign:block=image"),
     "gossip": (*_MODEL, "sign"),
     **dict.fromkeys(("delta", "step", "g-gossip"), (*_MODEL, "int4", "sign")),
@@ -66,16 +65,10 @@ class Network:
         self.all_d_ids = list(range(len(self.g_ids), config.num_nodes))
         self.d_ids = [node for node in self.all_d_ids if node not in exchange.lost]
         self.texts = {kind: config.codec_of(kind, image_numel) for kind in config.spec.kinds(config)}
-        self.fixed = {
-            kind: codec_named(text, image_numel) for kind, text in self.texts.items() if text != "auto"
-        }
+        self.fixed = {k: codec_named(text, image_numel) for k, text in self.texts.items() if text != "auto"}
+        candidates = _CANDIDATES if image_numel > POINT else {**_CANDIDATES, "image": _MODEL}
         self.candidates = {
-            kind: tuple(
-                codec_text(text, image_numel)
-                for text in _CANDIDATES.get(
-                    "point" if kind == "image" and image_numel <= POINT else kind, _MODEL
-                )
-            )
+            kind: tuple(codec_text(text, image_numel) for text in candidates.get(kind, _MODEL))
             for kind in self.texts
         }
         # Messages that follow each other share a round's time equally.
@@ -186,8 +179,7 @@ class Network:
     ) -> Message:
         """Encodes `tensor` for one target; do not change it before it is delivered. options: of `packet`."""
         # The target is part of the seed's key: what a node sends to several is rounded independently.
-        key = f"{kind}.{target}"
-        packet = self.packet(kind, tensor, source, [target], round_index, key=key, **options)
+        packet = self.packet(kind, tensor, source, [target], round_index, key=f"{kind}.{target}", **options)
         return Message(source=source, target=target, kind=kind, packet=packet)
 
     def packet(
@@ -251,16 +243,15 @@ class Network:
         for message in inbox[len(expected) :]:
             values = content(message.packet).tolist()
             if values[0] > 0.0:
-                self.reported[message.target][message.source] = LinkEstimate(
-                    **{each.name: value for each, value in zip(fields(LinkEstimate), values, strict=True)}
-                )
+                named = dict(zip((each.name for each in fields(LinkEstimate)), values, strict=True))
+                self.reported[message.target][message.source] = LinkEstimate(**named)
         return self._judged(inbox[: len(expected)])
 
     def _judged(self, inbox: list[Message]) -> list[Message]:
-        """Returns messages that are not beyond reason beside others of their kind. Raises OutlierError."""
+        """Returns the messages. Raises OutlierError if one is much larger than the others of its kind."""
         if self._outlier is not None:
             kinds = {message.kind for message in inbox} & {*self.texts}
-            for kind in sorted(kinds - {"image", "point"}):  # whose values have bounds
+            for kind in sorted(kinds - {"image"}):  # whose values have bounds
                 sizes = {message.source: size_of(message.packet) for message in inbox if message.kind == kind}
                 if found := outliers(sizes, self._outlier):
                     raise OutlierError(found)
@@ -282,7 +273,7 @@ class Network:
             self.exchange.compute(node, seconds, share)
 
     def forget(self, node: int) -> None:
-        """Lets a node know nothing of its links."""
+        """Resets a node's policy and link measurements."""
         self.policies[node], self.used[node], self.reported[node] = Auto(self.candidates), {}, {}
 
     def state_dict(self, node: int) -> dict[str, Any]:
@@ -298,10 +289,9 @@ class Network:
         """Restores a node's part from `state_dict`."""
         self.policies[node].load_state_dict(state["policy"])
         self.used[node] = dict(state["used"])
+        lost = self.exchange.lost
         self.reported[node] = {
-            int(peer): LinkEstimate(**values)
-            for peer, values in state["reported"]
-            if peer not in self.exchange.lost
+            int(peer): LinkEstimate(**link) for peer, link in state["reported"] if peer not in lost
         }
 
     def _link(self, source: int, target: int) -> LinkInfo:

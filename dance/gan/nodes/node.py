@@ -23,7 +23,8 @@ from dance.gan.models.build import d_learning_rate, g_learning_rate, seeded_disc
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.growing import grow
 from dance.gan.models.losses import Discriminate, gradient_penalty, loss_named, r1_penalty, told_apart
-from dance.gan.models.written import written_discriminator, written_generator
+from dance.gan.models.manual_backward import manual_discriminator, manual_generator
+from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.augment import augmented, mirrored
 from dance.gan.nodes.optimizers import Ema, Optimizer, Rates, decayed, make_optimizer
 from dance.gan.nodes.parts import NodeData
@@ -69,8 +70,7 @@ class Batches:
     def _chosen(self, step: int) -> Tensor:
         epoch, place = divmod(step, self.per_epoch)
         if epoch not in self._order:
-            seed = derive_seed(self.seed, epoch, self.node, "epoch", "data")
-            generator = torch.Generator().manual_seed(seed)
+            generator = rng(self.seed, epoch, self.node, "epoch", "data")
             order = torch.randperm(len(self.images), generator=generator)
             if self.weights is not None:
                 order = _repeated(self.weights, generator)[order]
@@ -80,7 +80,7 @@ class Batches:
 
 
 def _repeated(weights: Tensor, generator: torch.Generator) -> Tensor:
-    """Returns n numbers below n, in order, each as often as its weight says, rounded up or down by chance."""
+    """Returns n indices below n, in order, each repeated by its weight with stochastic rounding."""
     ends = weights.cumsum(0).clamp_(max=len(weights))
     ends[-1] = len(weights)  # without what the sum was rounded by
     offset = torch.rand(1, generator=generator, dtype=torch.float64)
@@ -92,10 +92,7 @@ class _Node:
     """A network with its optimizer. Its methods take tensors of any device, and return those of its own."""
 
     def __init__(self, node: int, net: FlatModule, optimizer: Optimizer, config: RunConfig) -> None:
-        self.node = node
-        self.net = net
-        self.optimizer = optimizer
-        self.config = config
+        self.node, self.net, self.optimizer, self.config = node, net, optimizer, config
         self._round = 0  # of the last images, or of the last local step
 
     @property
@@ -126,14 +123,16 @@ class GNode(_Node):
         self.batch_size = config.batch_size
         self._keys: list[int] = []
         self._output: Tensor | None = None
-        self._written = written_generator(net)
+        self._manual = manual_generator(net)
 
     def generate(self, round_index: int, keys: Sequence[int]) -> dict[int, Tensor]:
         """Returns a batch of images for each key (a D-Node, or a batch's number), ready for feedback."""
-        noise = torch.cat([self._noise(round_index, key, self.batch_size) for key in keys])
+        noise = torch.cat(
+            [self._noise(self.batch_size, round_index, f"noise.{key}", "image") for key in keys]
+        )
         self._begin(round_index)
         self._keys = list(keys)
-        network = self._written or self.net.module
+        network = self._manual or self.net.module
         self._output = network(noise, *self._labels(len(noise), self.batch_size))
         return dict(zip(keys, torch.split(self._output.detach(), self.batch_size), strict=True))
 
@@ -147,10 +146,10 @@ class GNode(_Node):
         assert self._output is not None
         assert set(feedback) == set(self._keys)
         weight = torch.cat([feedback[key] for key in self._keys]).to(self.device).div_(num_images)
-        if self._written is None:
+        if self._manual is None:
             self.net.backward(self._output, weight)
         else:
-            self._written.backward(weight)
+            self._manual.backward(weight)
         self._output = None
 
     def step(self, round_index: int) -> None:
@@ -165,12 +164,7 @@ class GNode(_Node):
         return self.ema.decay > 0
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        """Returns images (n, c, h, w) of the averaged (or raw) generator, from the same noise each time.
-
-        They are on the CPU, as is what `module` returns.
-        """
-        seed = derive_seed(self.config.seed, 0, self.node, "noise", "sample")
-        given = [self._normal(num_images, seed)]
+        given = [self._noise(num_images, 0, "noise", "sample")]
         if shares := self.config.drawn_shares:
             given.append(shown_labels(num_images, len(shares)).to(self.device))
         with self._evaluated(raw=raw), torch.no_grad():
@@ -178,7 +172,6 @@ class GNode(_Node):
             return torch.cat([self.net.module(*part) for part in parts]).cpu()
 
     def module(self, *, raw: bool = False) -> FromNoise:
-        """Returns a copy of the averaged (or raw) generator."""
         with self._evaluated(raw=raw):
             return FromNoise(self.net.module, self.config.latent, self.config.drawn_shares).cpu()
 
@@ -196,24 +189,17 @@ class GNode(_Node):
             self.net.theta.copy_(kept)
 
     def state_dict(self) -> dict[str, Tensor]:
-        return {
-            "w": self.net.theta,
-            **prefixed("ema.", self.ema.state_dict()),
-            **prefixed("g_solver.", self.optimizer.state_dict()),
-        }
+        state = prefixed("ema.", self.ema.state_dict()) | prefixed("g_solver.", self.optimizer.state_dict())
+        return {"w": self.net.theta, **state}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         self.net.theta.copy_(state["w"])
         self.ema.load_state_dict(under("ema.", state))
         self.optimizer.load_state_dict(under("g_solver.", state))
 
-    def _noise(self, round_index: int, key: int, size: int) -> Tensor:
-        seed = derive_seed(self.config.seed, round_index, self.node, f"noise.{key}", "image")
-        return self._normal(size, seed)
-
-    def _normal(self, size: int, seed: int) -> Tensor:
-        noise = torch.randn(size, self.config.latent, generator=torch.Generator().manual_seed(seed))
-        return noise.to(self.device)
+    def _noise(self, size: int, round_index: int, key: str, phase: str) -> Tensor:
+        random = rng(self.config.seed, round_index, self.node, key, phase)
+        return torch.randn(size, self.config.latent, generator=random).to(self.device)
 
 
 class DNode(_Node):
@@ -232,13 +218,11 @@ class DNode(_Node):
         self.r1_every = config.r1_every
         self.gradient_penalty = config.gradient_penalty if self.loss.penalised else 0.0
         suits = not config.augment and not self.loss.penalised
-        self._written = written_discriminator(net) if suits else None
+        self._manual = manual_discriminator(net) if suits else None
         # Generated images per round of one G-Node, as all G-Nodes draw the same labels; None: all.
         self.fakes_of_one: int | None = None
         self._changes = 0  # of batches in this round, by `augment`
-        # Of the last step; unknown, and null in the report, until there was one.
-        self.d_loss = math.nan
-        self.g_loss = math.nan
+        self.d_loss = self.g_loss = math.nan  # of the last step
 
     def local_update(self, round_index: int, fakes: Tensor) -> None:
         """Takes the round's local steps: own real batches against the same `fakes` (n, c, h, w)."""
@@ -257,20 +241,19 @@ class DNode(_Node):
         if self.config.mirror:
             reals = mirrored(reals, derive_seed(self.config.seed, number, self.node, "mirror", "data"))
         real_labels = [self.batches.labels(number)] if self.config.conditional else []
-        if self.config.mixture > 1:  # no generator drew them, and the loss does not ask which one
+        if self.config.mixture > 1:  # no generator made them, and the loss does not ask which one
             real_labels = [torch.zeros(len(reals), dtype=torch.int64, device=self.device)]
         fake_labels = self._labels(len(fakes), self.fakes_of_one)
         both = [torch.cat(pair) for pair in zip([reals, *real_labels], [fakes, *fake_labels], strict=True)]
         with_r1 = self.r1 and round_index % self.r1_every == 0
-        if self._written is not None:
-            self.d_loss, slopes = self.loss.slopes_of_d(self._written(*both), len(reals))
-            self._written.backward(slopes)
+        if self._manual is not None:
+            self.d_loss, slopes = self.loss.slopes_of_d(self._manual(*both), len(reals))
+            self._manual.backward(slopes)
             if with_r1:
-                self._written.add_r1(self.r1 * self.r1_every, len(reals))
+                self._manual.add_r1(self.r1 * self.r1_every, len(reals))
             return
-        real_logits, fake_logits = self.net.module(self._seen(both[0]), *both[1:]).split(
-            [len(reals), len(fakes)]
-        )
+        logits = self.net.module(self._seen(both[0]), *both[1:])
+        real_logits, fake_logits = logits.split([len(reals), len(fakes)])
         loss = self.loss.real(real_logits) + self.loss.fake(fake_logits)
         self.d_loss = loss.item()
         if with_r1:
@@ -293,10 +276,10 @@ class DNode(_Node):
         The images are of the round of the last local step.
         """
         labels = self._labels(len(images))
-        if self._written is not None:
-            loss, slopes = self.loss.slopes_of_g(self._written(images.to(self.device), *labels))
+        if self._manual is not None:
+            loss, slopes = self.loss.slopes_of_g(self._manual(images.to(self.device), *labels))
             self.g_loss = loss / len(images)
-            return self._written.at_images(slopes).view(images.shape)
+            return self._manual.at_images(slopes).view(images.shape)
         points = images.detach().to(self.device).requires_grad_(True)
         total = self.loss.generator(self.net.module(self._seen(points), *labels))
         self.g_loss = total.item() / len(images)
@@ -316,7 +299,7 @@ class DNode(_Node):
         return lambda images: self.net.module(self._seen(images), *labels)[:, : self.loss.discriminators]
 
     def _seen(self, images: Tensor) -> Tensor:
-        """Returns images as the discriminator sees them, after other changes in each call of a round."""
+        """Returns the discriminator's input: augmented, differently in each call of a round."""
         if not self.config.augment:
             return images
         self._changes += 1
@@ -324,10 +307,9 @@ class DNode(_Node):
         return augmented(images, self.config.augment, seed)
 
     def mix(self, step: int, num_pairs: int) -> Tensor:
-        """Returns the places between real and generated images at which wgan-gp measures the gradient."""
-        seed = derive_seed(self.config.seed, step, self.node, "mix", "data")
-        places = torch.rand(num_pairs, 1, 1, 1, generator=torch.Generator().manual_seed(seed))
-        return places.to(self.device)
+        """Returns the interpolation weights between real and generated images for wgan-gp's penalty."""
+        random = rng(self.config.seed, step, self.node, "mix", "data")
+        return torch.rand(num_pairs, 1, 1, 1, generator=random).to(self.device)
 
     def state_dict(self) -> dict[str, Tensor]:
         return {"theta": self.net.theta, **prefixed("d_solver.", self.optimizer.state_dict())}
@@ -381,8 +363,7 @@ def drawn_labels(config: RunConfig, round_index: int, batch: int, num_images: in
     They are in random order, and their counts within one of the batch's size times the shares (systematic
     sampling).
     """
-    seed = derive_seed(config.seed, round_index, 0, "label", "noise")
-    generator = torch.Generator().manual_seed(seed)
+    generator = rng(config.seed, round_index, 0, "label", "noise")
     shares = torch.tensor(config.drawn_shares, dtype=torch.float64)
     bounds = shares.cumsum(0) / shares.sum()
     offset = torch.rand(1, generator=generator, dtype=torch.float64)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
+from typing import Any
 
 import torch
 from torch import Tensor
@@ -96,9 +97,7 @@ class BlockAdam(Optimizer):
             v = torch.where(is_sudden(self.squares / in_round, lagged, rates), v, lagged)
         root = v.sqrt() + rates.epsilon
         scales = (scale * rates.learning_rate / (1 - rates.beta1**num_steps) / root).tolist()
-        for part, m, scale in zip(
-            torch.split(theta, self.sizes), torch.split(moment, self.sizes), scales, strict=True
-        ):
+        for part, m, scale in zip(theta.split(self.sizes), moment.split(self.sizes), scales, strict=True):
             part.sub_(m, alpha=scale)
 
     def local_second_moment(self) -> Tensor:
@@ -136,6 +135,8 @@ class Adam(Optimizer):
         rates = self.rates
         self._steps.copy_(self.count[0])  # which torch counts up
         self.count += 1
+        options: dict[str, Any] = {"beta1": rates.beta1, "beta2": rates.beta2, "eps": rates.epsilon}
+        options |= {"weight_decay": 0.0, "amsgrad": False, "maximize": False, "fused": True}
         adam(
             [theta],
             [gradient],
@@ -143,14 +144,8 @@ class Adam(Optimizer):
             [self.v],
             [],
             [self._steps],
-            fused=True,
-            amsgrad=False,
-            beta1=rates.beta1,
-            beta2=rates.beta2,
             lr=scale * rates.learning_rate,
-            weight_decay=0.0,
-            eps=rates.epsilon,
-            maximize=False,
+            **options,
         )
 
 
@@ -186,7 +181,7 @@ def decayed(round_index: int, decay_rounds: int) -> float:
 
 
 class Ema:
-    """The running average of a flat vector, started at its first value.
+    """The exponential moving average of a flat vector, started at its first value.
 
     After t rounds the decay of a round is at most (1 + t) / (10 + t), as in TensorFlow's
     ExponentialMovingAverage, so that a short run's average is of its last tenth and not of its first rounds.

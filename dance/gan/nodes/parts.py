@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import os
 import struct
-from collections.abc import Callable, Container, Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -20,10 +20,12 @@ from dance.data.folder_layout import test_folder
 from dance.data.images import counted, in_a_line, left_out_text, shape_text, size_to_try
 from dance.data.load import load_path
 from dance.data.partitions import partition
-from dance.data.value_range import UnclearRangeError
+from dance.data.sources import names
+from dance.data.value_range import BYTES, UnclearRangeError
+from dance.distributed.same import Gather
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.nodes.private_data import as_declared, is_one_node
+from dance.gan.config.settings import refusal
 
 FOLDERS = "folders"
 _UNREAD = -1  # in place of a number of images, where a node could not read them
@@ -79,12 +81,8 @@ class RunData:
     folders: Folders | None = None
 
 
-# Gathers a vector of int64 of equal length from every node, as rows in the order of nodes.
-GatherFn = Callable[[Tensor], Tensor]
-
-
 def run_data(
-    config: RunConfig, data: ImageData | Folders | None = None, gather: GatherFn | None = None
+    config: RunConfig, data: ImageData | Folders | None = None, gather: Gather | None = None
 ) -> RunData:
     """Reads and divides the data of a run, `data` if given, else that which `config.data` names.
 
@@ -111,15 +109,10 @@ def run_data(
     labelled = all(part.labels is not None for part in found.parts)
     config.spec.check_data(config, name, labelled)
     if config.conditional and not labelled:
-        raise ValueError(
-            f"conditional: the images of {name} have no labels; use a folder with a sub-folder for "
-            "each class, or drop --conditional"
-        )
+        remedy = "use a folder with a sub-folder for each class, or drop --conditional"
+        raise refusal("conditional", f"the images of {name} have no labels; {remedy}")
     if config.conditional and config.num_classes not in (0, found.num_classes):
-        raise ValueError(
-            f"num_classes: the data has {found.num_classes} classes, got {config.num_classes}; drop "
-            "--num-classes"
-        )
+        raise refusal("num_classes", f"the data has {found.num_classes}, got {config.num_classes}; drop it")
     return found
 
 
@@ -137,23 +130,17 @@ def check_labels(data: ImageData) -> None:
 
 def fit_of(config: RunConfig) -> Fit:
     """Returns the size, channels and range that images of a folder are converted to."""
+    pad = config.image_fit == "pad"
     return Fit(
-        size=config.image_size,
-        pad=config.image_fit == "pad",
-        channels=config.image_channels,
-        value_range=config.image_range,
+        size=config.image_size, pad=pad, channels=config.image_channels, value_range=config.image_range
     )
 
 
 def with_classes(config: RunConfig, data: RunData) -> RunConfig:
     """Returns the config, for a conditional run with the number of classes of its data."""
-    if not config.conditional:
-        return config
-    if config.label_shares and len(config.label_shares) != data.num_classes:
-        raise ValueError(
-            f"label_shares: {len(config.label_shares)} shares for {data.num_classes} classes; give one each"
-        )
-    return replace(config, num_classes=data.num_classes)
+    if config.conditional and (count := len(config.label_shares)) not in (0, data.num_classes):
+        raise refusal("label_shares", f"{count} shares for {data.num_classes} classes; give one each")
+    return replace(config, num_classes=data.num_classes) if config.conditional else config
 
 
 def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = None) -> list[NodeData]:
@@ -195,7 +182,7 @@ def _check_sizes(batch: int, counts: Sequence[int], what: str) -> None:
         )
 
 
-def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | None) -> RunData:
+def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None) -> RunData:
     """Reads the folders of this process's D-Nodes, and gathers number and shape of the others' images."""
     root, first_d = Path(config.data).expanduser(), _first_d(config)
     here = list(range(first_d + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
@@ -222,33 +209,29 @@ def _from_folders(config: RunConfig, gather: GatherFn | None, read: Folders | No
         number = states.index(_UNREAD) - first_d + 1
         who = f"node-{number}" if number > 0 else str(root / "test")
         raise DanceError(f"partition folders: the images of {who} cannot be read; its own terminal says why")
-    described = [[int(value) for value in row] for row in rows[first_d:]]
+    described = rows[first_d:].tolist()
     _check_alike(config, described)
     _check_sizes(config.batch_size, [row[0] for row in described], f"the images in its folder below {root}")
     first, real = described[0], folders.public if 0 in here else None
     shape = first[1:4]
     if real is not None and list(real.shape) != shape:
         raise DanceError(
-            f"{root / 'test'}: images are {_shape_text([0, *real.shape])}, of node-1 {_shape_text(first)}; "
+            f"{root / 'test'}: images are {shape_text(real.shape)}, of node-1 {shape_text(first[1:4])}; "
             "add --image-size and --image-channels"
         )
     parts = []
     for number, row in enumerate(described, start=1):
-        names: tuple[str, ...] = ()
-        if number in own:
-            images, labels, names = own[number].images, own[number].labels, own[number].class_names
+        if (data := own.get(number)) is not None:
+            parts.append(
+                NodeData(
+                    images=data.images, labels=data.labels, class_names=data.class_names, source=data.source
+                )
+            )
         else:
-            images = torch.empty(row[0], *shape, device="meta")
             labels = torch.empty(row[0], dtype=torch.int64, device="meta") if row[4] > 0 else None
-        source = own[number].source if number in own else None
-        parts.append(NodeData(images=images, labels=labels, class_names=names, source=source))
-    return RunData(
-        parts=parts,
-        real=real,
-        num_classes=first[4],
-        lines=_lines(config.data if 0 in here else None, described, own, real),
-        folders=folders,
-    )
+            parts.append(NodeData(images=torch.empty(row[0], *shape, device="meta"), labels=labels))
+    lines = _lines(config.data if 0 in here else None, described, own, real)
+    return RunData(parts=parts, real=real, num_classes=first[4], lines=lines, folders=folders)
 
 
 def _read_folders(
@@ -281,8 +264,8 @@ def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:
             remedies = [f"--image-size {size}"] if row[2:4] != first[2:4] else []
             remedies += ["--image-channels 3"] if row[1] != first[1] else []
             raise DanceError(
-                f"partition folders: images of node-{number} are {_shape_text(row)}, of node-1 "
-                f"{_shape_text(first)}; add {' '.join(remedies)}, the same at every node"
+                f"partition folders: images of node-{number} are {shape_text(row[1:4])}, of node-1 "
+                f"{shape_text(first[1:4])}; add {' '.join(remedies)}, the same at every node"
             )
         if config.conditional and row[4:6] != first[4:6]:
             raise DanceError(
@@ -292,11 +275,10 @@ def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:
         if any(row[6:]):  # of more than 8 bits
             ranges.setdefault(tuple(row[6:]), number)
     if len(ranges) > 1:
-        (one, first_number), (other, second_number) = list(ranges.items())[:2]
+        one, other = ("node-{} has {:,g} and {:,g}".format(n, *_range(k)) for k, n in [*ranges.items()][:2])
         raise DanceError(
-            f"partition folders: node-{first_number} takes {_range_text(one)} for black and white, "
-            f"node-{second_number} {_range_text(other)}, as their images' values tell; save them alike, or "
-            "add --image-range LOW HIGH, the same at every node"
+            f"partition folders: for black and white {one}, {other}, as their images' values tell; save them "
+            "alike, or add --image-range LOW HIGH, the same at every node"
         )
 
 
@@ -338,10 +320,6 @@ def _described(data: ImageData | None) -> Tensor:
     return torch.tensor([len(data.images), *data.shape, data.num_classes, digest, *span])
 
 
-def _range_text(span: Sequence[int]) -> str:
-    return "{:,g} and {:,g}".format(*_range(span))
-
-
 def _range(span: Sequence[int]) -> tuple[float, ...]:
     return struct.unpack("<2d", struct.pack("<2q", *span))
 
@@ -355,5 +333,39 @@ def _alone_on_machine(config: RunConfig) -> bool:
     return end - max(first, _first_d(config)) == 1
 
 
-def _shape_text(row: Sequence[int]) -> str:
-    return f"{row[3]} x {row[2]} pixels, {'grey' if row[1] == 1 else 'colour'}"
+def is_private(config: RunConfig) -> bool:
+    """Returns whether a run protects its images; on a public data set it only simulates that."""
+    return config.spec.private and (config.data not in names() or config.partition == FOLDERS)
+
+
+def is_one_node(config: RunConfig) -> bool:
+    """Returns whether all images stay at one node: under any split, one more image would move others."""
+    return is_private(config) and config.partition != FOLDERS
+
+
+def declared_range(config: RunConfig) -> tuple[float, float] | None:
+    """Returns `ImageData.value_range` of a private run, which must not tell whether any image is deep."""
+    low, high = config.image_range or BYTES
+    return None if (low, high) == BYTES else (float(low), float(high))
+
+
+def as_declared(config: RunConfig, data: ImageData) -> ImageData:
+    """Returns private images with the config's value range and, if it has a number of them, its classes.
+
+    Raises DanceError if the range was inferred from the images.
+    """
+    if not is_private(config):
+        return data
+    if data.value_range not in (None, tuple(config.image_range or ())):
+        raise DanceError(
+            f"{visible(data.name)}: the values of black and white follow from the images, and would reveal "
+            "something of them; name them, for example --image-range 0 4095"
+        )
+    classes = data.class_names or tuple(map(str, range(data.num_classes)))
+    data = replace(data, value_range=declared_range(config), class_names=classes)
+    wanted = tuple(map(str, range(config.num_classes)))
+    if not classes or len(classes) == len(wanted) or not {*classes} <= {*wanted}:
+        return data
+    numbers = torch.tensor([*map(int, classes)])
+    labels, test_labels = (None if y is None else numbers[y] for y in (data.labels, data.test_labels))
+    return replace(data, labels=labels, test_labels=test_labels, num_classes=len(wanted), class_names=wanted)

@@ -18,14 +18,11 @@ from torch.nn.functional import linear
 from torch.overrides import TorchFunctionMode
 
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import FEEDBACK, UPDATE
+from dance.gan.config.simulation import FEEDBACK, UPDATE
 from dance.gan.models.losses import gradient_penalty, r1_penalty
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import DNode
 from dance.gan.nodes.optimizers import Adam, BlockAdam, Optimizer, Rates, Sgd, decayed, is_sudden
-
-# What `--stack auto` stacks; convolutions, with weights of each node's own, were not tried.
-_STACKED = ("mlp",)
 
 # So many nodes at a time: their parameters and gradients stay in cache from the gradient to the step, and
 # what autograd makes for them is small enough that the allocator keeps it.
@@ -41,7 +38,8 @@ class DiscriminatorGroup:
     def __init__(self, config: RunConfig, network: Network, nodes: Mapping[int, DNode]) -> None:
         self.network = network
         self.nodes = dict(nodes)
-        stacks = (config.discriminator or config.model) in _STACKED and not config.drawn_shares
+        # Convolutions, with separate weights for each node, were not tried.
+        stacks = (config.discriminator or config.model) == "mlp" and not config.drawn_shares
         stacks = stacks and not config.augment and not config.mirror
         wanted = config.stack == "on" or (config.stack == "auto" and stacks)
         self.stack = StackedNodes(list(nodes.values())) if wanted and len(nodes) > 1 else None
@@ -107,9 +105,7 @@ class StackedNodes:
                 self._logits(self._parameters(0, 1), nodes[0].batches.batch(0)[None])
         except (RuntimeError, TypeError) as error:
             name = type(self.module).__name__
-            raise ValueError(
-                f"stack: {name} cannot be computed together ({error}); use --stack off"
-            ) from error
+            raise ValueError(f"stack: {name} cannot be batched ({error}); use --stack off") from error
 
     def _parameters(self, first: int, end: int) -> dict[str, Tensor]:
         """Returns views of rows `first` to `end`, each (n, *shape), as leaves that require a gradient."""
@@ -121,12 +117,13 @@ class StackedNodes:
 
     def _logits(self, parameters: Mapping[str, Tensor], images: Tensor) -> Tensor:
         """Images (n, b, c, h, w) -> logits (n, b, 1), row k through parameters k."""
-        logits: Tensor = vmap(self._logits_of_one)(dict(parameters), images)
-        return logits
 
-    def _logits_of_one(self, parameters: dict[str, Tensor], images: Tensor) -> Any:
-        with _WeightsFirst():
-            return functional_call(self.module, parameters, (images,))
+        def of_one(own: dict[str, Tensor], batch: Tensor) -> Any:
+            with _WeightsFirst():
+                return functional_call(self.module, own, (batch,))
+
+        logits: Tensor = vmap(of_one)(dict(parameters), images)
+        return logits
 
     def local_update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
         """Calls `DNode.local_update` for every node, with its own of `fakes`, all of one shape."""
@@ -206,9 +203,8 @@ class StackedOptimizer:
         """
         rows = slice(first, first + len(gradients[0]))
         flat = [gradient.flatten(1) for gradient in gradients]
-        self._step(
-            self.rates, {name: matrix[rows] for name, matrix in self._rows.items()}, theta[rows], flat, scale
-        )
+        state = {name: matrix[rows] for name, matrix in self._rows.items()}
+        self._step(self.rates, state, theta[rows], flat, scale)
 
 
 State = dict[str, Tensor]

@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, Any
 
 from dance.base.store import CheckpointStore, digest_of, read_verified
 from dance.errors import DanceError
+from dance.gan.config import RunConfig
 
 if TYPE_CHECKING:
     import torch
@@ -128,6 +129,21 @@ def find(path: Path, node_id: int | None = None) -> Path:
             "(round-*/node-*.json), or start without --resume"
         )
     return found
+
+
+def config_of(path: Path, saved: Checkpoint, file: Path | None = None) -> RunConfig:
+    """Returns the settings in `file`, if that exists; else those of the checkpoint at `path`.
+
+    Early checkpoints hold none; theirs are in the run's config.json, which only node 0's machine has.
+    """
+    if not (file and file.is_file()) and "config" in saved.meta:
+        return RunConfig.from_json(saved.meta["config"])
+    file = file or path.parent.parent / "config.json"
+    try:
+        values = json.loads(file.read_text(encoding="utf-8"))
+    except (OSError, ValueError) as error:
+        raise DanceError(f"{file} is damaged or missing ({error}); restore it, or start a new run") from None
+    return RunConfig.from_json(values)
 
 
 def newest_readable(

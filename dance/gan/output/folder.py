@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dance.base.files import plain, write_atomic
 from dance.data import ImageData
@@ -16,17 +16,16 @@ from dance.errors import NonFiniteError
 from dance.gan.algorithms.base import Evaluated
 from dance.gan.config import RunConfig
 from dance.gan.metrics import Evaluation, Evaluator, usefulness
-from dance.gan.metrics.membership import membership
 from dance.gan.metrics.network import BATCH
-from dance.gan.metrics.usefulness import MOST_IMAGES
+from dance.gan.metrics.usefulness import MOST_IMAGES, membership
+from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.node import shown_labels
 from dance.gan.nodes.parts import FOLDERS
 from dance.gan.output.following import Board, OnEvaluation
-from dance.gan.output.pictures import are_points, beside_png, scatter_png
+from dance.gan.output.pictures import are_points, beside_png, column_names, columns_for, scatter_png
 from dance.gan.output.progress import say
 from dance.gan.output.report import RunWriter, write_file
 from dance.gan.output.rows import scores
-from dance.gan.output.shown import STEPS, column_names, columns_for, interpolated, real_images
 from dance.gan.output.trained import in_words
 
 _ACCURACY_ROUNDS = 1000  # from which a run ends with a classifier trained on its samples
@@ -34,6 +33,7 @@ _IMAGES, _POINTS = 100, 2000  # in samples.png
 _ROWS = 8  # beside real images
 # Fields of metrics.jsonl that summary.json has under other names, or leaves out.
 _NOT_SUMMARISED = {"round", "wall_s", "bytes_sent_by_node", "d_loss", "g_loss", "link_rate_mbps", "entropy"}
+STEPS = 10  # from one image of an interpolation to the other
 
 
 class Guard(Protocol):
@@ -216,3 +216,33 @@ def _evaluator(config: RunConfig, real: ImageData) -> Evaluator | None:
     except Exception as error:
         say(f"images are drawn, score and FID are not measured: {in_words(error)}")
         return None
+
+
+def real_images(data: ImageData, num_images: int, *, by_class: bool) -> Tensor:
+    """Returns real images, equal ones in each call; by_class: of the classes 0, 1, ..., 0, 1, ... in turn."""
+    order = torch.randperm(len(data.test_images), generator=rng(0, 0, 0, "real", "picture"))
+    if by_class and data.test_labels is not None:
+        labels = data.test_labels[order]
+        places = [order[labels == number] for number in range(data.num_classes)]
+        if all(map(len, places)):
+            turns = [(k % data.num_classes, k // data.num_classes) for k in range(num_images)]
+            order = torch.stack([places[number][turn % len(places[number])] for number, turn in turns])
+    return data.test_images[order[:num_images]]
+
+
+def interpolated(module: nn.Module, seed: int, num_classes: int) -> Tensor:
+    """Returns rows of spherical interpolations between two noise vectors; a row keeps its class or expert."""
+    rows = columns_for(num_classes)
+    size = int(module.noise_size)  # type: ignore[arg-type]
+    latent = int(getattr(module, "latent", size))
+    both = torch.randn(2, rows, 1, size, generator=rng(seed, 0, 0, "noise", "interpolation"))
+    (first, last), noise = both[..., :latent], both[0].repeat(1, STEPS, 1)
+    share = torch.linspace(0, 1, STEPS).view(1, -1, 1)
+    angle = torch.cosine_similarity(first, last, -1).acos().unsqueeze(-1).clamp_min(1e-4)
+    noise[..., :latent] = (((1 - share) * angle).sin() * first + (share * angle).sin() * last) / angle.sin()
+    given = [noise.flatten(0, 1)]
+    if num_classes:
+        given.append((torch.arange(rows) % num_classes).repeat_interleave(STEPS))
+    with torch.no_grad():
+        images: Tensor = module(*given)
+    return images

@@ -5,15 +5,14 @@ from __future__ import annotations
 import io
 import math
 from collections.abc import Mapping, Sequence
+from functools import cache
 from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
 from dance.data.images import short_name
 
 if TYPE_CHECKING:
-    import numpy as np
     import torch
-    from numpy.typing import NDArray
 
 # The least side of a tile. Smaller images are enlarged by bicubic interpolation, as an 8 x 8 digit drawn as
 # squares is hard to recognise.
@@ -24,6 +23,8 @@ _NAME_PIXELS = 18  # of the line with a class above each column
 _SENT = "sent by all nodes, MB"
 # Colours that people with any colour vision can tell apart (Okabe and Ito).
 _COLOURS = ("#0072B2", "#D55E00", "#009E73", "#CC79A7", "#E69F00", "#56B4E9", "#000000")
+_COLUMNS = 8
+_MOST_CLASSES = 12  # that have a column each
 
 
 def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
@@ -31,7 +32,7 @@ def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[s
 
     columns: None: as many as make it nearly square. names: stand above the columns, in turn.
     """
-    return _image_png(_sheet(images, columns, names))
+    return png_of(_sheet(images, columns, names))
 
 
 def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
@@ -40,85 +41,56 @@ def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequenc
 
 
 def beside_png(
-    generated: torch.Tensor,
-    real: torch.Tensor | None,
-    title: str,
-    columns: int,
-    names: Sequence[str] = (),
+    generated: torch.Tensor, real: torch.Tensor | None, title: str, columns: int, names: Sequence[str] = ()
 ) -> bytes:
     """Returns the PNG of generated images with `title` above them, and to their right real ones."""
-    import numpy as np
     from PIL import Image, ImageDraw
 
-    parts = [(title, _sheet(generated, columns, names))]
-    if real is not None:
-        parts.append(("real", _sheet(real, columns, names)))
-    widths = [max(sheet.shape[1], 8 + math.ceil(_font().getlength(text))) for text, sheet in parts]
-    height = max(sheet.shape[0] for _, sheet in parts) + _TITLE_PIXELS
-    page_width = sum(widths) + _TITLE_PIXELS * (len(parts) - 1)
-    page = np.full((height, page_width, parts[0][1].shape[2]), 255, np.uint8)
-    places, left = [], 0
-    for (text, sheet), width in zip(parts, widths, strict=True):
-        page[_TITLE_PIXELS : _TITLE_PIXELS + sheet.shape[0], left : left + sheet.shape[1]] = sheet
-        places.append((left, text))
-        left += width + _TITLE_PIXELS
-    image = Image.fromarray(page[..., 0] if page.shape[2] == 1 else page)
-    for left, text in places:
-        ImageDraw.Draw(image).text(
-            (left + 4, 5), text, fill=0 if page.shape[2] == 1 else (0, 0, 0), font=_font()
-        )
-    return _png_of(image)
+    first, font = _sheet(generated, columns, names), _font(14)
+    parts = [(title, first)] if real is None else [(title, first), ("real", _sheet(real, columns, names))]
+    widths = [max(sheet.width, 8 + math.ceil(font.getlength(text))) + _TITLE_PIXELS for text, sheet in parts]
+    height = max(sheet.height for _, sheet in parts) + _TITLE_PIXELS
+    page = Image.new(first.mode, (sum(widths) - _TITLE_PIXELS, height), "white")
+    for (text, sheet), left in zip(parts, (0, widths[0]), strict=False):
+        page.paste(sheet, (left, _TITLE_PIXELS))
+        ImageDraw.Draw(page).text((left + 4, 5), text, fill="black", font=font)
+    return png_of(page)
 
 
-def _sheet(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> NDArray[np.uint8]:
-    """Returns a grid of images as pixels, (height, width, 1 or 3), with names above its columns."""
-    import numpy as np
+def png_of(image: Any, *, optimize: bool = True) -> bytes:
+    buffer = io.BytesIO()
+    image.save(buffer, format="PNG", optimize=optimize)
+    return buffer.getvalue()
+
+
+def _sheet(images: torch.Tensor, columns: int | None, names: Sequence[str]) -> Any:
+    """Returns a grid of images as a PIL image, with names above its columns."""
     from PIL import Image, ImageDraw
 
     if images.ndim != 4 or images.shape[0] < 1 or images.shape[1] not in (1, 3):
         raise ValueError(f"samples: expected images (n, 1 or 3, h, w), got {tuple(images.shape)}")
-    pixels = images.detach().cpu().float().nan_to_num(0.0, 1.0, -1.0).clamp(-1.0, 1.0).numpy()
-    tiles = np.round((pixels + 1.0) * 127.5).astype(np.uint8).transpose(0, 2, 3, 1)
-    scale = max(1, -(-_TILE_PIXELS // max(tiles.shape[1:3])))
-    count, height, width, channels = tiles.shape
-    height, width = height * scale, width * scale
-    columns = columns or math.ceil(math.sqrt(count * height / width))
-    rows = -(-count // columns)
-    gap = 4
-    sheet = np.full((rows * (height + gap) + gap, columns * (width + gap) + gap, channels), 64, np.uint8)
+    pixels = images.detach().cpu().float().nan_to_num(0.0, 1.0, -1.0).clamp(-1.0, 1.0)
+    tiles = ((pixels + 1.0) * 127.5).round().byte().permute(0, 2, 3, 1).squeeze(3).numpy()
+    scale = max(1, -(-_TILE_PIXELS // max(images.shape[2:])))
+    height, width = images.shape[2] * scale, images.shape[3] * scale
+    columns = columns or math.ceil(math.sqrt(len(tiles) * height / width))
+    gap, top = 4, _NAME_PIXELS if names else 0
+    size = columns * (width + gap) + gap, top + -(-len(tiles) // columns) * (height + gap) + gap
+    sheet = Image.new("L" if tiles.ndim == 3 else "RGB", size, "#404040")
     for index, tile in enumerate(tiles):
         row, column = divmod(index, columns)
-        top, left = gap + row * (height + gap), gap + column * (width + gap)
-        image = Image.fromarray(tile[..., 0] if channels == 1 else tile)
-        enlarged = np.asarray(image.resize((width, height), Image.Resampling.BICUBIC))
-        sheet[top : top + height, left : left + width] = enlarged.reshape(height, width, channels)
-    if not names:
-        return sheet
-    line = Image.new("L", (sheet.shape[1], _NAME_PIXELS), 64)
-    font = _font(11)
-    for column in range(columns):
-        text = short_name(names[column % len(names)])
-        while font.getlength(text) > width:
+        enlarged = Image.fromarray(tile).resize((width, height), Image.Resampling.BICUBIC)
+        sheet.paste(enlarged, (gap + column * (width + gap), top + gap + row * (height + gap)))
+    for column, text in zip(range(columns), cycle(map(short_name, names)), strict=False):
+        while _font(11).getlength(text) > width:
             text = text[:-1]
-        ImageDraw.Draw(line).text((gap + column * (width + gap), 3), text, fill=255, font=font)
-    above = np.repeat(np.asarray(line)[..., None], channels, 2)
-    return np.concatenate([above, sheet])
+        ImageDraw.Draw(sheet).text((gap + column * (width + gap), 3), text, fill="white", font=_font(11))
+    return sheet
 
 
-def _image_png(pixels: NDArray[np.uint8]) -> bytes:
-    from PIL import Image
-
-    return _png_of(Image.fromarray(pixels[..., 0] if pixels.shape[2] == 1 else pixels))
-
-
-def _png_of(image: Any) -> bytes:
-    buffer = io.BytesIO()
-    image.save(buffer, format="PNG", optimize=True)
-    return buffer.getvalue()
-
-
-def _font(size: int = 14) -> Any:
-    """Returns the letters that matplotlib brings along; pillow's own are small in its older versions."""
+@cache
+def _font(size: int) -> Any:
+    """Returns matplotlib's font; pillow's own is small in its older versions."""
     import matplotlib
     from PIL import ImageFont
 
@@ -221,3 +193,16 @@ def _draw(axes: Any, title: str, curves: Mapping[str, Sequence[tuple[int, float]
     if not drawn:
         place = {"ha": "center", "va": "center", "transform": axes.transAxes}
         axes.text(0.5, 0.5, "not measured", color="#888888", **place)
+
+
+def columns_for(num_classes: int, about: int = _COLUMNS) -> int:
+    """Returns about so many columns of a picture; equally many for each class of a conditional run.
+
+    num_classes: 0 for another run. Of many classes none has a column.
+    """
+    return num_classes * max(1, about // num_classes) if 2 <= num_classes <= _MOST_CLASSES else about
+
+
+def column_names(class_names: Sequence[str]) -> Sequence[str]:
+    """Returns what stands above the columns of `columns_for`, in turn."""
+    return class_names if len(class_names) <= _MOST_CLASSES else ()

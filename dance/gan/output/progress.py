@@ -58,18 +58,10 @@ class Progress:
             from rich.table import Column
 
             title = TextColumn("{task.description}", markup=False)
-            fields = Column(no_wrap=True, overflow="ellipsis")
-            text = TextColumn("{task.fields[text]}", markup=False, table_column=fields)
-            columns = (
-                title,
-                BarColumn(bar_width=20),
-                MofNCompleteColumn(),
-                TimeRemainingColumn(compact=True),
-                text,
-            )
-            self._bar = Bar(*columns, console=self._console)
-            done = {"total": self._total, "completed": self._start}
-            self._task = self._bar.add_task(self._title or "round", text="", **done)
+            text = TextColumn("{task.fields[text]}", markup=False, table_column=Column(no_wrap=True))
+            middle = BarColumn(bar_width=20), MofNCompleteColumn(), TimeRemainingColumn(compact=True)
+            self._bar = Bar(title, *middle, text, console=self._console)
+            self._task = self._bar.add_task(self._title or "round", True, self._total, self._start, text="")
             self._bar.start()
         return self
 

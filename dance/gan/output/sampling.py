@@ -17,12 +17,18 @@ import numpy as np
 import torch
 from numpy.typing import NDArray
 
-from dance.base.files import write_atomic, writing
+from dance.base.files import writing
 from dance.base.write_text import file_name
 from dance.errors import DanceError
-from dance.gan.output.pictures import are_points, grid_png, scatter_png
-from dance.gan.output.shown import column_names, columns_for
-from dance.gan.output.trained import TrainedGenerator, export
+from dance.gan.output.pictures import (
+    are_points,
+    column_names,
+    columns_for,
+    png_of,
+    samples_png,
+)
+from dance.gan.output.report import write_file
+from dance.gan.output.trained import BLOCK, TrainedGenerator, export
 
 _PROGRAM = ".pt2"
 _LARGEST = 65_535  # of 16 bits
@@ -45,32 +51,42 @@ def write_sample(
     classes: Sequence[int] = (),
     progress: Callable[[int], None] = lambda _: None,
 ) -> Written:
-    """Draws images that follow from `seed`, and writes them where and as `out` says.
+    """Samples images from `seed`, and writes them in the format that `out` names.
 
     out: a folder that is new or empty, FILE.npz (`images`, `labels`, `class_names`), FILE.png (all of them
     side by side), or FILE.pt2 (the generator, without any image). progress: called with the images so far.
-    Ctrl-C ends it early: what was drawn until then is written. Raises DanceError where the place is taken,
+    Ctrl-C ends it early: the images so far are written. Raises DanceError where the place is taken,
     the disk is full, or points in the plane would become PNG files.
     """
     check_free(out)
     if out.suffix == _PROGRAM:
         export(generator, out.parent, out.name)
         return Written(count=0, stopped=False)
-    kind = {".npz": _Arrays, ".png": _Sheet}.get(out.suffix, _Folder)
-    if kind is _Folder and are_points(generator.image_shape):
+    one_file, names, span = out.suffix in (".npz", ".png"), generator.class_names, generator.value_range
+    if not one_file and are_points(generator.image_shape):
         raise DanceError(f"{out}: the generator draws points in the plane, no pictures; use --out FILE.npz")
-    target: Any = kind(generator, out, num_images)
-    count, stopped = 0, False
+    folders, digits = _class_folders(out, names), max(4, len(str(num_images - 1)))
+    blocks: list[Any] = []
+    done: list[int] = []  # the label of each image so far
+    stopped = False
     try:
         for images, labels in generator.blocks(num_images, seed=seed, classes=classes):
-            target.put(images, labels)
-            count += len(images)
-            progress(count)
+            numbers = [0] * len(images) if labels is None else labels.tolist()
+            if one_file:
+                blocks.append(images if out.suffix == ".png" else as_files_have_them(images, span))
+                done += numbers
+            else:
+                for image, number in zip(as_files_have_them(images, span), numbers, strict=True):
+                    _write_image(folders[number] / f"{len(done):0{digits}d}.png", png(image, span))
+                    done.append(number)
+            progress(len(done))
     except KeyboardInterrupt:
-        stopped, count = True, target.count
-    if count:
-        target.close()
-    return Written(count=count, stopped=stopped)
+        stopped = True
+    if blocks := blocks[: math.ceil(len(done) / BLOCK)]:
+        write_file(
+            out, _grid(torch.cat(blocks), done, names) if out.suffix == ".png" else _npz(blocks, done, names)
+        )
+    return Written(count=len(done), stopped=stopped)
 
 
 def check_free(out: Path) -> None:
@@ -112,96 +128,36 @@ def png(image: NDArray[Any], value_range: tuple[float, float] | None) -> bytes:
         image = np.rint((image.astype(np.float64) - low) / (high - low) * 255).astype(np.uint8)
     elif image.dtype == np.float32:
         image = np.rint((image.astype(np.float64) - low) / (high - low) * _LARGEST).astype(np.uint16)
+    return png_of(Image.fromarray(image), optimize=False)
+
+
+def _class_folders(out: Path, class_names: Sequence[str]) -> list[Path]:
+    names = [file_name(name, fallback="class") for name in class_names]
+    if len(set(names)) < len(names):
+        names = [f"{number}-{name}" for number, name in enumerate(names)]
+    return [out / name for name in names] or [out]
+
+
+def _write_image(path: Path, data: bytes) -> None:
+    """Writes a whole file or none. Unlike `write_atomic` it does not wait for the disk, as there are many."""
+    temporary = path.with_suffix(".tmp")
+    with writing(path):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        try:
+            temporary.write_bytes(data)
+            os.replace(temporary, path)
+        finally:
+            temporary.unlink(missing_ok=True)
+
+
+def _npz(blocks: Sequence[Any], labels: Sequence[int], names: Sequence[str]) -> bytes:
+    arrays: dict[str, Any] = {"labels": np.array(labels), "class_names": np.array(names)} if names else {}
     buffer = io.BytesIO()
-    Image.fromarray(image).save(buffer, format="PNG")
+    np.savez_compressed(buffer, images=np.concatenate(blocks), **arrays)
     return buffer.getvalue()
 
 
-class _Folder:
-    """PNG files, numbered; those of each class in a folder of its name."""
-
-    def __init__(self, generator: TrainedGenerator, out: Path, num_images: int) -> None:
-        self.out, self.range = out, generator.value_range
-        self.digits = max(4, len(str(num_images - 1)))
-        names = [file_name(name, fallback="class") for name in generator.class_names]
-        if len(set(names)) < len(names):
-            names = [f"{number}-{name}" for number, name in enumerate(names)]
-        self.folders = [out / name for name in names] or [out]
-        self.count = 0
-        for folder in self.folders:
-            with writing(folder):
-                folder.mkdir(parents=True, exist_ok=True)
-
-    def put(self, images: torch.Tensor, labels: torch.Tensor | None) -> None:
-        numbers = [0] * len(images) if labels is None else labels.tolist()
-        for image, number in zip(as_files_have_them(images, self.range), numbers, strict=True):
-            path = self.folders[number] / f"{self.count:0{self.digits}d}.png"
-            temporary = path.with_suffix(".tmp")
-            try:
-                with writing(path):
-                    temporary.write_bytes(png(image, self.range))
-                    os.replace(temporary, path)
-            except BaseException:
-                temporary.unlink(missing_ok=True)
-                raise
-            self.count += 1
-
-    def close(self) -> None:
-        for folder in self.folders:
-            if next(folder.iterdir(), None) is None:  # of a class that was not asked for
-                folder.rmdir()
-
-
-class _Arrays:
-    """One .npz file."""
-
-    def __init__(self, generator: TrainedGenerator, out: Path, num_images: int) -> None:
-        self.out, self.range, self.names = out, generator.value_range, generator.class_names
-        self.images: list[NDArray[Any]] = []
-        self.labels: list[NDArray[Any]] = []
-        self.count = 0
-
-    def put(self, images: torch.Tensor, labels: torch.Tensor | None) -> None:
-        self.images.append(as_files_have_them(images, self.range))
-        if labels is not None:
-            self.labels.append(labels.numpy())
-        self.count += len(images)
-
-    def close(self) -> None:
-        arrays = {"images": np.concatenate(self.images)}
-        if self.labels:
-            arrays |= {"labels": np.concatenate(self.labels), "class_names": np.array(self.names)}
-        buffer = io.BytesIO()
-        np.savez_compressed(buffer, **arrays)  # type: ignore[arg-type]  # NumPy's stub takes them for options
-        _write(self.out, buffer.getvalue())
-
-
-class _Sheet:
-    """One picture of all images; points in the plane as dots."""
-
-    def __init__(self, generator: TrainedGenerator, out: Path, num_images: int) -> None:
-        self.out = out
-        self.names = generator.class_names
-        self.images: list[torch.Tensor] = []
-        self.classes: dict[int, None] = {}  # those that are drawn in turn, in order
-        self.count = 0
-
-    def put(self, images: torch.Tensor, labels: torch.Tensor | None) -> None:
-        self.images.append(images)
-        self.classes |= dict.fromkeys([] if labels is None else labels.tolist())
-        self.count += len(images)
-
-    def close(self) -> None:
-        images = torch.cat(self.images)
-        if are_points(images.shape[1:]):
-            _write(self.out, scatter_png(images))
-            return
-        columns = columns_for(len(self.classes), about=math.ceil(math.sqrt(len(images))))
-        names = column_names([self.names[number] for number in self.classes])
-        _write(self.out, grid_png(images, min(columns, len(images)), names))
-
-
-def _write(path: Path, data: bytes) -> None:
-    with writing(path.parent):
-        path.parent.mkdir(parents=True, exist_ok=True)
-    write_atomic(path, data)
+def _grid(images: torch.Tensor, labels: Sequence[int], names: Sequence[str]) -> bytes:
+    shown = [names[number] for number in dict.fromkeys(labels)] if names else []
+    columns = columns_for(len(shown), about=math.ceil(math.sqrt(len(images))))
+    return samples_png(images, min(columns, len(images)), column_names(shown))

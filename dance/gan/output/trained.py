@@ -12,26 +12,26 @@ import dataclasses
 import io
 import json
 import warnings
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from dance.base.files import write_atomic, writing
-from dance.codecs.packet import derive_seed
 from dance.errors import DanceError
 from dance.gan.algorithms.base import build_evaluated
 from dance.gan.config import RunConfig
 from dance.gan.models import Models
+from dance.gan.models.build import count_parameters
 from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import registered
-from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.parts import RunData, run_data
-from dance.gan.nodes.private_data import declared_range, is_private
+from dance.gan.models.torch_defaults import plain_torch, rng
+from dance.gan.nodes.parts import RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
+from dance.gan.output.report import write_file
 
 PROGRAM = "generator.pt2"
 ABOUT = "about.json"  # the description's name within generator.pt2
@@ -42,12 +42,18 @@ _LARGEST_SIDE = 1024  # of images whose size an old checkpoint does not tell
 
 
 class TrainedGenerator(nn.Module):
-    """Noise (n, noise_size), float32, standard normal -> images (n, *image_shape) in [-1, 1].
+    """A trained generator as a module; `load_generator` returns one.
 
-    image_shape: (channels, height, width). class_names: of a generator that learned with labels; it draws
-    class k for label k in `generator(noise, labels)`, labels int64 (n,), and any class without labels.
-    value_range: the values that -1 and 1 stand for in the images it learned from, for example (0, 4095);
-    None: 0 and 255. round: the rounds it has trained.
+    Attributes:
+        noise_size: The length of a noise vector.
+        image_shape: (channels, height, width).
+        class_names: The classes of a conditional run; else empty.
+        value_range: The values in its data that -1 and 1 stand for, such as (0, 4095); None: 0 and 255.
+        round: The rounds that it has trained.
+
+    Example::
+
+        images = generator(torch.randn(16, generator.noise_size))
     """
 
     def __init__(
@@ -68,13 +74,31 @@ class TrainedGenerator(nn.Module):
         self.round = round
 
     def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
+        """Maps noise to images.
+
+        Args:
+            noise: Standard normal, float32, (n, noise_size).
+            labels: In a conditional run the classes, int64, (n,); None: the last column of noise chooses.
+
+        Returns:
+            Images (n, *image_shape) in [-1, 1].
+        """
         images: Tensor = self.module(noise) if labels is None else self.module(noise, labels)
         return images
 
     def sample(self, num_images: int, *, seed: int = 0, classes: Sequence[int] = ()) -> Tensor:
-        """Returns images that follow from `seed`; the first ones are the same for any `num_images`.
+        """Samples images from a seed; the first ones are the same for any `num_images`.
 
-        classes: those to draw, in turn; none given: all.
+        Args:
+            num_images: How many.
+            seed: The seed of the noise.
+            classes: The numbers of the classes to sample, in turn; none given: all.
+
+        Returns:
+            Images (num_images, *image_shape) in [-1, 1].
+
+        Raises:
+            ValueError: `num_images` is below 1, or a class is unknown.
         """
         return torch.cat([images for images, _ in self.blocks(num_images, seed=seed, classes=classes)])
 
@@ -87,14 +111,14 @@ class TrainedGenerator(nn.Module):
         known = range(len(self.class_names))
         if wrong := [number for number in classes if number not in known]:
             raise ValueError(f"sample: class {wrong[0]}: the generator has {len(known)} classes, from 0")
-        shown = torch.tensor(list(classes or known))
+        device = next(iter(self.state_dict().values())).device  # noise is drawn on the CPU, for all devices
+        shown = torch.tensor(list(classes or known), device=device)
         for start in range(0, num_images, BLOCK):
-            random = torch.Generator().manual_seed(derive_seed(seed, start, 0, "noise", "sample"))
-            noise = torch.randn(BLOCK, self.noise_size, generator=random)
+            noise = torch.randn(BLOCK, self.noise_size, generator=rng(seed, start, 0, "noise", "sample"))
             labels = shown[torch.arange(start, start + BLOCK) % len(shown)] if len(shown) else None
             count = min(BLOCK, num_images - start)
             with torch.no_grad():
-                images = self(noise, labels)[:count]
+                images = self(noise.to(device), labels)[:count]
             yield images, None if labels is None else labels[:count]
 
     def about(self) -> dict[str, Any]:
@@ -140,19 +164,29 @@ def load_generator(
     models: Models | None = None,
     image_shape: Sequence[int] | None = None,
 ) -> TrainedGenerator:
-    """Returns the generator that the run in this folder evaluates, after its newest saved round.
+    """Loads the generator from a run's newest checkpoint.
 
-    run: the folder of a run, or of one of its rounds (RUN/checkpoints/round-00000500). raw: without the
-    running average of its weights. models: those that `dance.gan.run` was given. image_shape: (channels,
-    height, width), only for a run of dance 0.1 whose data is gone. Raises DanceError with the remedy where
-    the folder holds no generator.
+    Args:
+        run: The folder of a run, or of one of its rounds (RUN/checkpoints/round-00000500).
+        raw: Without the moving average of its weights; for distilled experts, their mixture.
+        models: The custom networks that `dance.gan.run` was given.
+        image_shape: (channels, height, width), only for a run of dance 0.1 whose data is gone.
+
+    Returns:
+        The generator, on the CPU and in eval mode.
+
+    Raises:
+        DanceError: The folder holds no generator, or a damaged one.
+
+    Example::
+
+        images = load_generator("runs/first").sample(1000, seed=1)
     """
     folder = Path(run).expanduser()
     newest = _newest(folder)
     saved = checkpoint.load(newest, 0)
-    values = saved.meta.get("config") or _config_beside(newest)
+    config = checkpoint.config_of(newest, saved)
     with registered((models or Models()).generator, "generator") as own:
-        config = RunConfig.from_json(values)
         config = dataclasses.replace(config, generator=own or config.generator)
         known = saved.meta.get("images") or {}
         shape = image_shape or known.get("shape") or _old_shape(config, saved.tensors["w"].numel(), folder)
@@ -186,38 +220,17 @@ def _newest(folder: Path) -> Path:
     raise DanceError(f"{folder} holds no generator: {text}")
 
 
-def _config_beside(newest: Path) -> Mapping[str, Any]:
-    """Reads config.json, which stands two folders above a round; early checkpoints do not hold it."""
-    file = newest.parent.parent / "config.json"
-    try:
-        values: Mapping[str, Any] = json.loads(file.read_text(encoding="utf-8"))
-        return values
-    except (OSError, ValueError) as error:
-        raise DanceError(
-            f"{file} is needed for the generator's networks and cannot be read: {error}"
-        ) from None
-
-
 def _old_shape(config: RunConfig, numel: int, folder: Path) -> tuple[int, ...]:
-    """Returns the shape of a run's images, which checkpoints of dance 0.1 do not have.
-
-    It is that of the run's data, if that is still there, or the only square size whose generator has `numel`
-    parameters.
-    """
+    """Returns the image shape of a 0.1 run: its data's, or the only square with `numel` parameters."""
 
     def fits(shape: tuple[int, ...]) -> bool:
-        try:
-            with torch.device("meta"):
-                return sum(each.numel() for each in built_generator(config, shape).parameters()) == numel
-        except ValueError:  # too small for the model
-            return False
+        with suppress(ValueError):  # too small for the model
+            return count_parameters(built_generator, config, shape) == numel
+        return False
 
-    try:
-        shape = tuple(run_data(dataclasses.replace(config, simulate=True)).parts[0].shape[1:])
-        if fits(shape):
+    with suppress(DanceError, ValueError, OSError):
+        if fits(shape := tuple(run_data(dataclasses.replace(config, simulate=True)).parts[0].shape[1:])):
             return shape
-    except (DanceError, ValueError, OSError):
-        pass
     sides = range(1, _LARGEST_SIDE) if config.image_size is None else [config.image_size]
     found = [(c, side, side) for side in sides for c in (1, 3) if fits((c, side, side))]
     if len(found) != 1:
@@ -241,9 +254,7 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
     inner = getattr(generator.module, "net", generator.module)
     tensors = {each: tensor.detach().clone().contiguous() for each, tensor in inner.state_dict().items()}
     texts = {each: json.dumps(value) for each, value in about.items()}
-    with writing(folder):
-        folder.mkdir(parents=True, exist_ok=True)
-    write_atomic((folder / name).with_suffix(".safetensors"), save(tensors, metadata=texts))
+    write_file((folder / name).with_suffix(".safetensors"), save(tensors, metadata=texts))
     size = torch.export.Dim("images", max=_MOST_AT_ONCE)
     given: tuple[Tensor, ...] = (torch.zeros(2, generator.noise_size),)
     if generator.class_names:
@@ -257,7 +268,7 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
             node.meta.pop("stack_trace", None)
         buffer = io.BytesIO()
         torch.export.save(program, buffer, extra_files={ABOUT: json.dumps(about)})
-    write_atomic(folder / name, buffer.getvalue())
+    write_file(folder / name, buffer.getvalue())
 
 
 def export_run(folder: Path, models: Models | None = None) -> None:

@@ -65,9 +65,9 @@ class Budget:
 _WHOSE = {
     "w": "the generator's parameters",
     "ema": "the generator's parameters",
-    "g_solver": "what the generator's optimizer remembers",
+    "g_solver": "the states of the generator's optimizer",
     "theta": "the discriminator's parameters",
-    "d_solver": "what the discriminator's optimizer remembers",
+    "d_solver": "the states of the discriminator's optimizer",
 }
 
 
@@ -78,16 +78,16 @@ def check_finite(tensors: Mapping[str, Tensor]) -> str | None:
         return None
     known = [name.partition(".")[0] for name in bad if name.partition(".")[0] in _WHOSE]
     first = min(known, key=list(_WHOSE).index, default=None)
-    return "what a node remembers of its messages" if first is None else _WHOSE[first]
+    return "the residuals of a node's messages" if first is None else _WHOSE[first]
 
 
 def diverged(what: str, config: RunConfig, done: int, saved: int) -> NonFiniteError:
     """Returns the error of a run in which `what` is not finite after `done` rounds, `saved` of them saved."""
     if saved:
-        rest = f"the last good checkpoint is of round {saved}: go on from there with `dance train --resume "
+        rest = f"the last good checkpoint is of round {saved}: resume with `dance train --resume "
         rest += f"{in_shell(config.folder)}` and a"
     else:
-        rest = "no checkpoint was written before; begin again with a"
+        rest = "no checkpoint was written before; start again with a"
     return NonFiniteError(
         f"training has diverged: {what} are no longer finite after round {done}; {rest} lower "
         f"--g-learning-rate (it was {g_learning_rate(config):g}) or --d-learning-rate "

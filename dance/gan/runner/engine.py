@@ -16,7 +16,7 @@ from typing import IO, Any, NamedTuple
 from dance.errors import needed_by
 from dance.gan.models.build import doubt
 from dance.gan.models.torch_defaults import torch_threads
-from dance.gan.nodes.private_data import is_private
+from dance.gan.nodes.parts import is_private
 from dance.gan.output.trained import export_run
 from dance.gan.runner.crew import HUB
 
@@ -33,8 +33,8 @@ from dance.distributed.exchange import Exchange, ProcessGroupExchange, Simulated
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms.base import build as build
 from dance.gan.config import RunConfig, under_torchrun
-from dance.gan.config.computing import parse_computing
 from dance.gan.config.process import silent
+from dance.gan.config.simulation import parse_computing
 from dance.gan.config.validation import validate
 from dance.gan.models import Models
 from dance.gan.models.build import check_models
@@ -51,7 +51,7 @@ from dance.gan.runner.privacy import check_before_reading, check_limits, own_nam
 from dance.gan.runner.resolving import Resolution, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
-from dance.gan.runner.stopping import Stop, stopping
+from dance.gan.runner.stopping import Stop
 from dance.gan.runner.training import Result as Result
 from dance.gan.runner.training import Training
 
@@ -151,7 +151,7 @@ def _train(
         if config.tensorboard and os.environ.get("RANK", "0") == "0":
             check_tensorboard()
         if apart:
-            with stopping(apart=True) as stop:
+            with Stop(apart=True) as stop:
                 return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
@@ -166,7 +166,7 @@ def _train(
                 start = (
                     None if config.resume is None else Start(checkpoint.newest_readable(Path(config.resume)))
                 )
-                with stopping() as stop:
+                with Stop() as stop:
                     return _run(config, exchange, found, stop, start, name, on_evaluation)
             files = [shared(found)]
             del found, given  # the processes map the file
@@ -224,7 +224,7 @@ def _in_processes(
                 raise
             raise DanceError(
                 f"{error}; round {checkpoint.round_of(saved)} is saved: "
-                f"`dance train --resume {in_shell(config.folder)}` goes on from there"
+                f"`dance train --resume {in_shell(config.folder)}` resumes it"
             ) from error
     if not file.exists() or file.stat().st_mtime_ns == before:  # stopped before the first round
         return Result(folder=config.folder, rounds=0, interrupted=True)

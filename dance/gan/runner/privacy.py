@@ -11,11 +11,10 @@ from dance.base.write_text import visible
 from dance.data import ImageData
 from dance.data.sources import names
 from dance.gan.algorithms.moments import account
-from dance.gan.algorithms.moments.terms import terms_of, unprotected
+from dance.gan.algorithms.moments.terms import params_of, unprotected
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
-from dance.gan.nodes.parts import FOLDERS, RunData
-from dance.gan.nodes.private_data import is_one_node, is_private
+from dance.gan.nodes.parts import FOLDERS, RunData, is_one_node, is_private
 from dance.gan.runner.agreement import RUN
 
 
@@ -47,7 +46,7 @@ def check_limits(config: RunConfig, data: RunData) -> None:
         if config.secure_sums and is_one_node(config):
             text = "without --partition folders private images are one node; add that, or drop it"
             raise refusal("secure_sums", text)
-        account.check(places, terms_of(config, data.parts[0].shape[1:]))
+        account.check(places, params_of(config, data.parts[0].shape[1:]))
 
 
 def redact(config: RunConfig, data: RunData) -> RunData:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import json
 import os
 from collections.abc import Collection
 from contextlib import suppress
@@ -20,7 +19,7 @@ from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
 from dance.gan.config.named_settings import flat
 from dance.gan.config.settings import WHERE_AND_WHEN
-from dance.gan.nodes.private_data import is_one_node
+from dance.gan.nodes.parts import is_one_node
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.runner.agreement import shared_settings
@@ -39,7 +38,7 @@ def restarted() -> str | None:
 def begun(config: RunConfig) -> RunConfig:
     """Returns the config with the folder to resume in place of "auto", or None if there is no checkpoint.
 
-    A process that torchrun started again goes on, too, with what its own job has saved.
+    A process that torchrun has restarted also resumes what its own job has saved.
     """
     job = restarted()
     if config.simulate or (config.resume != AUTO and (config.resume is not None or job is None)):
@@ -78,7 +77,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     home = folder.parent if folder == newest else folder
     home = home.parent if home.name == "checkpoints" else home
     file = home / "config.json"
-    saved = _config(file, newest, node or 0)
+    saved = checkpoint.config_of(newest, checkpoint.load(newest, node or 0), file)
     given, default, before = (flat(each.to_json()) for each in (config, RunConfig(), saved))
     changes: dict[str, Any] = {"resume": config.resume}
     if not named and checkpoint.round_of(newest) >= saved.rounds:
@@ -105,22 +104,9 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     return dataclasses.replace(saved, **changes)
 
 
-def _config(file: Path, newest: Path, node: int) -> RunConfig:
-    """Reads config.json, or the config in a checkpoint: only node 0's machine has the file."""
-    try:
-        if file.is_file():
-            return RunConfig.from_json(json.loads(file.read_text(encoding="utf-8")))
-    except (json.JSONDecodeError, UnicodeDecodeError) as error:
-        raise DanceError(f"resume: {file} is damaged ({error}); start a new run without --resume") from None
-    values = checkpoint.load(newest, node).meta.get("config")
-    if values is None:  # of an older version
-        raise DanceError(f"resume: no {file}; give the folder of a run, the one that holds config.json")
-    return RunConfig.from_json(values)
-
-
 @dataclass(frozen=True)
 class Start:
-    """Where a run goes on: the folder of a round, and the nodes that have no part in it and join."""
+    """Where a run resumes: the folder of a round, and the nodes that have no part in it and join."""
 
     folder: Path
     joined: frozenset[int] = frozenset()

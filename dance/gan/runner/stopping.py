@@ -17,7 +17,7 @@ import socket
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import AbstractContextManager, contextmanager, suppress
 from types import FrameType
 
 from dance.base.launch import INTERRUPTED, STOPPING, handle, orphaned
@@ -42,7 +42,7 @@ _BEFORE, _ROUNDS, _SAVING, _SLOW = "before", "rounds", "saving", "slow"
 class Stop:
     """The request to stop; `asked` may be read at any time.
 
-    It handles signals until `close` if it is made in the main thread, else only requests of other nodes.
+    As a context in the main thread it handles signals; in another thread only requests of other nodes.
     apart: other nodes are other processes, for which the main thread may wait in C++.
     """
 
@@ -71,7 +71,10 @@ class Stop:
             self._watcher = threading.Thread(target=self._watch, name="dance-stop", daemon=True)
             self._watcher.start()
 
-    def close(self) -> None:
+    def __enter__(self) -> Stop:
+        return self
+
+    def __exit__(self, *_: object) -> None:
         if self._first_s and self._store is not None:  # others should hear why this node leaves
             with self._changed:
                 self._changed.wait_for(lambda: self._lone or self._until is not None, _IMPATIENT_S)
@@ -135,17 +138,13 @@ class Stop:
         """Returns whether this node was asked and could not agree with the others on a last round."""
         return self._lone
 
-    @contextmanager
-    def training(self) -> Iterator[None]:
+    def training(self) -> AbstractContextManager[None]:
         """Finishes rounds in the block; a second Ctrl-C interrupts them."""
-        with self._in(_ROUNDS):
-            yield
+        return self._in(_ROUNDS)
 
-    @contextmanager
-    def saving(self) -> Iterator[None]:
+    def saving(self) -> AbstractContextManager[None]:
         """Finishes the block in any case."""
-        with self._in(_SAVING):
-            yield
+        return self._in(_SAVING)
 
     @contextmanager
     def dropping(self) -> Iterator[None]:
@@ -257,16 +256,6 @@ class Stop:
         with self._changed:
             self._until, self._lone = until, until is None
             self._changed.notify_all()
-
-
-@contextmanager
-def stopping(*, apart: bool = False) -> Iterator[Stop]:
-    """Gives a `Stop` that handles signals while the block runs."""
-    stop = Stop(apart=apart)
-    try:
-        yield stop
-    finally:
-        stop.close()
 
 
 def _patience_s(number: int) -> float:

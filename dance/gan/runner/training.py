@@ -15,8 +15,7 @@ from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.config.specs import Algorithm
-from dance.gan.nodes.parts import RunData
-from dance.gan.nodes.private_data import is_private
+from dance.gan.nodes.parts import RunData, is_private
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.following import OnEvaluation
 from dance.gan.output.progress import Progress, say

@@ -113,18 +113,14 @@ def _warn_of_idle_settings(config: RunConfig) -> None:
     settings, default = config.acgan, AcganConfig()
     if config.d_nodes > 1 and config.rounds <= decides_after(settings):
         _LOG.warning(
-            "ac-gan: the adaptive layout decides after %d rounds whether it goes model parallel, and this "
-            "run has %d; take more --rounds, a smaller --acgan.switch-after and --acgan.sync-period, or "
-            "--layout model-parallel where the nodes' data are unlike",
-            decides_after(settings),
-            config.rounds,
+            f"ac-gan: the adaptive layout decides after {decides_after(settings)} rounds whether it goes "
+            f"model parallel, and this run has {config.rounds}; take more --rounds, a smaller "
+            "--acgan.switch-after and --acgan.sync-period, or --layout model-parallel for non-IID data"
         )
     names = ("order", "attachment", "fake_batch_size", "feedback_weights")
     late = [name for name in names if getattr(settings, name) != getattr(default, name)]
     flags = [f"--acgan.{name.replace('_', '-')}" for name in late]
-    if config.g_nodes > 1:
-        flags.insert(0, "--g-nodes")
-    if flags:
+    if flags := ["--g-nodes"] * (config.g_nodes > 1) + flags:
         _LOG.warning(
             "ac-gan: %s: of use only once the adaptive layout has gone model parallel, as it does on skewed "
             "data; to have it from the start use --layout model-parallel",

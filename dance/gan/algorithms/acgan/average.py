@@ -38,7 +38,7 @@ class FeedbackAverage:
     Without `feedback` what a codec could not send is lost here, and `sent` has each worker's last packet.
     keys: what the seeds of workers' and of the hub's packets follow from; None: `kind`.
     While `measures` is set, equally at all nodes, workers add a sketch of their vectors, from which the hub
-    knows the `skew` of the last two averages (dance.gan.algorithms.acgan.skew), None until there are two.
+    knows the `skew` of the last two averages (skew.py), None until there are two.
     """
 
     def __init__(
@@ -54,13 +54,8 @@ class FeedbackAverage:
         feedback: bool = True,
         keys: tuple[str, str] | None = None,
     ) -> None:
-        self.network = network
-        self.numel = numel
-        self.kind = kind
-        self.down = down or kind
-        self.keys = keys or (kind, kind)
-        self.num_moments = num_moments
-        self.every = every
+        self.network, self.numel, self.num_moments, self.every = network, numel, num_moments, every
+        self.kind, self.down, self.keys = kind, down or kind, keys or (kind, kind)
         self.followers = list(followers)
         members = {HUB, *network.d_ids} & network.local_nodes if feedback else ()
         self.residuals = {node: torch.zeros(numel) for node in members}
@@ -91,8 +86,7 @@ class FeedbackAverage:
         receivers = network.d_ids if receivers is None else receivers
         sketcher = None
         if self.measures and vectors:  # equal at all nodes and for all averages
-            seed = derive_seed(network.seed, 0, HUB, SKETCH, "draw")
-            sketcher = Sketcher(self.numel, seed)
+            sketcher = Sketcher(self.numel, derive_seed(network.seed, 0, HUB, SKETCH, "draw"))
         outbox: list[Message] = []
         for node, vector in vectors.items():
             packets = {self.kind: self._packet(self.kind, vector, node, [HUB], turn)}
@@ -133,7 +127,6 @@ class FeedbackAverage:
             self.sketches = tensors["sketches"].clone() if same else None
 
     def admit(self, nodes: Collection[int]) -> None:
-        """Forgets what only a peer owes; see `Algorithm.admit`."""
         for node in nodes:
             if node in self.residuals:
                 self.residuals[node].zero_()
@@ -213,19 +206,10 @@ class ModelAverage:
         self.average = FeedbackAverage(network, len(self.reference), kind, **options)
 
     def exchange(
-        self,
-        generators: Mapping[int, GNode],
-        discriminators: Mapping[int, DNode],
-        turn: int,
-        *,
-        moments: Mapping[int, Tensor] | None = None,
-        weights: Mapping[int, float] | None = None,
-        receivers: Sequence[int] | None = None,
+        self, generators: Mapping[int, GNode], discriminators: Mapping[int, DNode], turn: int, **options: Any
     ) -> None:
-        """Sets workers, which are the nodes with a discriminator, to the new average.
-
-        moments, weights, receivers: as in `FeedbackAverage.mean`.
-        """
+        """Sets workers, the nodes with a discriminator, to the new average. options: of `mean`."""
+        weights, receivers = options.get("weights"), options.get("receivers")
         if self.whole:
             self.reference.zero_()
         vectors = {
@@ -233,7 +217,7 @@ class ModelAverage:
             for node, d in discriminators.items()
             if weights is None or node in weights
         }
-        mean = self.average.mean(vectors, turn, moments=moments, weights=weights, receivers=receivers)
+        mean = self.average.mean(vectors, turn, **options)
         self.average.sent.clear()
         if mean is None:  # this process holds only workers that are no receivers
             return

@@ -1,29 +1,45 @@
-"""The recipe that all nodes of an AC-GAN follow: the one that reaches the target first over their links.
+"""Chooses the recipe for all nodes of an AC-GAN: the one that reaches the target first over their links.
 
-A forecast (dance.gan.algorithms.auto.forecast) or a table (dance.gan.algorithms.auto.recipes) says which one
-that is.
+Every `DWELL` rounds each D-Node reports its link from the hub (96 bytes); the hub measures the way back,
+decides by the slowest links and answers with a recipe's number (72 bytes per node). Then all change the
+codecs that the config leaves to "auto", the gossip period and its step size. Links of further G-Nodes do not
+count. The times come from a table (recipes.py), or from a forecast without calibration:
 
-Every `DWELL` rounds each D-Node reports its link from the hub (96 bytes); the hub measures the way back
-itself, decides by the slowest links and answers with a recipe's number (72 bytes per node). Then all change
-together the codecs that the config leaves to "auto", the gossip's period and its step size. The rate of a
-link counts less 0.84 of its standard deviation: the lower fifth. Links of further G-Nodes do not count.
+    time to target = (a round without messages + queue * (its bytes / rate + latencies)) * rounds
+
+All messages of a round take `queue` times as long as those of one D-Node: 1 if the hub's link is fast, up to
+the number of D-Nodes if it is no faster than theirs. It is fitted as the slope of a round's time over that of
+one D-Node's messages, which differ once recipes or links have changed.
 """
 
 from __future__ import annotations
 
 import logging
-from collections.abc import Mapping
-from dataclasses import replace
+import math
+from collections import deque
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from functools import cached_property
+from itertools import combinations
+from statistics import median
 from typing import Any
 
+import numpy as np
 import torch
 
 from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec
 from dance.distributed.exchange import Message
 from dance.errors import PeerError
-from dance.gan.algorithms.acgan.forecast import Forecast, RoundTraffic
-from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe, RecipeTable, read_recipes
+from dance.gan.algorithms.acgan.recipes import (
+    KINDS,
+    ROUNDS,
+    Array,
+    Recipe,
+    RecipeTable,
+    read_recipes,
+    short_digest,
+)
 from dance.gan.config import POINT, RunConfig
 from dance.gan.nodes.network import Network, addressed, codec_named, content
 from dance.gan.runner.crew import HUB
@@ -33,6 +49,8 @@ RECIPE = "recipe"
 _GAIN = 0.04  # the least gain for which recipes change: less may be noise
 _QUANTILE = 0.84  # standard deviations below the mean: the lower fifth of a normal rate
 _LOG = logging.getLogger("dance.gan")
+_KEPT = 8  # times of rounds; medians ignore one that an evaluation or a stall lengthened
+_APART = 0.2  # the least relative difference of two messages' times that gives a slope
 
 
 def make_guide(
@@ -65,13 +83,10 @@ def make_guide(
         known.add(sent)
         rounds[recipe] = needed
         gossip = codecs["gossip"].packet_nbytes(theta_numel) / recipe.period
-        traffic.append(
-            RoundTraffic(
-                down=batches * codecs["image"].packet_nbytes(batch_numel) + gossip,
-                up=batches * codecs["feedback"].packet_nbytes(batch_numel) + gossip,
-                messages=1 + 1 / recipe.period,
-            )
+        down, up = (
+            batches * codecs[kind].packet_nbytes(batch_numel) + gossip for kind in ("image", "feedback")
         )
+        traffic.append(RoundTraffic(down=down, up=up, messages=1 + 1 / recipe.period))
     return Forecast(rounds, traffic, config.d_nodes)
 
 
@@ -90,13 +105,10 @@ def recipe_codec(recipe: Recipe, kind: str, image_numel: int) -> Codec:
 
 
 class Controller:
-    """Sets the codecs of a network that are left to "auto"; begins with a cautious recipe.
+    """Sets a network's codecs that are left to "auto", at first to a cautious recipe."""
 
-    `image_numel`: elements of one image, by which block=image is resolved.
-    """
-
-    def __init__(self, guide: RecipeTable | Forecast, network: Network, image_numel: int) -> None:
-        self.guide = guide
+    def __init__(self, config: RunConfig, network: Network, image_numel: int, theta_numel: int) -> None:
+        self.guide = guide = make_guide(config, network.texts, image_numel, theta_numel)
         self.forecast = guide if isinstance(guide, Forecast) else None
         self.network = network
         self.image_numel = image_numel
@@ -149,14 +161,8 @@ class Controller:
         seconds = self.guide.seconds_over(down, up)
         best = int(seconds.argmin())
         if seconds[best] < (1.0 - _GAIN) * seconds[self.index]:
-            _LOG.info(
-                "round %d: %.3g Mbit/s down, %.3g up: from %s to %s",
-                round_index,
-                down.rate_mbps,
-                up.rate_mbps,
-                self.recipe,
-                self.guide.recipes[best],
-            )
+            rates = f"{down.rate_mbps:.3g} Mbit/s down, {up.rate_mbps:.3g} up"
+            _LOG.info(f"round {round_index}: {rates}: from {self.recipe} to {self.guide.recipes[best]}")
             self.index = best
 
     def _slowest(self) -> tuple[LinkEstimate, LinkEstimate] | None:
@@ -190,3 +196,87 @@ class Controller:
             self.forecast.load_state_dict(state["forecast"])
         self.index = int(state["recipe"])
         self._set()
+
+
+@dataclass(frozen=True, kw_only=True)
+class RoundTraffic:
+    """Mean bytes per round of one recipe to a D-Node (down) and from it (up), and messages each way."""
+
+    down: float
+    up: float
+    messages: float
+
+    def seconds(self, down: LinkEstimate, up: LinkEstimate) -> float:
+        """Returns how long they take, one message after the other."""
+        wire_s = 8e-6 * (self.down / down.rate_mbps + self.up / up.rate_mbps)
+        return wire_s + self.messages * (down.latency_s + up.latency_s)
+
+
+class Forecast:
+    """The forecast of the hub. rounds: needed by each recipe; traffic: of the same recipes, in order."""
+
+    def __init__(
+        self, rounds: Mapping[Recipe, float], traffic: Sequence[RoundTraffic], num_workers: int
+    ) -> None:
+        self.recipes = tuple(rounds)
+        self.rounds: Array = np.array(list(rounds.values()))
+        self.traffic = tuple(traffic)
+        self.num_workers = num_workers
+        self.queue = math.sqrt(num_workers)  # before it is measured: neither of the two ends
+        self._windows: deque[tuple[float, float]] = deque(maxlen=_KEPT)  # seconds of messages, of a round
+        self._last: tuple[int, float] | None = None
+
+    @property
+    def first(self) -> int:
+        """The recipe before any measurement: the one with the fewest bytes."""
+        return int(np.argmin([each.down + each.up for each in self.traffic]))
+
+    @cached_property
+    def digest(self) -> int:
+        return short_digest(repr((self.recipes, self.rounds.tolist())))
+
+    @property
+    def begun(self) -> bool:
+        return self._last is not None
+
+    def begin(self, round_index: int, clock_s: float) -> None:
+        """Records the hub's clock before the first round."""
+        self._last = round_index, clock_s
+
+    def note(self, round_index: int, clock_s: float, used: int, down: LinkEstimate, up: LinkEstimate) -> None:
+        """Records the clock before a later round; used, down, up: recipe and links since the last call."""
+        last, self._last = self._last, (round_index, clock_s)
+        # The clock of a resumed run may have restarted.
+        if last is None or round_index <= last[0] or clock_s < last[1]:
+            return
+        round_s = (clock_s - last[1]) / (round_index - last[0])
+        self._windows.append((self.traffic[used].seconds(down, up), round_s))
+        slopes = [
+            (later - earlier) / (more - less)
+            for (less, earlier), (more, later) in combinations(self._windows, 2)
+            if abs(more - less) > _APART * max(more, less)
+        ]
+        if slopes:
+            self.queue = min(max(median(slopes), 1.0), float(self.num_workers))
+
+    @property
+    def measured(self) -> bool:
+        return bool(self._windows)
+
+    def seconds_over(self, down: LinkEstimate, up: LinkEstimate) -> Array:
+        """Returns each recipe's seconds over these links for the progress of one uncompressed round."""
+        wires = np.array([each.seconds(down, up) for each in self.traffic])
+        other_s = median(round_s - self.queue * wire_s for wire_s, round_s in self._windows)
+        return (max(0.0, other_s) + self.queue * wires) * self.rounds
+
+    def state_dict(self) -> dict[str, Any]:
+        last = None if self._last is None else list(self._last)
+        return {"windows": [list(each) for each in self._windows], "queue": self.queue, "last": last}
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Restores the hub's measurements; the states of other nodes have none."""
+        if state["last"] is None:
+            return
+        self._windows = deque(((float(w), float(r)) for w, r in state["windows"]), maxlen=_KEPT)
+        self.queue = float(state["queue"])
+        self._last = int(state["last"][0]), float(state["last"][1])

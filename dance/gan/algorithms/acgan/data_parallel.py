@@ -3,7 +3,7 @@
 One round, at every worker: L local steps of D, one step of G against it, on noise and images of its own.
 What keeps the workers one GAN (`g_sync`):
     delta     every H rounds the hub averages what (G, D) have moved since the last exchange, compressed with
-              error feedback both ways, and all workers go on from the same average (average.py)
+              error feedback both ways, and all workers continue from the same average (average.py)
     choco     generators gossip, every H rounds
     gradient  generators' gradients are averaged every step, compressed with error feedback both ways
     exact     the same, uncompressed: workers with equal first weights are one GAN with N times the batch
@@ -17,11 +17,11 @@ from collections.abc import Collection, Sequence
 
 from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.acgan.average import FeedbackAverage, ModelAverage
+from dance.gan.algorithms.acgan.discriminators import SyncedDiscriminators
 from dance.gan.algorithms.acgan.gossip import Gossip
-from dance.gan.algorithms.acgan.team import Team
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import ABSORB, GENERATE
+from dance.gan.config.simulation import ABSORB, GENERATE
 from dance.gan.nodes.node import build_generator, discriminator_net
 from dance.gan.nodes.parts import NodeData
 
@@ -46,20 +46,16 @@ class DataParallel(Algorithm):
         if g_sync in ("delta", "choco") and config.has_hub:
             self._warn_if_untrained(self.period, ", a smaller --acgan.sync-period or --layout model-parallel")
         first_d, first_g = discriminator_net(config, self.shape), build_generator(config, self.shape, 0).net
-        self.team = Team(config, network, self.discriminators, first_d, aggregates=aggregates)
+        self.team = SyncedDiscriminators(config, network, self.discriminators, first_d, aggregates=aggregates)
         self.averages["team"] = self.team
         self.delta: ModelAverage | None = None
         self.average: FeedbackAverage | None = None
         self.gossip: Gossip | None = None
         followers = network.g_ids[1:]
         if g_sync == "delta":
+            options = {"followers": followers, "num_moments": self.team.num_moments, "every": self.period}
             self.averages["delta"] = self.delta = ModelAverage(
-                network,
-                first_g.theta,
-                first_d.theta,
-                followers=followers,
-                num_moments=self.team.num_moments,
-                every=self.period,
+                network, first_g.theta, first_d.theta, **options
             )
         elif g_sync == "choco":
             thetas = {node: self.generators[node].net.theta for node in self.discriminators}

@@ -48,7 +48,7 @@ class Gossip:
         self.network = network
         self.kind = kind
         self.numel = len(start)
-        self.period = period  # equal at all nodes, who change it together
+        self.period = period  # equal at all nodes, which change it together
         self.optimizers = optimizers or {}
         self.num_moments = num_moments
         self.index = 0  # gossips so far, equal at all nodes; packets are numbered by it
@@ -106,7 +106,7 @@ class Gossip:
                 packet = self.network.packet(MOMENT, moment, node, peers, round_index)
                 outbox += addressed(node, peers, {MOMENT: packet})
             if isinstance(gossip, GossipNode):
-                expected += self._expected_moments([(peer, node) for peer in peers], round_index)
+                expected += self._expected([(peer, node) for peer in peers], round_index, relayed=False)
         if self.relay is not None:
             expected = self._expected([(node, HUB) for node in self.network.d_ids], round_index)
         return outbox, expected
@@ -154,7 +154,7 @@ class Gossip:
             part.load_state_dict({**part.state_dict(), **meta, **own})
 
     def admit(self, nodes: Collection[int]) -> None:
-        """Lets `nodes` begin at what all know of each other; see `Algorithm.admit`."""
+        """Starts `nodes` from the public copy that their peers hold."""
         if self.relay is not None:
             for k, node in enumerate(self.network.d_ids):
                 if node in nodes:
@@ -172,7 +172,7 @@ class Gossip:
             self._show_copies(self.graph)
 
     def _show_copies(self, graph: topology.Topology) -> None:
-        """Sends every neighbour in the graph the public copy that it shall know, uncompressed."""
+        """Sends every neighbour in the graph this node's public copy, uncompressed."""
         ids = self.network.d_ids
         edges = [
             (node, ids[peer]) for place, node in enumerate(ids) for peer in graph.distinct_neighbors(place)
@@ -245,18 +245,15 @@ class Gossip:
     def _codec(self, node: int, targets: Sequence[int], round_index: int) -> Codec:
         return self.network.codec(self.kind, self.numel, node, targets, round_index, every=self.period)
 
-    def _expected(self, edges: Sequence[Edge], round_index: int) -> list[Expected]:
-        """Describes the messages from or to the relay: a vector's packet, with its second moments."""
+    def _expected(self, edges: Sequence[Edge], round_index: int, *, relayed: bool = True) -> list[Expected]:
+        """Describes the second moments along `edges`, and if `relayed` the vectors before them."""
         expected = []
         for edge in edges:
-            expected += self.network.expected(self.kind, [edge], (self.numel,), self.index)
-            expected += self._expected_moments([edge], round_index)
+            if relayed:
+                expected += self.network.expected(self.kind, [edge], (self.numel,), self.index)
+            if self.num_moments:
+                expected += self.network.expected(MOMENT, [edge], (self.num_moments,), round_index)
         return expected
-
-    def _expected_moments(self, edges: Sequence[Edge], round_index: int) -> list[Expected]:
-        if not self.num_moments:
-            return []
-        return self.network.expected(MOMENT, edges, (self.num_moments,), round_index)
 
     def _part(self, node: int) -> HubNode | GossipNode | HubRelay | None:
         return self.relay if node == HUB and self.relay is not None else self.nodes.get(node)

@@ -122,7 +122,6 @@ class LowRankAverage:
             self.residuals[node].copy_(tensors["residual"])
 
     def admit(self, nodes: Collection[int]) -> None:
-        """Forgets what only a peer owes; see `Algorithm.admit`."""
         for node in nodes:
             if node in self.residuals:
                 self.residuals[node].zero_()

@@ -4,7 +4,7 @@ One round:
     1. every G-Node sends each D-Node that serves it a batch of images of its own; D-Nodes serve all G-Nodes
        (attachment "all": Stackelberg GAN) or one, the next one every R rounds (attachment "partition")
     2. D-Nodes take L local steps against them and their private images
-    3. D-Nodes aggregate (dance.gan.algorithms.acgan.team)
+    3. D-Nodes aggregate (discriminators.py)
     4. every D-Node answers the G-Nodes it serves with the gradient of its loss at the images; all G-Nodes
        take one step. With feedback weights all D-Nodes judge one and the same batch, and answer with their
        logits and the gradient of these (dance.gan.models.losses)
@@ -20,15 +20,15 @@ from dataclasses import replace
 from typing import Any
 
 import torch
+from discriminators.py import SyncedDiscriminators
 from torch import Tensor
 
 from dance.distributed.exchange import Exchange, Expected, Message
-from dance.gan.algorithms.acgan.controller import Controller, make_guide
+from dance.gan.algorithms.acgan.controller import Controller
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
-from dance.gan.algorithms.acgan.team import Team
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import ABSORB, FEEDBACK, GENERATE
+from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE
 from dance.gan.models.losses import Weighting, loss_named
 from dance.gan.nodes.network import Edge, addressed, content
 from dance.gan.nodes.node import build_generator, discriminator_net, discriminator_optimizer
@@ -51,18 +51,14 @@ class ModelParallel(Algorithm):
         config: RunConfig,
         exchange: Exchange,
         parts: Sequence[NodeData],
-        *,
         after: DataParallel | None = None,
     ) -> None:
         super().__init__(config, exchange, parts, network=None if after is None else after.network)
         network, start = self.network, discriminator_net(config, self.shape)
         averages = config.aggregation != "parameters"
         if after is None:
-            self.generators = {
-                node: build_generator(config, self.shape, node)
-                for node in network.g_ids
-                if node in network.local_nodes
-            }
+            here = [node for node in network.g_ids if node in network.local_nodes]
+            self.generators = {node: build_generator(config, self.shape, node) for node in here}
             self.discriminators = self._build_discriminators(parts, averages=averages)
         else:
             assert after.delta is not None
@@ -71,10 +67,9 @@ class ModelParallel(Algorithm):
             self.discriminators = after.discriminators
             if averages:
                 # D-Nodes take equal steps from here on, so the states of their optimizers must be equal.
+                name = config.choose_d_optimizer(averages=True)
                 for d in self.discriminators.values():
-                    d.optimizer = discriminator_optimizer(
-                        config, config.choose_d_optimizer(averages=True), d.net
-                    )
+                    d.optimizer = discriminator_optimizer(config, name, d.net)
         self.batch_shape = (config.acgan.fake_batch_size or config.batch_size, *self.shape)
         for g in self.generators.values():
             g.batch_size = self.batch_shape[0]
@@ -82,19 +77,14 @@ class ModelParallel(Algorithm):
             d.fakes_of_one = self.batch_shape[0]
         self.controller: Controller | None = None
         if config.follows_recipes:
-            image_numel = math.prod(self.shape)
-            guide = make_guide(config, network.texts, image_numel, len(start.theta))
-            self.controller = Controller(guide, network, image_numel)
-        self.team = Team(config, network, self.discriminators, start)
+            self.controller = Controller(config, network, math.prod(self.shape), len(start.theta))
+        self.team = SyncedDiscriminators(config, network, self.discriminators, start)
         self._set_period()
         self.weighting: Weighting | None = None
         self.shares = dict(zip(network.all_d_ids, map(len, parts), strict=True))
-        if config.acgan.feedback_weights != "mean":
-            self.weighting = Weighting(
-                scheme=config.acgan.feedback_weights,
-                loss=loss_named(config.loss).generator,
-                sharpness=config.acgan.weight_sharpness,
-            )
+        if (scheme := config.acgan.feedback_weights) != "mean":
+            loss = loss_named(config.loss).generator
+            self.weighting = Weighting(scheme=scheme, loss=loss, sharpness=config.acgan.weight_sharpness)
 
     @property
     def waits_first(self) -> bool:
@@ -137,9 +127,7 @@ class ModelParallel(Algorithm):
     def _edges(self, round_index: int) -> list[Edge]:
         """Returns (G-Node, D-Node that serves it) in a round, in the order of G-Nodes."""
         served = {node: self.served(node, round_index) for node in self.network.d_ids}
-        return [
-            (g_id, d_id) for g_id in self.network.g_ids for d_id, g_ids in served.items() if g_id in g_ids
-        ]
+        return [(g_id, d_id) for g_id in self.network.g_ids for d_id in served if g_id in served[d_id]]
 
     def _images(self, round_index: int) -> dict[Edge, Tensor]:
         """Sends images from G-Nodes to D-Nodes: a batch for each, or one for all."""
@@ -152,9 +140,7 @@ class ModelParallel(Algorithm):
             with network.computing(g_id, share=GENERATE):
                 batches = g.generate(round_index, serving if self.weighting is None else [_ALL])
             if self.weighting is None:
-                outbox += [
-                    network.message("image", batches[d_id], g_id, d_id, round_index) for d_id in serving
-                ]
+                outbox += [network.message("image", batches[d], g_id, d, round_index) for d in serving]
             else:
                 packet = network.packet("image", batches[_ALL], g_id, serving, round_index)
                 outbox += addressed(g_id, serving, {"image": packet})

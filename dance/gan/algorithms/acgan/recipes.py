@@ -114,14 +114,18 @@ class RecipeTable:
 
     @cached_property
     def digest(self) -> int:
-        """24 bits of a hash of the file's text, by which nodes check that theirs are equal."""
-        return int.from_bytes(hashlib.blake2b(self.to_json().encode(), digest_size=3).digest(), "little")
+        return short_digest(self.to_json())
 
     def to_json(self) -> str:
         """Returns the text of the file."""
         values = {"format": FORMAT, "version": VERSION, "about": dict(self.about), "mbps": list(self.mbps)}
         values |= {"deviations": list(self.deviations), "recipes": [asdict(each) for each in self.recipes]}
         return json.dumps({**values, "seconds": self.seconds.tolist()}, indent=1)
+
+
+def short_digest(text: str) -> int:
+    """Returns 24 bits of a hash, which a float32 holds, for nodes to check that their recipes are equal."""
+    return int.from_bytes(hashlib.blake2b(text.encode(), digest_size=3).digest(), "little")
 
 
 def read_recipes(path: str | Path) -> RecipeTable:

@@ -17,7 +17,7 @@ from dance.gan.algorithms.experts.node import Expert
 from dance.gan.algorithms.experts.summary import CLASS_SIZE, CLUSTERS, SIZE, Summary, thumbnail_shape
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import WHOLE
+from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import NONE, content
 from dance.gan.nodes.node import prefixed
 from dance.gan.nodes.parts import NodeData

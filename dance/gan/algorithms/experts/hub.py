@@ -22,8 +22,8 @@ from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import g_learning_rate, seeded_generator
 from dance.gan.models.from_noise import FromNoise
+from dance.gan.models.manual_backward import manual_generator
 from dance.gan.models.torch_defaults import rng
-from dance.gan.models.written import written_generator
 from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
 from dance.gan.runner.crew import HUB
@@ -146,7 +146,7 @@ def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> 
     net, rounds = new_student(config, image_shape, len(mixture.experts)), config.experts.distil
     rates = Rates(learning_rate=_FASTER * g_learning_rate(config), beta1=0.9, beta2=0.99)
     optimizer = make_optimizer("adam", net.sizes, rates, net.theta.device)
-    written = written_generator(net)
+    manual = manual_generator(net)
     for round_index in range(rounds):
         random = rng(config.seed, round_index, 0, "noise", "student")
         noise = torch.randn(BATCH, mixture.noise_size, generator=random).to(net.theta.device)
@@ -154,8 +154,8 @@ def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> 
             wanted = mixture(noise)
         given = noise[:, : mixture.latent], mixture.choice(noise[:, mixture.latent])
         # The gradient of the distance |x - y|: the squared one forgives small errors, and images blur.
-        if written is not None:
-            written.backward((written(*given) - wanted).sign_() / BATCH)
+        if manual is not None:
+            manual.backward((manual(*given) - wanted).sign_() / BATCH)
         else:
             images = net.module(*given)
             net.backward(images, (images.detach() - wanted).sign_() / BATCH)

@@ -1,4 +1,4 @@
-"""Generators of several nodes as one: each draws its share of the images."""
+"""Generators of several nodes as one: each makes its share of the images."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class Mixture(nn.Module):
 
 
 def even_column(num_images: int) -> Tensor:
-    """Returns a last column of noise, (n,), in which every beginning has nearly the experts' exact shares."""
+    """Returns a last column of noise, (n,), in which every prefix has nearly the experts' exact shares."""
     places = (torch.arange(num_images, dtype=torch.float64) + 0.5) * _GOLDEN % 1.0
     column: Tensor = torch.special.ndtri(places).float()
     return column

@@ -1,4 +1,4 @@
-"""The division of all images over experts, by a linear programme at the hub: few, alike kinds at each."""
+"""The hub's plan: a linear program that gives each expert a few similar clusters of images."""
 
 from __future__ import annotations
 
@@ -15,19 +15,19 @@ from dance.gan.algorithms.experts.summary import Summary, k_means
 Floats = NDArray[np.float64]
 
 _STARTS, _STEPS = 8, 20
-_CLEAR = 16  # kinds that nodes with the same images find alike
+_CLEAR = 16  # clusters that nodes with the same images agree on
 
 
 class Plan(NamedTuple):
     """What each node learns, and for which share of all images its generator stands."""
 
     weights: list[Tensor]
-    """For each node (kinds,), float32: how often it draws an image of each of its kinds, 1 being as it is."""
+    """For each node (clusters,), float32: the sampling weight of each of its clusters; 1: unchanged."""
     shares: list[float]
 
 
 class _Problem(NamedTuple):
-    """What each of N nodes has of each of K groups of kinds: m parts, whose images all count equally."""
+    """What each of N nodes has of each of K groups of clusters: m parts, whose images all count equally."""
 
     centres: Floats  # (m, d)
     mass: Floats  # (m,): the share of all images
@@ -35,7 +35,7 @@ class _Problem(NamedTuple):
     group: NDArray[np.int64]  # (m,)
     cap: Floats  # (m,): the largest share that a part may stand for
     far: Floats  # (m,): its squared distance to its group's centre
-    part: NDArray[np.int64]  # of every kind of the nodes, one after the other
+    part: NDArray[np.int64]  # of every cluster of the nodes, one after the other
 
 
 def planned(summaries: Sequence[Summary], sizes: Sequence[int], *, least: int, seed: int) -> Plan:
@@ -44,12 +44,12 @@ def planned(summaries: Sequence[Summary], sizes: Sequence[int], *, least: int, s
     sizes: the numbers of images of the nodes. least: images that an expert is to learn from, at least, where
     its node has as many. A node whose summary is empty learns its images as they are.
 
-    K-means over the kinds of all nodes finds groups. With c what a node has of a group g, x_c its mean and
+    K-means over the clusters of all nodes finds groups. With c what a node has of a group g, x_c its mean and
     h_c its share of all images, each expert i has a target t_i, and the plan is the shares a_c that minimise
         sum_c a_c (|x_c - t_i|^2 + |x_c - x_g|^2) + P sum_i |s_i - 1/N|,   s_i = sum of a_c at node i
         with the sum of a_c over each group as it is, and 0 <= a_c <= r_i h_c,
-    in turns with t_i = the mean of what expert i learns. r_i is how much more often a node may draw an image
-    than it is there, from 1 to 2 N; P is the largest distance.
+    in turns with t_i = the mean of what expert i learns. r_i is how much more often a node may sample an
+    image than it is there, from 1 to 2 N; P is the largest distance.
     """
     total = sum(sizes)
     known = [summary.counts > 0 for summary in summaries]
@@ -61,7 +61,7 @@ def planned(summaries: Sequence[Summary], sizes: Sequence[int], *, least: int, s
     shares = _best(problem, len(taking_part), seed)
     part = sum(sizes[node] for node in taking_part) / total
     ratio = shares / problem.mass
-    ratio[np.abs(ratio - 1) < 1e-6] = 1.0  # what the programme leaves as it is, up to rounding
+    ratio[np.abs(ratio - 1) < 1e-6] = 1.0  # what the program leaves as it is, up to rounding
     weights = torch.from_numpy(ratio[problem.part]).float()
     counts = [int(known[node].sum()) for node in taking_part]
     for place, (node, own) in enumerate(zip(taking_part, torch.split(weights, counts), strict=True)):
@@ -75,10 +75,10 @@ def _problem(summaries: Sequence[Summary], least: int, seed: int) -> _Problem:
     centres = torch.cat([summary.centres[own] for summary, own in zip(summaries, kept, strict=True)])
     counts = torch.cat([summary.counts[own] for summary, own in zip(summaries, kept, strict=True)])
     owner = np.repeat(np.arange(len(kept)), [int(own.sum()) for own in kept])
-    # As many as a node has kinds, so that it has one in each group where all hold the same images. Many kinds
-    # are less alike at any two nodes: with three quarters as many groups most nodes still have one in each.
-    kinds = len(centres) / len(kept)
-    groups = _groups(centres, counts, round(max(min(kinds, _CLEAR), 0.75 * kinds)), seed)
+    # As many as a node has clusters, so that with IID data it has one in each group. Many clusters match less
+    # well between nodes: with three quarters as many groups most nodes still have one in each.
+    clusters = len(centres) / len(kept)
+    groups = _groups(centres, counts, round(max(min(clusters, _CLEAR), 0.75 * clusters)), seed)
     group = torch.cdist(centres, groups).argmin(1).numpy()
     pairs, part = np.unique(np.stack([owner, group], 1), axis=0, return_inverse=True)
     part = part.reshape(-1)
@@ -104,7 +104,7 @@ def _groups(centres: Tensor, counts: Tensor, k: int, seed: int) -> Tensor:
 
 
 def _best(problem: _Problem, num_nodes: int, seed: int) -> Floats:
-    """Returns the shares of least cost from several first targets: the nodes' own means, then kinds apart."""
+    """Returns the cheapest shares from several first targets: the nodes' own means, then distant clusters."""
     random = np.random.default_rng(seed)
     best: tuple[float, Floats] | None = None
     for start in range(_STARTS):
@@ -136,16 +136,16 @@ def _means(problem: _Problem, shares: Floats, num_nodes: int, before: Floats | N
 
 
 def _spread_targets(problem: _Problem, targets: Floats, random: np.random.Generator) -> Floats:
-    """Returns kinds that are far from each other, each given to a node that has many images like it."""
+    """Returns clusters that are far from each other, each given to a node that has many images like it."""
     from scipy.optimize import linear_sum_assignment
 
-    num_nodes, num_kinds = len(targets), len(problem.mass)
-    chosen = [int(random.choice(num_kinds, p=problem.mass / problem.mass.sum()))]
+    num_nodes, num_clusters = len(targets), len(problem.mass)
+    chosen = [int(random.choice(num_clusters, p=problem.mass / problem.mass.sum()))]
     while len(chosen) < num_nodes:
         seeds = problem.centres[chosen]
         distance = np.square(problem.centres[:, None] - seeds).sum(2).min(1) * problem.mass
         odds = distance if distance.sum() > 0 else problem.mass
-        chosen.append(int(random.choice(num_kinds, p=odds / odds.sum())))
+        chosen.append(int(random.choice(num_clusters, p=odds / odds.sum())))
     held = np.zeros((num_nodes, problem.group.max() + 1))
     np.add.at(held, (problem.owner, problem.group), problem.mass)
     held /= held.sum(1, keepdims=True)
@@ -160,14 +160,14 @@ def _transport(problem: _Problem, targets: Floats) -> tuple[Floats, float]:
     from scipy.optimize import linprog
     from scipy.sparse import coo_matrix
 
-    num_nodes, num_kinds = len(targets), len(problem.mass)
+    num_nodes, num_clusters = len(targets), len(problem.mass)
     cost = np.square(problem.centres - targets[problem.owner]).sum(1) + problem.far
-    kinds, nodes = np.arange(num_kinds), np.arange(num_nodes)
+    clusters, nodes = np.arange(num_clusters), np.arange(num_nodes)
     # A row for each group, then one for each node, with what its share has too much and what it lacks.
     num_groups = int(problem.group.max()) + 1
     rows = [problem.group, num_groups + problem.owner, num_groups + nodes, num_groups + nodes]
-    columns = [kinds, kinds, num_kinds + nodes, num_kinds + num_nodes + nodes]
-    ones = np.ones(2 * num_kinds)
+    columns = [clusters, clusters, num_clusters + nodes, num_clusters + num_nodes + nodes]
+    ones = np.ones(2 * num_clusters)
     entries = np.concatenate([ones, -np.ones(num_nodes), np.ones(num_nodes)])
     matrix: Any = coo_matrix((entries, (np.concatenate(rows), np.concatenate(columns))))
     wanted = np.concatenate(
@@ -184,5 +184,5 @@ def _transport(problem: _Problem, targets: Floats) -> tuple[Floats, float]:
     )
     if found.status != 0:  # images as they are always satisfy it, but for rounding
         return problem.mass, float("inf")
-    shares: Floats = np.clip(found.x[:num_kinds], 0.0, problem.cap)
+    shares: Floats = np.clip(found.x[:num_clusters], 0.0, problem.cap)
     return shares, float(found.fun)

@@ -1,4 +1,4 @@
-"""Weights on the steps of an integer codec, chosen so that a network draws what it drew.
+"""Quantization of a generator's weights to an integer codec that preserves its samples.
 
 Rounded one by one, the weights of a linear layer change its output by the sum of all errors. Here they are
 rounded a column at a time, and the columns that are left make up for the error as well as they can (Frantar
@@ -63,7 +63,7 @@ def _steps(change: Tensor, codec: Int2 | Int4 | Int8) -> tuple[Tensor, Tensor]:
 
 @torch.no_grad()
 def _inputs(module: nn.Module, layer: nn.Linear, noise: Tensor) -> Tensor:
-    """Returns what the layer is given while the module draws images, (n, in_features + 1), ending in ones."""
+    """Returns the layer's inputs while the module samples images, (n, in_features + 1), ending in ones."""
     given: list[Tensor] = []
     hook = layer.register_forward_pre_hook(lambda _, inputs: given.append(inputs[0].flatten(0, -2)))
     for part in torch.split(noise, 500):

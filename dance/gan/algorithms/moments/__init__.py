@@ -2,10 +2,10 @@
 
     node:  images -> a sum for each stage (sums.py), with noise (noise.py) and few bytes (packing.py)  -> hub
     hub:   all sums -> means, directions, centres (fit.py)                                            -> nodes
-    hub:   after the last stage a mixture of normal distributions for each class (generator.py)
+    hub:   after the last stage a Gaussian mixture for each class (generator.py)
 
 stages.py has the order of the messages and budget.py what they cost in epsilon; node.py and hub.py are the
-two sides, and moments.py lets their messages travel. Near to it: noisy means of random features (DP-MERF,
+two sides, and moments.py carries their messages. Related: noisy means of random features (DP-MERF,
 Harder et al. 2021) and noisy covariances (Dwork et al. 2014).
 """
 

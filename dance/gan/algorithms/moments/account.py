@@ -1,29 +1,34 @@
-"""The privacy budget of images, from all ledgers above them, below them and behind links.
+"""The privacy budget of images, from the ledgers above them, below them and behind links.
 
-An image has spent the runs in all ledgers on its way, and is bound by all limits there. Runs on different
-images do not add up, so a folder has spent as much as its most used image.
+A ledger is FOLDER/privacy.json, or FILE.privacy.json beside a file of arrays (docs/privacy.md). An image has
+spent the runs in all ledgers on its path, and is bound by all limits there. Runs on different images do not
+add up, so a folder has spent as much as its most used image.
 """
 
 from __future__ import annotations
 
+import fcntl
+import json
 import math
 import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
+from typing import Any
 
+from dance.base.files import write_atomic
 from dance.base.write_text import in_shell, visible
 from dance.data.folder_tree import LEDGER
 from dance.errors import DanceError
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON, epsilon_of, noise_for, together
-from dance.gan.algorithms.moments.ledger import Ledger, Spent, locked, path_of, read, write
-from dance.gan.algorithms.moments.stages import Terms
+from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.output.progress import say
 
 _noise_for = cache(noise_for)
+_VERSION = 1
 
 
 @dataclass(frozen=True)
@@ -51,7 +56,7 @@ class Account:
     def __init__(self, data: str | Path) -> None:
         self.place = os.path.realpath(data)
         self.linked: set[str] = set()
-        self._read = cache(read)
+        self._read = cache(read_ledger)
         self._over: dict[str, set[str]] = {}  # by path: the places whose ledgers apply to it
         # Limits above a link count as well as those above its target.
         todo = [(self.place, {os.path.realpath(each) for each in Path(os.path.abspath(data)).parents}, False)]
@@ -155,27 +160,27 @@ def _epsilon(rest: float, delta: float) -> float:
 def allow(data: str | Path, limit: tuple[float, float] | None) -> None:
     """Sets the epsilon and delta that each image in a folder or file may reach; None: no limit."""
     with locked([place := os.path.realpath(data)]):
-        write(replace(read(place) or Ledger(place), limit=limit))
+        write_ledger(replace(read_ledger(place) or Ledger(place), limit=limit))
 
 
-def check(places: Iterable[Path | None], terms: Terms | None) -> None:
+def check(places: Iterable[Path | None], params: PrivacyParams | None) -> None:
     """Raises DanceError if a run would pass a limit.
 
-    places: of each node's images, None where they have none. terms: None for a run without noise.
+    places: of each node's images, None where they have none. params: None for a run without noise.
     """
     known = [place for place in places if place is not None]
-    _check([Account(place) for place in (known if terms else dict.fromkeys(known))], terms)
+    _check([Account(place) for place in (known if params else dict.fromkeys(known))], params)
 
 
-def _check(accounts: Sequence[Account], terms: Terms | None) -> None:
+def _check(accounts: Sequence[Account], params: PrivacyParams | None) -> None:
     rest, ledger = _tightest(accounts)
-    if ledger is None or ledger.limit is None or (terms and terms.own_noise**-2 <= rest * (1 + 1e-6)):
+    if ledger is None or ledger.limit is None or (params and params.own_noise**-2 <= rest * (1 + 1e-6)):
         return
-    delta = terms.delta if terms else ledger.limit[1]
-    most = _epsilon(rest * (terms.part_of_noise**2 if terms else 1), delta)
-    why = f"{_epsilon(rest, delta):g} is left" if terms else "this one adds no noise"
-    if terms and terms.secure:
-        why += f"; with --secure-sums a run counts as {terms.own_epsilon:.3g}, by a node's own noise"
+    delta = params.delta if params else ledger.limit[1]
+    most = _epsilon(rest * (params.part_of_noise**2 if params else 1), delta)
+    why = f"{_epsilon(rest, delta):g} is left" if params else "this one adds no noise"
+    if params and params.secure:
+        why += f"; with --secure-sums a run counts as {params.own_epsilon:.3g}, by a node's own noise"
     remedy = f"take --epsilon {most:g} or less, or ask" if most else "ask"
     raise DanceError(
         f"{visible(ledger.place)}: its owner allows epsilon {ledger.limit[0]:g} for all runs together, and "
@@ -183,7 +188,7 @@ def _check(accounts: Sequence[Account], terms: Terms | None) -> None:
     )
 
 
-def spend(places: Sequence[Path | None], terms: Terms) -> None:
+def spend(places: Sequence[Path | None], params: PrivacyParams) -> None:
     """Enters a run for each of these nodes into the ledgers of its images, under names made here.
 
     Raises DanceError, before anything is written, if a limit would be passed or a ledger is read-only.
@@ -196,24 +201,110 @@ def spend(places: Sequence[Path | None], terms: Terms) -> None:
         needed |= {*account.entries(), *(each.place for each in account.ledgers.values() if each.limit)}
     with locked(needed):
         accounts = [Account(place) for place in known]  # as they are now that nobody else can write
-        _check(accounts, terms)
+        _check(accounts, params)
         changed: dict[str, Ledger] = {}
         for account in accounts:
             date = time.strftime("%Y-%m-%d %H:%M:%S")
-            run = Spent(os.urandom(16).hex(), date, terms.own_epsilon, terms.delta, terms.own_noise)
+            run = Spent(os.urandom(16).hex(), date, params.own_epsilon, params.delta, params.own_noise)
             for place, files in account.entries().items():
                 if _is_writable(place, account):
-                    ledger = changed.get(place) or read(place) or Ledger(place)
+                    ledger = changed.get(place) or read_ledger(place) or Ledger(place)
                     changed[place] = replace(ledger, runs=(*ledger.runs, replace(run, files=files)))
         for ledger in changed.values():
-            write(ledger)
+            write_ledger(ledger)
 
 
 def _is_writable(place: str, account: Account) -> bool:
     """Returns False for a read-only target of links without a limit. Raises DanceError for other such."""
     if os.access(os.path.dirname(os.path.realpath(path_of(place))), os.W_OK):
         return True
-    if place == account.place or any(each.limit for each in map(read, _upwards(place)) if each):
+    if place == account.place or any(each.limit for each in map(read_ledger, _upwards(place)) if each):
         raise DanceError(f"{visible(path_of(place))} cannot be written; get permission to write there")
     say(f"{visible(place)} is read-only: only the ledger of {visible(account.place)} shows this run")
     return False
+
+
+@dataclass(frozen=True)
+class Spent:
+    """A run in a ledger.
+
+    run: a random name, made at the node. noise: the deviation of one message that reveals as much as all of
+    the run's. files: those in the ledger's folder that the run read through links; None: all below it.
+    """
+
+    run: str
+    date: str
+    epsilon: float
+    delta: float
+    noise: float
+    files: frozenset[str] | None = None
+
+
+@dataclass(frozen=True)
+class Ledger:
+    """The ledger of a folder or file. limit: the epsilon and delta that each image may reach, or None."""
+
+    place: str
+    runs: tuple[Spent, ...] = ()
+    limit: tuple[float, float] | None = None
+
+
+def path_of(place: str) -> str:
+    """Returns where the ledger of a folder or file lies."""
+    return os.path.join(place, LEDGER) if os.path.isdir(place) else f"{place}.{LEDGER}"
+
+
+def read_ledger(place: str) -> Ledger | None:
+    """Returns the ledger of a folder or file, None if it has none. Raises DanceError for a damaged one."""
+    if not os.path.lexists(path := path_of(place)):
+        return None
+    try:
+        found = json.loads(Path(path).read_text(encoding="utf-8"))
+        if found["version"] != _VERSION:
+            raise ValueError(f"version {found['version']}")
+        runs, limit = tuple(_spent(**run) for run in found["runs"]), found["limit"]
+        if not all(0 < run.noise < math.inf for run in runs):
+            raise ValueError("a run without noise")
+        return Ledger(
+            place, runs, None if limit is None else (float(limit["epsilon"]), float(limit["delta"]))
+        )
+    except (OSError, ValueError, KeyError, TypeError) as error:
+        raise DanceError(
+            f"{visible(path)} cannot be read ({error}), so the budget of these images is unknown; restore it "
+            "from a copy"
+        ) from None
+
+
+def _spent(run: Any, date: Any, epsilon: Any, delta: Any, noise: Any, files: Any = None) -> Spent:
+    some = None if files is None else frozenset(map(str, files))
+    return Spent(str(run), str(date), float(epsilon), float(delta), float(noise), some)
+
+
+def write_ledger(ledger: Ledger) -> None:
+    """Replaces the file. Raises DanceError if that is not possible."""
+    limit = None if ledger.limit is None else dict(zip(("epsilon", "delta"), ledger.limit, strict=True))
+    runs = [{name: value for name, value in vars(run).items() if value is not None} for run in ledger.runs]
+    text = json.dumps({"version": _VERSION, "limit": limit, "runs": runs}, indent=1, default=sorted)
+    path = path_of(ledger.place)
+    try:
+        write_atomic(Path(os.path.realpath(path)), f"{text}\n".encode())
+    except DanceError as error:
+        raise DanceError(
+            f"{visible(path)} cannot be written ({error.__cause__}); get permission to write there"
+        ) from error
+
+
+@contextmanager
+def locked(places: Iterable[str]) -> Iterator[None]:
+    """Keeps other processes from changing these ledgers, where the file system has locks."""
+    with ExitStack() as stack:
+        for folder in sorted({os.path.dirname(path_of(place)) for place in places}):  # one order: no deadlock
+            try:
+                handle = os.open(folder, os.O_RDONLY)
+            except OSError as error:
+                text = f"{visible(folder)} cannot be opened ({error.strerror}); check the path"
+                raise DanceError(text) from None
+            stack.callback(os.close, handle)
+            with suppress(OSError):
+                fcntl.flock(handle, fcntl.LOCK_EX)
+        yield

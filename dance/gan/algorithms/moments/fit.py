@@ -1,7 +1,7 @@
-"""From noisy sums to a mixture of normal distributions, as the stages in stages.py go.
+"""From noisy sums to a Gaussian mixture, along the stages in stages.py; its components are called parts.
 
-Noise is known, so estimates are drawn towards plainer ones by as much as it explains (shrinking.py): a part's
-covariance towards that of its class, and this one towards that of all images.
+The noise is known, so estimates shrink towards pooled ones by as much as it explains (James and Stein 1961):
+a part's covariance towards that of its class, and this towards that of all images.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ import torch
 from torch import Tensor
 
 from dance.gan.algorithms.experts.summary import k_means
-from dance.gan.algorithms.moments import shrinking
 from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.stages import MOST_PARTS, Sizes
 from dance.gan.algorithms.moments.sums import Means, Spreads
@@ -29,14 +28,13 @@ _CLEAR_PART = 5.0  # likewise for a part
 # Radius within which images count as they are, in units of their root mean square distance.
 _WIDE = 1.2
 # Noise grows with the radius: where a class has fewer images than this, in units of their noise, less is lost
-# by shortening more of them.
+# by clipping more of them.
 _FEW, _NARROW = 200.0, 0.8
 # Each direction is scaled by this power of its variance. Noise is alike in all, and grows with the square of
 # the radius, so this one makes the sum of squared errors in a covariance least.
 _SCALE = -0.25
-# Neighbours that are drawn towards a plainer estimate together: directions of a mean, and of a covariance.
-_MEAN_BAND, _SPREAD_BAND = 10, 6
-_BAND = 14  # frequencies that are drawn towards a plainer estimate together
+# Neighbouring coordinates that shrink together: frequencies, directions of a mean, and of a covariance.
+_BAND, _MEAN_BAND, _SPREAD_BAND = 14, 10, 6
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -74,13 +72,15 @@ def counted(nodes: Sequence[Means], noise: float, vector_noise: float, unit: flo
     noise, vector_noise: its deviation in a count and in a coordinate of a sum of vectors. unit: that of one
     message with the whole budget.
     """
-    held = holders(torch.stack([node.counts for node in nodes]), noise)
-    total = (torch.stack([node.counts for node in nodes]) * held).sum(0)
-    clear = total >= _CLEAR * noise * held.sum(0).double().sqrt()
+    counts, squares, vectors = map(torch.stack, zip(*nodes, strict=True))
+    held = holders(counts, noise)
+    clear = (counts * held).sum(0) >= _CLEAR * noise * held.sum(0).double().sqrt()
     held &= clear
-    counts = (torch.stack([node.counts for node in nodes]) * held).sum(0)
-    squares = (torch.stack([node.squares for node in nodes]) * held).sum(0)
-    vectors = (torch.stack([node.vectors for node in nodes]) * held.unsqueeze(2)).sum(0)
+    counts, squares, vectors = (
+        (counts * held).sum(0),
+        (squares * held).sum(0),
+        (vectors * held[..., None]).sum(0),
+    )
     nodes_of = held.sum(0).double()
     number = counts.clamp(min=1.0)
     means, error = vectors / number.unsqueeze(1), vector_noise * nodes_of.sqrt() / number
@@ -90,51 +90,25 @@ def counted(nodes: Sequence[Means], noise: float, vector_noise: float, unit: flo
     stand_out = (counts / (unit * nodes_of.sqrt()))[clear]
     detail = float(stand_out.median()) if len(stand_out) else 0.0
     wide = _NARROW if detail < _FEW else _WIDE
+    parts = min(MOST_PARTS, max(1, round(detail / _IMAGES_OF_A_PART)))
+    # Class means shrink towards the pooled mean, and that towards 0.
+    pooled = (means * weight.unsqueeze(1)).sum(0, keepdim=True)
+    pooled = _shrunk_vectors(pooled, (error * weight).norm().view(1), _BAND)
     return Start(
         counts=counts,
-        means=_plainer_means(means, weight, error),
+        means=pooled + _shrunk_vectors(means - pooled, error, _BAND),
         radius=wide * math.sqrt(float((spread * weight).sum())),
         wide=wide,
         held=held,
-        sizes=sizes_for(detail, frequencies),
+        sizes=Sizes(parts, frequencies, directions=min(frequencies, _MOST_DIRECTIONS)),
         unclear=tuple((~clear).nonzero().flatten().tolist()),
     )
-
-
-def sizes_for(clear: float, frequencies: int) -> Sizes:
-    """Returns how much detail the images can show. clear: images of a class in units of their noise."""
-    return Sizes(
-        parts=min(MOST_PARTS, max(1, round(clear / _IMAGES_OF_A_PART))),
-        frequencies=frequencies,
-        directions=min(frequencies, _MOST_DIRECTIONS),
-    )
-
-
-def _plainer_means(found: Tensor, weight: Tensor, error: Tensor) -> Tensor:
-    """Draws means (c, f) towards the mean of all classes, and that towards 0, band by band."""
-    common = (found * weight.unsqueeze(1)).sum(0, keepdim=True)
-    common_error = (error * weight).square().sum().sqrt()
-    bands = torch.arange(found.shape[1]) // _BAND
-    parts = []
-    for band in range(int(bands.max()) + 1):
-        own = bands == band
-        middle = common[:, own]
-        middle = middle * _kept(middle, int(own.sum()) * common_error.square())
-        away = found[:, own] - middle
-        parts.append(middle + away * _kept(away, int(own.sum()) * error.square()))
-    return torch.cat(parts, 1)
-
-
-def _kept(away: Tensor, expected: Tensor) -> Tensor:
-    """Returns how much to keep of differences (n, d), as a column. expected: squares of their noise, (n,)."""
-    squares = away.square().sum(1)
-    return (1 - expected / squares.clamp(min=1e-12)).clamp(0, 1).unsqueeze(1)
 
 
 class Fit:
     """The hub between messages 2 and 5.
 
-    start: what the first message told. weights: of the waves in it. seed: of the random draws among
+    start: what the first message told. weights: of its frequencies. seed: of the random draws among
     which parts are sought.
     """
 
@@ -148,7 +122,7 @@ class Fit:
         self.held_parts = start.held.repeat_interleave(start.sizes.parts, 1)  # (n, c * k)
         self.per_part = self.held_parts.sum(0).double()
         self.radius = start.radius
-        # From waves to scaled directions, and back.
+        # From DCT coefficients to scaled directions, and back.
         self.directions = self.back = torch.zeros(0, 0, dtype=torch.float64)
         self.centres = torch.zeros(0, 0, dtype=torch.float64)
 
@@ -160,13 +134,13 @@ class Fit:
         """
         total, sizes = self.number.sum(), self.sizes
         inside, error = spread / total, noise / total
-        # Bands of waves have alike variances, of which none is as good as nothing.
+        # Frequencies in a band have similar variances, and none is close to 0.
         least = 1e-2 * self.radius**2 / len(inside)
         variances = torch.cat(
             [band.mean().expand(len(band)) for band in torch.split(inside.diagonal(), _BAND)]
         )
         target = torch.diag(variances.clamp(min=least))
-        factor = root(target + shrinking.matrices((inside - target).unsqueeze(0), error.view(1), _BAND)[0])
+        factor = root(target + _shrunk_matrices((inside - target).unsqueeze(0), error.view(1), _BAND)[0])
         inside = factor @ factor.T
         away = self.means - (self.share.unsqueeze(1) * self.means).sum(0)
         between = (away * self.share.unsqueeze(1)).T @ away
@@ -207,12 +181,12 @@ class Fit:
     def _step(self, counts: Tensor, vectors: Tensor, noise: float) -> tuple[Tensor, Tensor]:
         count = counts.clamp(min=1.0)
         errors = noise / count * self.per_part.sqrt()
-        return count, shrinking.vectors(vectors / count.unsqueeze(1), errors, _MEAN_BAND)
+        return count, _shrunk_vectors(vectors / count.unsqueeze(1), errors, _MEAN_BAND)
 
     def finish(self, sums: Spreads, noise: tuple[float, float, float], basis: Tensor) -> Fitted:
         """Returns the mixture.
 
-        noise: its deviations in counts, vectors and `packed` products of one node. basis: the waves, as
+        noise: its deviations in counts, vectors and `packed` products of one node. basis: the DCT basis, as
         columns (numel, f).
         """
         parts, size = self.sizes.parts, self.sizes.directions
@@ -232,7 +206,7 @@ class Fit:
             if groups == 1:
                 estimate = torch.diag_embed(pooled.diagonal(dim1=1, dim2=2).clamp(min=0))
             estimate = estimate.repeat_interleave(groups // len(estimate), 0)
-            estimate = estimate + shrinking.matrices(pooled - estimate, error, _SPREAD_BAND)
+            estimate = estimate + _shrunk_matrices(pooled - estimate, error, _SPREAD_BAND)
         factors = torch.stack([root(each) for each in estimate])
         directions = basis[:, : len(self.directions)]
         means = self.start.means / self.weights @ basis.T
@@ -255,3 +229,31 @@ def root(matrix: Tensor) -> Tensor:
     excess = (highest.cumsum(0) - highest.sum().clamp(min=0)) / torch.arange(1, len(values) + 1)
     factor: Tensor = vectors * (values - excess[highest >= excess][-1]).clamp(min=0).sqrt()
     return factor
+
+
+def _shrunk_vectors(away: Tensor, errors: Tensor, band: int) -> Tensor:
+    """Returns what to keep of differences (m, d), whose coordinates have noise of deviation errors (m,)."""
+    groups = _bands(away.shape[1], band)
+    expected = errors.square().unsqueeze(1) * groups.sum(0)
+    return away * (_kept(away.square() @ groups, expected) @ groups.T)
+
+
+def _shrunk_matrices(away: Tensor, errors: Tensor, band: int) -> Tensor:
+    """Returns what to keep of differences of symmetric matrices (m, d, d), block by block.
+
+    errors: the deviation of the noise on their diagonals, (m,); beside them it is smaller by sqrt(2).
+    """
+    groups = _bands(away.shape[1], band)
+    noise = groups.T @ (0.5 + 0.5 * torch.eye(away.shape[1], dtype=away.dtype)) @ groups
+    expected = errors.square().view(-1, 1, 1) * noise
+    return away * (groups @ _kept(groups.T @ away.square() @ groups, expected) @ groups.T)
+
+
+def _bands(size: int, band: int) -> Tensor:
+    """Returns which coordinate belongs to which band, (size, bands), as ones and zeros."""
+    number = torch.arange(size) // band
+    return torch.nn.functional.one_hot(number).double()
+
+
+def _kept(squares: Tensor, expected: Tensor) -> Tensor:
+    return (1 - expected / squares.clamp(min=1e-30)).clamp(0, 1)

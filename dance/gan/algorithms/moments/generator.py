@@ -1,4 +1,4 @@
-"""The generator that the hub makes: for each class a mixture of normal distributions over waves."""
+"""The private generator: for each class a Gaussian mixture over DCT coefficients."""
 
 from __future__ import annotations
 

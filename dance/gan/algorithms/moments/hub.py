@@ -1,4 +1,4 @@
-"""The hub's part: it hears the noisy sums of all nodes, stage by stage, and answers with what follows."""
+"""The hub of a private run: it receives the noisy sums of all nodes, stage by stage, and answers them."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from dance.gan.algorithms.moments import sums
 from dance.gan.algorithms.moments.fit import Fit, counted
 from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.masks import LARGEST
-from dance.gan.algorithms.moments.stages import Sizes, Terms
-from dance.gan.algorithms.moments.waves import waves, weights
+from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
+from dance.gan.algorithms.moments.sums import dct_basis, dct_weights
 
 
 class Hub:
@@ -24,8 +24,8 @@ class Hub:
     seed: of its own random choices. After the last stage `fitted` is the generator.
     """
 
-    def __init__(self, terms: Terms, class_names: Sequence[str] | None, seed: int) -> None:
-        self.terms = terms
+    def __init__(self, params: PrivacyParams, class_names: Sequence[str] | None, seed: int) -> None:
+        self.params = params
         self.fitted: Fitted | None = None
         self._names = class_names
         self._seed = seed
@@ -45,10 +45,10 @@ class Hub:
     def hear(self, sent: Sequence[Tensor]) -> None:
         """Takes the sums of all nodes in a stage, or their total alone, as whole numbers of steps."""
         fit = self._fit
-        stage, noise = self.terms.noises(1 if fit is None else fit.sizes.parts)[self._done]
+        stage, noise = self.params.noises(1 if fit is None else fit.sizes.parts)[self._done]
         self._done += 1
-        each = torch.stack([*sent]).double() * noise * self.terms.unit
-        noise *= self.terms.heard_noise
+        each = torch.stack([*sent]).double() * noise * self.params.unit
+        noise *= self.params.heard_noise
         if fit is None:
             self._fit = self._first(each, noise)
             return
@@ -67,28 +67,28 @@ class Hub:
         self.fitted = fit.finish(
             sums.read_spreads(total, radius, fit.sizes.directions),
             (noise / one, noise / vector * radius, noise / product * radius**2),
-            waves(self.terms.image_shape, self.terms.frequencies),
+            dct_basis(self.params.image_shape, self.params.frequencies),
         )
 
     def _first(self, each: Tensor, noise: float) -> Fit:
         one, _, vector = sums.FIRST
-        radius = self.terms.first_radius
+        radius = self.params.first_radius
         nodes = [sums.read_means(own, radius, sums.FIRST) for own in each]
-        whole = self.terms.whole_noise * self.terms.heard_noise
+        whole = self.params.whole_noise * self.params.heard_noise
         start = counted(nodes, noise / one, noise / vector * radius, whole)
         if start.unclear and (self._names or len(start.unclear) == len(start.counts)):
             names = ", ".join((self._names or [*map(str, start.unclear)])[number] for number in start.unclear)
             raise DanceError(
-                f"too few images of class {names} for epsilon {self.terms.epsilon:g}: their number drowns in "
-                "the noise; take a larger --epsilon or more images, or leave the class out"
+                f"too few images of class {names} for epsilon {self.params.epsilon:g}: their number drowns "
+                "in the noise; take a larger --epsilon or more images, or leave the class out"
             )
-        _, least = self.terms.noises(start.sizes.parts)[-1]
-        if self.terms.secure and start.counts.sum() / (least * self.terms.unit) > LARGEST:
+        _, least = self.params.noises(start.sizes.parts)[-1]
+        if self.params.secure and start.counts.sum() / (least * self.params.unit) > LARGEST:
             raise DanceError(
                 f"{start.counts.sum():,.0f} images are too many for secure sums with epsilon "
-                f"{self.terms.epsilon:g}; take a smaller one, or leave out --secure-sums"
+                f"{self.params.epsilon:g}; take a smaller one, or leave out --secure-sums"
             )
-        return Fit(start, weights(self.terms.image_shape, self.terms.frequencies), self._seed)
+        return Fit(start, dct_weights(self.params.image_shape, self.params.frequencies), self._seed)
 
     def answer(self) -> Tensor:
         """Returns what the nodes need for their next sum, float32."""

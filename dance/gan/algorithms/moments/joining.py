@@ -12,17 +12,19 @@ from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.hub import Hub
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system
-from dance.gan.algorithms.moments.stages import Terms
-from dance.gan.algorithms.moments.waves import waves
+from dance.gan.algorithms.moments.stages import PrivacyParams
+from dance.gan.algorithms.moments.sums import dct_basis
 from dance.gan.nodes.parts import NodeData
 
 
-def alone(data: NodeData, terms: Terms, seed: int, draw: Draw = from_system) -> tuple[Fitted, Tensor]:
+def alone(
+    data: NodeData, params: PrivacyParams, seed: int, draw: Draw = from_system
+) -> tuple[Fitted, Tensor]:
     """Returns a node's own generator, and its noisy number of images of each class: 0 of those it lacks.
 
     The node is its own hub, which hears its noisy sums alone. Both results are (epsilon, delta)-private.
     """
-    node, hub = Node(data, terms, draw), Hub(terms, None, seed)
+    node, hub = Node(data, params, draw), Hub(params, None, seed)
     while True:
         hub.hear([node.next_sum()])
         if hub.fitted is not None:
@@ -36,10 +38,10 @@ def joined(nodes: Sequence[Fitted], counts: Sequence[Tensor], image_shape: tuple
     counts: numbers of images by class, (c,), of each node, which say how often its parts are drawn.
     """
     size = max(node.centres.shape[2] for node in nodes)
-    basis = waves(image_shape, nodes[0].directions.shape[0])
+    basis = dct_basis(image_shape, nodes[0].directions.shape[0])
     shares, means, factors = [], [], []
     for node, count in zip(nodes, counts, strict=True):
-        turn = basis.T @ node.directions.double()  # from the node's directions to waves
+        turn = basis.T @ node.directions.double()  # from the node's directions to DCT coefficients
         shares.append(node.shares / node.shares.sum(1, keepdim=True) * count.unsqueeze(1))
         means.append(node.centres.double() @ turn.T + (node.rests.double() @ basis).unsqueeze(1))
         factors.append(turn @ node.factors.double())

@@ -1,4 +1,4 @@
-"""The run of noisy sums: the nodes and the hub take turns in the first round, and nothing is trained."""
+"""A private run over a network: nodes and hub take turns in the first round, and nothing is trained."""
 
 from __future__ import annotations
 
@@ -20,12 +20,11 @@ from dance.gan.algorithms.moments.masks import KEY_NBYTES, Masks, fingerprint, r
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system
 from dance.gan.algorithms.moments.packing import pack, unpack
-from dance.gan.algorithms.moments.terms import promise, terms_of
+from dance.gan.algorithms.moments.terms import params_of, promise
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import WHOLE
+from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import FP16
-from dance.gan.nodes.parts import NodeData
-from dance.gan.nodes.private_data import is_one_node, is_private
+from dance.gan.nodes.parts import NodeData, is_one_node, is_private
 from dance.gan.output.progress import say
 from dance.gan.runner.crew import HUB
 
@@ -40,7 +39,7 @@ class Moments(Algorithm):
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
         super().__init__(config, exchange, parts)
-        self.terms = terms_of(config, self.shape)
+        self.params = params_of(config, self.shape)
         self.parts = dict(zip(self.network.d_ids, parts, strict=True))
         self.draw: Draw = from_system
         self._generator = PrivateGenerator(config, self.shape)
@@ -49,16 +48,16 @@ class Moments(Algorithm):
     def round(self, round_index: int) -> None:
         if round_index or self._generator.fitted is not None:
             return  # each further one would spend epsilon again
-        network, terms = self.network, self.terms
+        network, params = self.network, self.params
         nodes = {}
         for node in network.d_ids:
             if node in network.local_nodes:
                 with network.computing(node, share=WHOLE):
-                    nodes[node] = Node(self.parts[node], terms, self.draw)
-        masks = self._masked([*nodes]) if terms.secure else {}
-        names = self.parts[network.d_ids[0]].class_names or [*map(str, range(terms.classes))]
+                    nodes[node] = Node(self.parts[node], params, self.draw)
+        masks = self._masked([*nodes]) if params.secure else {}
+        names = self.parts[network.d_ids[0]].class_names or [*map(str, range(params.classes))]
         seed = derive_seed(network.seed, 0, HUB, SUM, "fit")
-        hub = Hub(terms, names, seed) if HUB in network.local_nodes else None
+        hub = Hub(params, names, seed) if HUB in network.local_nodes else None
         self._spend([self.parts[node] for node in nodes])
         try:
             self._stages(hub, nodes, masks)
@@ -68,15 +67,15 @@ class Moments(Algorithm):
         self._generator.fitted = None if hub is None else hub.fitted
 
     def _stages(self, hub: Hub | None, nodes: Mapping[int, Node], masks: Mapping[int, Masks]) -> None:
-        """Lets sums and answers travel, for those of the hub and the nodes that live in this process."""
-        network, terms = self.network, self.terms
+        """Exchanges sums and answers, for the hub and the nodes in this process."""
+        network, params = self.network, self.params
         # Nodes without images only keep in step; the hub leaves their noise out.
         heard = 1 if is_one_node(self.config) else None
-        sizes, stages = None, [stage for stage, _ in terms.noises(1)]
+        sizes, stages = None, [stage for stage, _ in params.noises(1)]
         done = 0
         while done < len(stages):
             stage = stages[done]
-            sent = self._sent(nodes, terms.sums_shape(stage, sizes), masks, done)
+            sent = self._sent(nodes, params.sums_shape(stage, sizes), masks, done)
             answers = {}
             if hub is not None:
                 with network.computing(HUB):
@@ -86,22 +85,22 @@ class Moments(Algorithm):
             done += 1
             if done == len(stages):
                 break
-            shape = (terms.answer_numel(stage, sizes),)
+            shape = (params.answer_numel(stage, sizes),)
             for node, answer in network.from_hub(ANSWER, answers, shape, codec=FP16).items():
                 with network.computing(node):
                     nodes[node].hear(answer)
             if sizes is None:
                 sizes = hub.sizes if hub is not None else next(iter(nodes.values())).sizes
                 assert sizes is not None
-                stages = [stage for stage, _ in terms.noises(sizes.parts)]
+                stages = [stage for stage, _ in params.noises(sizes.parts)]
 
     def _spend(self, parts: Sequence[NodeData]) -> None:
         """Enters the run into the ledgers of this process's nodes, once all nodes are ready and allowed."""
         import_module("safetensors.torch")  # without it the result could not be saved
         places = [part.source for part in parts if len(part) and is_private(self.config)]
-        account.check(places, self.terms)
+        account.check(places, self.params)
         self.network.exchange.any(False)
-        account.spend(places, self.terms)
+        account.spend(places, self.params)
 
     def _masked(self, nodes: Sequence[int]) -> dict[int, Masks]:
         """Lets all nodes agree on masks; their public keys travel through the hub."""
@@ -127,7 +126,7 @@ class Moments(Algorithm):
         for node, own in nodes.items():
             with network.computing(node):
                 sums[node] = masks[node].hidden(own.next_sum(), stage) if masks else pack(own.next_sum())
-        if self.terms.secure:
+        if self.params.secure:
             hidden = network.to_hub(SUM, sums, shape)
             return [revealed([*hidden.values()])] if hidden else []
         lengths = network.to_hub(SIZE, {node: torch.tensor([float(len(sums[node]))]) for node in sums}, (1,))

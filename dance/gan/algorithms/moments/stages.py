@@ -20,7 +20,7 @@ from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 ONE_PART = {"first": (0.12,), "second": (0.16,), "last": (0.72,)}
 SEVERAL_PARTS = {"first": (0.12,), "second": (0.16,), "step": (0.07, 0.07), "last": (0.58,)}
 MOST_PARTS, MOST_FREQUENCIES = 10, 196
-# Of the longest image: few are longer in weighted waves.
+# Of the longest image: few are longer in weighted DCT coefficients.
 _USUAL = 0.5
 # Steps in a deviation of a node's noise, where totals of rounded numbers are heard.
 SECURE_STEPS = 2
@@ -36,7 +36,7 @@ class Sizes(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Terms:
+class PrivacyParams:
     """What all nodes of a run know before the first message."""
 
     image_shape: tuple[int, ...]
@@ -48,12 +48,12 @@ class Terms:
 
     @property
     def frequencies(self) -> int:
-        """Waves of which an image is made, before the hub has chosen fewer."""
+        """The number of DCT coefficients of an image, before the hub has chosen fewer."""
         return min(MOST_FREQUENCIES, math.prod(self.image_shape))
 
     @property
     def first_radius(self) -> float:
-        """The norm in weighted waves above which an image is shortened; its values are from -1/2 to 1/2."""
+        """The clipping norm of an image's weighted coefficients; its values are from -1/2 to 1/2."""
         return _USUAL * math.sqrt(math.prod(self.image_shape)) / 2
 
     @cached_property
@@ -113,3 +113,6 @@ class Terms:
             return len(Sizes._fields) + 1 + self.classes * self.frequencies
         directions = sizes.frequencies * sizes.directions if stage == "second" else 0
         return 1 + directions + self.classes * sizes.parts * sizes.directions
+
+
+Terms = PrivacyParams  # its name in 0.2

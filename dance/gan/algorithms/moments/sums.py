@@ -8,6 +8,7 @@ first rounded, row by row, to so few bits that float64 holds each partial sum (u
 from __future__ import annotations
 
 import math
+from collections.abc import Sequence
 from typing import NamedTuple
 
 import numpy as np
@@ -23,6 +24,9 @@ _GRID = 2.0**14
 FIRST = (0.5, 0.25, math.sqrt(1 - 0.5**2 - 0.25**2))
 STEP = (0.45, 0.27, math.sqrt(1 - 0.45**2 - 0.27**2))
 LAST = (0.3, 0.55, math.sqrt(1 - 0.3**2 - 0.55**2))
+# Brightness and two differences of colours, orthonormal. Eyes and pictures have less detail in the latter.
+_COLOURS = ((1, 1, 1), (1, 0, -1), (1, -2, 1))
+_COARSER = 3.0
 
 
 class Means(NamedTuple):
@@ -116,3 +120,40 @@ def read_spreads(flat: Tensor, radius: float, size: int) -> Spreads:
         flat[:, 1 : 1 + size] / vector * radius,
         unpacked(flat[:, 1 + size :], size) / product * radius**2,
     )
+
+
+def dct_basis(image_shape: Sequence[int], most: int) -> Tensor:
+    """Returns the lowest `most` DCT frequencies of images (c, h, w), as orthonormal columns."""
+    return _lowest(image_shape, most)[0]
+
+
+def dct_weights(image_shape: Sequence[int], most: int) -> Tensor:
+    """Returns a factor for each frequency, (most,), up to 1, with which a sum's noise does least harm.
+
+    In most images amplitudes fall as 1 / frequency. Noise is equal in all coordinates and grows with the norm
+    of an image, so the error is least where each is divided by the root of its deviation.
+    """
+    frequencies = _lowest(image_shape, most)[1].sqrt() + 1 / max(image_shape[1:])
+    return (frequencies / frequencies.max()).sqrt()
+
+
+def _lowest(image_shape: Sequence[int], most: int) -> tuple[Tensor, Tensor]:
+    """Returns the basis, and the squares of its frequencies."""
+    from scipy.fft import dct
+
+    channels, height, width = image_shape
+    colours = torch.eye(channels, dtype=torch.float64)
+    if channels == 3:
+        colours = torch.tensor(_COLOURS, dtype=torch.float64)
+        colours /= colours.norm(dim=1, keepdim=True)
+    rows, columns = (torch.from_numpy(dct(np.eye(size), axis=0, norm="ortho")) for size in (height, width))
+    order = sorted(
+        (((i / height) ** 2 + (j / width) ** 2) * (_COARSER**2 if colour else 1), colour, i, j)
+        for colour in range(channels)
+        for i in range(height)
+        for j in range(width)
+    )
+    chosen = torch.tensor([place[1:] for place in order[:most]]).T
+    found = torch.einsum("nc,nh,nw->chwn", colours[chosen[0]], rows[chosen[1]], columns[chosen[2]])
+    squares = torch.tensor([place[0] for place in order[:most]], dtype=torch.float64)
+    return found.reshape(channels * height * width, -1), squares

@@ -11,10 +11,10 @@ from typing import Any
 
 from dance.data.images import shape_text
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
-from dance.gan.algorithms.moments.stages import Terms
+from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
-from dance.gan.nodes.private_data import is_one_node, is_private
+from dance.gan.nodes.parts import is_one_node, is_private
 
 EPSILON = 1.0  # where none is given
 MOST_DELTA = 1e-3
@@ -64,11 +64,11 @@ def checked_delta(delta: object) -> float:
     return float(delta)
 
 
-def terms_of(config: RunConfig, image_shape: Sequence[int]) -> Terms:
+def params_of(config: RunConfig, image_shape: Sequence[int]) -> PrivacyParams:
     """Returns the terms of a settled config that has its number of classes."""
     assert config.epsilon is not None
     secure = config.d_nodes if config.secure_sums else 0
-    return Terms(tuple(image_shape), config.num_classes, config.epsilon, config.delta, secure)
+    return PrivacyParams(tuple(image_shape), config.num_classes, config.epsilon, config.delta, secure)
 
 
 def check_private(config: RunConfig) -> None:
@@ -83,7 +83,7 @@ def check_private(config: RunConfig) -> None:
 
 def promise(config: RunConfig) -> dict[str, Any]:
     """Returns what metrics.jsonl and summary.json say of a run's privacy."""
-    terms = terms_of(config, ())
+    terms = params_of(config, ())
     factor = math.exp(min(terms.epsilon, 700.0))
     assumed = [
         "no two nodes hold the same image",

@@ -1,9 +1,8 @@
 """The D-Nodes of a run: their local steps, and how they stay one discriminator (discriminators aggregation).
 
-"parameters": local steps, and every H rounds a compressed gossip of the weights. "gradient": before each step
-the gradients are averaged through the hub, compressed both ways with error feedback, so that all D-Nodes take
-the same step and hold equal bits. "low-rank": the same, with each matrix as two thin factors. One D-Node, and
-D-Nodes whose whole models are exchanged, only train.
+"parameters": local steps, and every H rounds a compressed gossip of the weights. "gradient": the gradients
+are averaged through the hub before each step, with error feedback both ways, so all D-Nodes hold equal bits.
+"low-rank": the same with PowerSGD factors. A single D-Node, and those that exchange whole models, only train.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.algorithms.acgan.gossip import Gossip
 from dance.gan.algorithms.acgan.low_rank import LowRankAverage
 from dance.gan.config import RunConfig
-from dance.gan.config.computing import UPDATE
+from dance.gan.config.simulation import UPDATE
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import DNode, prefixed, under
@@ -26,7 +25,7 @@ from dance.gan.nodes.optimizers import BlockAdam
 from dance.gan.nodes.stacked import DiscriminatorGroup
 
 
-class Team(DiscriminatorGroup):
+class SyncedDiscriminators(DiscriminatorGroup):
     """`nodes` are the D-Nodes of this process; `start` is the discriminator that all of the run now have."""
 
     def __init__(
@@ -56,15 +55,9 @@ class Team(DiscriminatorGroup):
         elif config.aggregation == "low-rank":
             self.average = LowRankAverage(network, start, config.acgan.rank)
         else:
-            self.gossip = Gossip(
-                config,
-                network,
-                {node: d.net.theta for node, d in nodes.items()},
-                start.theta,
-                period=config.acgan.period,
-                optimizers=self.optimizers,
-                num_moments=self.num_moments,
-            )
+            thetas = {node: d.net.theta for node, d in nodes.items()}
+            moments: dict[str, Any] = {"optimizers": self.optimizers, "num_moments": self.num_moments}
+            self.gossip = Gossip(config, network, thetas, start.theta, period=config.acgan.period, **moments)
 
     def update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
         """Takes the local steps of a round, each node's against its own fakes."""

@@ -1,7 +1,7 @@
-"""The gradients of mlp networks as matrix products, written where the optimizer reads them.
+"""The backward pass of mlp networks as matrix products, written where the optimizer reads them.
 
-They are what autograd finds, up to rounding, in half the time: batches are small, and autograd would mostly
-allocate, copy and add gradients as large as the parameters.
+It equals autograd's up to rounding, in half the time: with small batches autograd would mostly allocate, copy
+and add gradients as large as the parameters.
 """
 
 from __future__ import annotations
@@ -11,8 +11,7 @@ from torch import Tensor, nn
 
 from dance.gan.models import mlp
 from dance.gan.models.flat import FlatModule
-from dance.gan.models.layers import beside
-from dance.gan.models.shape import one_hot
+from dance.gan.models.layers import beside, one_hot
 
 _relu_backward = torch.ops.aten.threshold_backward
 _leaky_backward = torch.ops.aten.leaky_relu_backward
@@ -144,13 +143,13 @@ class Discriminator:
             self.to_embedding.addmm_(self._places[:count].t(), up)
 
 
-def written_generator(net: FlatModule) -> Generator | None:
+def manual_generator(net: FlatModule) -> Generator | None:
     """Returns the same network without autograd; None where there is no such form of it."""
     module = net.module
     return Generator(net, module) if type(module) is mlp.Generator else None
 
 
-def written_discriminator(net: FlatModule) -> Discriminator | None:
+def manual_discriminator(net: FlatModule) -> Discriminator | None:
     """Returns the same network without autograd; None where there is no such form of it."""
     module = net.module
     if type(module) is not mlp.Discriminator:
