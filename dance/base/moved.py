@@ -1,6 +1,6 @@
 """Import paths of earlier versions: `import dance.exchange` gives the module `dance.distributed.exchange`.
 
-Type checkers find the public ones in `dance-stubs/`, which has a file for each.
+Pickled generators name some private ones. Type checkers find the public ones in `dance-stubs/`.
 """
 
 from __future__ import annotations
@@ -31,6 +31,7 @@ MOVED = {
     "dance.files": "dance.base.files",
     "dance.gan.acgan": "dance.gan.algorithms.acgan",
     "dance.gan.algorithms.auto": "dance.gan.algorithms.acgan",
+    "dance.gan.algorithms.experts.mixture": "dance.gan.algorithms.experts.hub",
     "dance.gan.augment": "dance.gan.nodes.augment",
     "dance.gan.auto.forecast": "dance.gan.algorithms.acgan.controller",
     "dance.gan.auto": "dance.gan.algorithms.acgan",

@@ -17,7 +17,7 @@ from dance.gan.config.settings import BY_HAND
 @dataclass(frozen=True, kw_only=True)
 class SummaryConfig:
     data: str = ""
-    """Folder of images, a file of arrays, or the name of a data set."""
+    """Folder of images, a file of arrays, or the name of a dataset."""
     name: str = ""
     """Name of this node, as the other sites will see it."""
     out: str | None = None
@@ -139,7 +139,7 @@ class JoinConfig:
     """Folder of the run that is made of them."""
     data: str | None = None
     """Real images at the hub, to compare generated ones with: a folder, a file of arrays or the name of a
-    data set. Beside private generators they count as public."""
+    dataset. Beside private generators they count as public."""
 
 
 def _join(arguments: list[str]) -> int:

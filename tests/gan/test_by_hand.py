@@ -85,6 +85,15 @@ def test_a_run_by_files_has_the_bits_of_one_over_a_network(house: Path, tmp_path
     assert len({bytes(tensor.numpy().tobytes()) for name, tensor in ours.items() if "0.weight" in name}) > 1
 
 
+def test_a_merge_ends_like_a_run_over_a_network(house: Path, tmp_path: Path) -> None:
+    by_hand.join(files(house, *NAMES), tmp_path)
+    ours, theirs = (json.loads((run / "summary.json").read_text()) for run in (tmp_path, house / "net"))
+    assert theirs.keys() - ours.keys() == {"virtual_s", "generators_bytes", "lost_nodes"}
+    assert ours["bytes_sent"] == sum(path.stat().st_size for path in files(house, *NAMES))
+    for name in ("samples.png", "latest.png", "interpolation.png"):
+        assert (tmp_path / name).read_bytes() == (house / "net" / name).read_bytes()
+
+
 def test_a_late_generator_is_joined_afterwards(house: Path, tmp_path: Path) -> None:
     out = tmp_path / "run"
     found = by_hand.join(files(house, "Coburg", "Aachen", "Aachen"), out)

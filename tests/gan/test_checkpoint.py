@@ -15,8 +15,10 @@ import pytest
 import torch
 
 from dance.base import files
+from dance.base.store import CheckpointStore
 from dance.errors import DanceError
 from dance.gan.output import checkpoint
+from dance.gan.runner.resuming import last_common
 
 
 def state(seed: int = 0) -> dict[str, torch.Tensor]:
@@ -214,3 +216,34 @@ def test_json_is_readable_by_people(tmp_path: Path) -> None:
     head = json.loads((path / "node-000.json").read_text())
     assert head["round"] == 5
     assert head["meta"]["seed"] == 2**63
+
+
+@pytest.mark.parametrize(
+    "store", [checkpoint.STORE, CheckpointStore("step", "rank", 4)], ids=["run", "ranks"]
+)
+def test_the_store_removes_only_what_it_writes(store: CheckpointStore, tmp_path: Path) -> None:
+    folder = store.folder(tmp_path, 7)
+    for rank in range(2):
+        store.write(folder, rank, {f"{store.manifest(folder, rank).stem}.safetensors": b"x"}, "{}")
+    store.write(folder, 1, {"model-0123456789abcdef.safetensors": b"x"}, "{}")
+    (folder / "generator.safetensors").write_text("a user's export")
+    assert (store.folders(tmp_path), store.ranks(folder)) == ({7: folder}, {0, 1})
+    store.remove(folder, 0)
+    assert store.ranks(folder) == {1}
+    store.remove(folder)
+    assert os.listdir(folder) == ["generator.safetensors"]
+
+
+def test_a_damaged_earlier_round_is_no_common_one(tmp_path: Path) -> None:
+    """Node 1 has rounds 10 and 20, the only ones that node 0 could share, and 20 is damaged."""
+    for round_ in (10, 20, 30):
+        save(tmp_path, round_)
+    (tmp_path / "round-00000020/node-000.safetensors").write_bytes(b"")
+    text = json.dumps({"parts": [{"rank": 1, "run": "", "step": step} for step in (10, 20)]}).encode()
+
+    def gather(own: torch.Tensor) -> torch.Tensor:
+        if len(own) <= 2:  # the node's number, or digest and length of its text
+            return torch.stack([own, torch.tensor([1, len(text)])[: len(own)]])
+        return torch.stack([own, torch.frombuffer(bytearray(text.ljust(8 * len(own))), dtype=torch.int64)])
+
+    assert last_common(tmp_path, 0, gather).folder.name == "round-00000010"

@@ -19,8 +19,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.algorithms.experts import Experts, hub
 from dance.gan.algorithms.experts.experts import TOGETHER
-from dance.gan.algorithms.experts.hub import distill
-from dance.gan.algorithms.experts.mixture import Mixture, even_column
+from dance.gan.algorithms.experts.hub import Mixture, distill, even_column
 from dance.gan.algorithms.experts.node import spread_out, variance
 from dance.gan.algorithms.experts.plan import Plan, planned
 from dance.gan.algorithms.experts.rounding import rounded

@@ -8,11 +8,13 @@ from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import torch
 
 from dance import cli
 from dance.gan import ExpertsConfig, RunConfig, load_generator
+from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
@@ -72,3 +74,17 @@ def test_the_last_generator_of_a_lost_node_stays(tmp_path: Path, capsys: pytest.
     assert cli.main(["train", "--config", str(tmp_path / "run.json"), "--out", str(tmp_path / "run")]) == 0
     assert "node 2: its generator is that of round 10" in capsys.readouterr().out
     assert len(load_generator(tmp_path / "run").module.experts) == 3
+
+
+@pytest.mark.parametrize("d_nodes", [2, 4])
+def test_experts_with_their_own_folders_resume_with_other_nodes(d_nodes: int, tmp_path: Path) -> None:
+    for number in range(1, 5):
+        (folder := tmp_path / "data" / f"node-{number}").mkdir(parents=True)
+        images = np.random.default_rng(number).integers(0, 255, (120, 4, 4), dtype=np.uint8)
+        np.save(folder / "images.npy", images)
+    out = str(tmp_path / "run")
+    train(replace(BASE, data=str(tmp_path / "data"), partition="folders", rounds=4, out=out))
+    result = train(RunConfig(resume=out, rounds=6, d_nodes=d_nodes), named={"d_nodes"})
+    assert not {"missing_experts", "outdated_experts"} & result.summary.keys()
+    assert len(load_generator(out).module.experts) == d_nodes
+    assert float(checkpoint.load(checkpoint.find(Path(out)), 0).tensors["shares"].sum()) == pytest.approx(1)

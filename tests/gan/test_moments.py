@@ -19,7 +19,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.fit import counted
-from dance.gan.algorithms.moments.packing import pack, unpack
+from dance.gan.algorithms.moments.noise import pack, unpack
 from dance.gan.algorithms.moments.sums import Means, dct_basis
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.parts import NodeData, parts_of

@@ -19,11 +19,11 @@ from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.algorithms.moments.budget import delta_of, epsilon_of, noise_for, together
 from dance.gan.algorithms.moments.generator import Fitted
-from dance.gan.algorithms.moments.joining import alone
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system, released
 from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
 from dance.gan.algorithms.moments.sums import dct_basis, unpacked, within
+from dance.gan.by_hand.private import alone
 from dance.gan.nodes.parts import NodeData, run_data
 from dance.gan.runner.agreement import check_data
 

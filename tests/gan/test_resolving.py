@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 from dataclasses import replace
 from pathlib import Path
@@ -9,6 +10,7 @@ from typing import Any
 
 import pytest
 
+import dance.gan
 from dance import cli
 from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.config import ALGORITHMS
@@ -111,3 +113,16 @@ def test_flags_merge_into_a_file_whose_paths_may_begin_at_home(
     assert cli.main(["sample", "~/first", "-n", "1", "--out", "~/one.png"]) == 0
     assert {path.name for path in tmp_path.iterdir()} >= {"first", "one.png"}
     assert not (tmp_path / "~").exists()
+
+
+def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() -> None:
+    root, names = Path(dance.gan.__file__).parent, {*SPECS, *(spec.group for spec in SPECS.values())} - {None}
+    found = [
+        f"{path.relative_to(root)}:{node.lineno}"
+        for path in root.rglob("*.py")
+        if path.relative_to(root).parts[0] not in ("algorithms", "by_hand")  # the latter: experts and moments
+        for node in ast.walk(ast.parse(path.read_text(encoding="utf-8")))
+        if isinstance(node, ast.Compare)
+        and any(isinstance(each, ast.Constant) and each.value in names for each in ast.walk(node))
+    ]
+    assert found == []

@@ -138,7 +138,6 @@ class Algorithm(ABC):
         return tensors, meta
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
-        """Restores a node from its checkpoint."""
         if "choice" in meta:  # standalone runs of 0.1 have none
             self.network.load_state_dict(node, meta["choice"])
         for owner in self._owners(node):
@@ -166,7 +165,7 @@ class Algorithm(ABC):
             )
 
     def _serve(self, w: Tensor, rounds: int) -> None:
-        """Sets the servers' generators to an average; their running averages count it as `rounds` rounds."""
+        """Sets the servers' generators to an average; their moving averages count it as `rounds` rounds."""
         for node in self.network.g_ids:
             if node in self.generators:
                 self.generators[node].net.theta.copy_(w)

@@ -57,7 +57,7 @@ class Gossipgan(Algorithm):
         return (round_index + 1) % self.period == 0
 
     def _gossip(self, round_index: int) -> None:
-        """Sends each worker's model to the peer that it drew, which averages both."""
+        """Sends each worker's model to a random peer, which averages both."""
         outbox, expected = [], []
         ids = self.network.d_ids
         for kind in self.kinds:

@@ -60,6 +60,10 @@ def plan(
     Raises:
         ValueError: A setting is invalid, or cannot travel in a plan.
         DanceError: A summary is damaged, or does not fit the others.
+
+    Example::
+
+        plan(["clinic-a.summary", "clinic-b.summary"], "plans", RunConfig(rounds=5000))
     """
     given = by_name([read(path, "summary") for path in summaries])
     files = [given[name] for name in sorted(given)]
@@ -200,13 +204,17 @@ def join(
     Raises:
         ValueError: The images of `data` have another shape.
         DanceError: A file is damaged or does not fit the others, or `out` cannot be written.
+
+    Example::
+
+        missing = join(["clinic-a.generator", "clinic-b.generator"], "runs/joined").missing
     """
     paths = [*generators]
     return _join(paths, PRIVATE if paths and read(paths[0]).kind == PRIVATE else "generator", out, data)
 
 
 def join_private(files: Sequence[str | Path], out: str | Path) -> tuple[str, ...]:
-    """Does what `join` does, for files of `private` only.
+    """Calls `join` for files of `private` only, as in ``join_private(["a.private"], "runs/joined")``.
 
     Args:
         files: The files that the nodes have sent.

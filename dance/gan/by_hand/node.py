@@ -61,7 +61,7 @@ def summary(
     """Writes the summary of a node's images: the means of clusters of at least 100 images each.
 
     Args:
-        data: The images: a path, the name of a data set, or loaded ones.
+        data: The images: a path, the name of a dataset, or loaded ones.
         name: The name of the node.
         out: The file to write.
         config: How images are converted (`image_size` and the like); other settings are ignored.
@@ -72,6 +72,10 @@ def summary(
     Raises:
         ValueError: The name or a setting is invalid.
         DanceError: The images cannot be read or have a privacy limit, or `out` cannot be written.
+
+    Example::
+
+        summary("photos", "clinic-a", "clinic-a.summary", RunConfig(image_size=32))
     """
     check_name(name)
     out = writable(out)
@@ -131,6 +135,10 @@ def train(
     Raises:
         ValueError: An argument is invalid.
         DanceError: The plan is damaged or for other images, these have a privacy limit, or writing fails.
+
+    Example::
+
+        train("plans/clinic-a.plan", "photos", "clinic-a.generator")
     """
     if threads < 1:
         raise ValueError(f"--threads: expected at least 1, got {threads}")

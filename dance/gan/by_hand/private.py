@@ -17,9 +17,13 @@ from dance.data.images import shape_text
 from dance.errors import DanceError
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON
+from dance.gan.algorithms.moments.fit import root
 from dance.gan.algorithms.moments.generator import Fitted, PrivateGenerator
-from dance.gan.algorithms.moments.joining import alone, joined
-from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS
+from dance.gan.algorithms.moments.hub import Hub
+from dance.gan.algorithms.moments.node import Node
+from dance.gan.algorithms.moments.noise import Draw, from_system
+from dance.gan.algorithms.moments.stages import MOST_FREQUENCIES, MOST_PARTS, PrivacyParams
+from dance.gan.algorithms.moments.sums import dct_basis
 from dance.gan.algorithms.moments.terms import MOST_DELTA, params_of, settled, unprotected
 from dance.gan.by_hand.container import File, writable, write
 from dance.gan.by_hand.terms import LARGEST_SIDE, check_name, described, name_of, shape_of
@@ -40,7 +44,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
     """Writes a differentially private generator of a node's images, and enters it into their ledger.
 
     Args:
-        data: Labelled images: a path, the name of a data set, or loaded ones.
+        data: Labelled images: a path, the name of a dataset, or loaded ones.
         name: The name of the node.
         out: The file to write.
         config: `epsilon`, `delta`, `num_classes`, and how images are converted (`image_size` and the like).
@@ -52,6 +56,10 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
         ValueError: The name or a setting is invalid.
         DanceError: The images are unfit, their limit would be passed, or `out` cannot be written. Budget is
             spent only if the error is that no class has enough images.
+
+    Example::
+
+        private("photos", "clinic-a", "clinic-a.private", RunConfig(epsilon=5))
     """
     check_name(name)
     config = settled(replace(config, algorithm="moments", partition=FOLDERS, d_nodes=1))
@@ -175,3 +183,52 @@ def _fitted(file: File, shape: tuple[int, int, int], classes: int) -> tuple[Fitt
         tensors[name] = torch.full(full, 1.0 if name == "shares" else 0.0, dtype=torch.float64)
         tensors[name][held] = content(file.packet(place, FP16, (len(held), *full[1:]))).double()
     return Fitted(**tensors), counts
+
+
+def alone(
+    data: NodeData, params: PrivacyParams, seed: int, draw: Draw = from_system
+) -> tuple[Fitted, Tensor]:
+    """Returns a node's own generator, and its noisy number of images of each class: 0 of those it lacks.
+
+    The node is its own hub, which receives its noisy sums alone. Both results are (epsilon, delta)-private.
+    """
+    node, hub = Node(data, params, draw), Hub(params, None, seed)
+    while True:
+        hub.hear([node.next_sum()])
+        if hub.fitted is not None:
+            return hub.fitted, hub.counts
+        node.hear(hub.answer())
+
+
+def joined(nodes: Sequence[Fitted], counts: Sequence[Tensor], image_shape: tuple[int, ...]) -> Fitted:
+    """Returns a generator with the parts of all, in the directions in which all their images differ most.
+
+    counts: numbers of images by class, (c,), of each node, which say how often its parts are drawn.
+    """
+    size = max(node.centres.shape[2] for node in nodes)
+    basis = dct_basis(image_shape, nodes[0].directions.shape[0])
+    shares, means, factors = [], [], []
+    for node, count in zip(nodes, counts, strict=True):
+        turn = basis.T @ node.directions.double()  # from the node's directions to DCT coefficients
+        shares.append(node.shares / node.shares.sum(1, keepdim=True) * count.unsqueeze(1))
+        means.append(node.centres.double() @ turn.T + (node.rests.double() @ basis).unsqueeze(1))
+        factors.append(turn @ node.factors.double())
+    share, mean = torch.cat(shares, 1).double(), torch.cat(means, 1)
+    weight = share / share.sum()
+    away = mean - (mean * weight.unsqueeze(2)).sum((0, 1))
+    spread = torch.einsum("ck,cki,ckj->ij", weight, away, away)
+    parts = [node.centres.shape[1] for node in nodes]
+    for own, factor in zip(torch.split(weight, parts, 1), factors, strict=True):
+        spread += torch.einsum("ck,ckin,ckjn->ij", own, factor, factor)
+    directions = torch.linalg.eigh(spread)[1][:, -size:]
+    turned = [directions.T @ factor for factor in factors]
+    class_mean = (mean * share.unsqueeze(2)).sum(1) / share.sum(1).clamp(min=1e-9).view(-1, 1)
+    rests = class_mean - class_mean @ directions @ directions.T
+    covariances = torch.cat([factor @ factor.mT for factor in turned], 1)
+    return Fitted(
+        shares=share,
+        centres=mean @ directions,
+        factors=torch.stack([torch.stack([root(each) for each in own]) for own in covariances]),
+        directions=basis @ directions,
+        rests=rests @ basis.T,
+    )

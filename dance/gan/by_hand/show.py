@@ -39,6 +39,10 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
 
     Raises:
         DanceError: The file is damaged, or the picture cannot be written.
+
+    Example::
+
+        print(show("clinic-a.summary"))
     """
     file = read(path)
     picture = writable(picture or f"{path}.png")

@@ -160,7 +160,6 @@ def described(images: ImageData, config: RunConfig) -> dict[str, Any]:
 
 
 def check_name(name: str) -> None:
-    """Raises ValueError for a name that a node cannot have."""
     if not is_name(name):
         raise ValueError(f"--name: {name!r} must be 1 to {LONGEST_NAME} visible characters")
 

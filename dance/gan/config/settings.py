@@ -215,7 +215,6 @@ def refusal(name: str, text: str) -> ValueError:
 
 
 def one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
-    """Raises ValueError unless `value` is one of `choices`."""
     if value not in choices:
         raise refusal(name, f"unknown {value!r}; choose from {', '.join(choices)}")
 

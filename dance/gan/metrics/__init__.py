@@ -1,4 +1,4 @@
-"""Scores of generated images, by one small seeded network for each data set."""
+"""Scores of generated images, by one small seeded network for each dataset."""
 
 from dance.errors import needed_by
 

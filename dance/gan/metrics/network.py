@@ -1,4 +1,4 @@
-"""The networks whose features and classes evaluate images: one per data set, trained from a seed.
+"""The networks whose features and classes evaluate images: one per dataset, trained from a seed.
 
 Those of digits, MNIST, Fashion-MNIST and CIFAR-10 come with the package, in networks/, because training on
 another CPU rounds differently and moves every FID by up to a tenth. `python -m benchmarks.networks` trains
@@ -115,7 +115,7 @@ def reproducible(seed: int) -> Iterator[None]:
 def cached_network(
     data: ImageData, seed: int, folder: Path | None, on_training: Callable[[str], None] | None
 ) -> tuple[FeatureNetwork, float | None]:
-    """Returns the network of a data set, for evaluation, and its accuracy, None without labels."""
+    """Returns the network of a dataset, for evaluation, and its accuracy, None without labels."""
     kind = ColourNetwork if is_colour(data) else FeatureNetwork
     network = kind(data.shape, 1 if data.labels is None else data.num_classes)
     accuracy = _load_or_train(network, data, seed, folder or cache_dir() / "classifiers", on_training)

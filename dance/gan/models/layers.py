@@ -86,7 +86,6 @@ class SpectralConv2d(nn.Conv2d):
 
 
 def linear(norm: str, in_features: int, out_features: int, *, bias: bool = True) -> nn.Linear:
-    """Returns a linear layer, normalised if `norm` is "spectral"."""
     kind = SpectralLinear if norm == "spectral" else nn.Linear
     return kind(in_features, out_features, bias)
 

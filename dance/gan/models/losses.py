@@ -108,7 +108,7 @@ LOSSES: dict[str, Loss] = {
 
 
 def told_apart(loss: Loss, weight: float) -> Loss:
-    """Returns the game of several generators, with a classifier of which one drew (Hoang et al. 2018, eq. 2).
+    """Returns the game of several generators, with a classifier of them (Hoang et al. 2018, eq. 2).
 
     The last column that its functions are given has the log-probability of the right one. D maximises its
     mean; generators do so too, with this weight, and so learn to draw different images.

@@ -42,5 +42,4 @@ def torch_threads(number: int) -> Iterator[None]:
 
 
 def rng(seed: int, step: int, node: int, key: str, phase: str) -> torch.Generator:
-    """Returns a CPU generator, seeded by `derive_seed` of these values."""
     return torch.Generator().manual_seed(derive_seed(seed, step, node, key, phase))

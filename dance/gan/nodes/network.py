@@ -286,7 +286,6 @@ class Network:
         }
 
     def load_state_dict(self, node: int, state: Mapping[str, Any]) -> None:
-        """Restores a node's part from `state_dict`."""
         self.policies[node].load_state_dict(state["policy"])
         self.used[node] = dict(state["used"])
         lost = self.exchange.lost

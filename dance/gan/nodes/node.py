@@ -57,7 +57,6 @@ class Batches:
         return self._there("images")[self._chosen(step)]
 
     def labels(self, step: int) -> Tensor:
-        """Returns the labels of batch number `step`, int64."""
         return self._there("labels")[self._chosen(step)]
 
     def _there(self, name: str) -> Tensor:
@@ -115,7 +114,7 @@ class _Node:
 
 
 class GNode(_Node):
-    """One generator, its optimizer and its running average."""
+    """One generator, its optimizer and its moving average."""
 
     def __init__(self, node: int, net: FlatModule, optimizer: Optimizer, config: RunConfig) -> None:
         super().__init__(node, net, optimizer, config)
@@ -266,7 +265,6 @@ class DNode(_Node):
         self.net.backward(loss)
 
     def step(self, round_index: int) -> None:
-        """Takes one step along `net.gradient`."""
         scale = decayed(round_index, self.config.d_decay_rounds)
         self.optimizer.step(self.net.theta, self.net.gradient, scale)
 
@@ -335,14 +333,12 @@ def discriminator_net(
 
 
 def build_discriminator(config: RunConfig, optimizer: str, batches: Batches) -> DNode:
-    """Returns a D-Node with the optimizer named `optimizer`."""
     batches = replace(batches, device=node_device(config))
     net = discriminator_net(config, tuple(batches.images.shape[1:]), batches.device)
     return DNode(batches.node, net, discriminator_optimizer(config, optimizer, net), batches, config)
 
 
 def discriminator_optimizer(config: RunConfig, optimizer: str, net: FlatModule) -> Optimizer:
-    """Returns a fresh optimizer named `optimizer` for a discriminator."""
     rates = Rates(learning_rate=d_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
     return make_optimizer(optimizer, net.sizes, rates, net.theta.device)
 
@@ -353,7 +349,6 @@ def prefixed(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def under(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
-    """Returns the entries whose names begin with `prefix`, without it."""
     return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
 
 

@@ -1,4 +1,4 @@
-"""The images of each D-Node: its part of a data set, or the one folder that it alone can read."""
+"""The images of each D-Node: its part of a dataset, or the one folder that it alone can read."""
 
 from __future__ import annotations
 
@@ -300,7 +300,6 @@ def _lines(
 
 
 def _pooled(data: RunData) -> RunData:
-    """Returns the data with all parts joined."""
     labels = [part.labels for part in data.parts if part.labels is not None]
     images = torch.cat([part.images for part in data.parts])
     whole = NodeData(images=images, labels=torch.cat(labels) if len(labels) == len(data.parts) else None)
@@ -334,7 +333,7 @@ def _alone_on_machine(config: RunConfig) -> bool:
 
 
 def is_private(config: RunConfig) -> bool:
-    """Returns whether a run protects its images; on a public data set it only simulates that."""
+    """Returns whether a run protects its images; on a public dataset it only simulates that."""
     return config.spec.private and (config.data not in names() or config.partition == FOLDERS)
 
 

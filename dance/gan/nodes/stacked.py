@@ -86,7 +86,7 @@ class _WeightsFirst(TorchFunctionMode):
 
 
 class StackedNodes:
-    """D-Nodes of one process, whose networks are alike, as one network: all compute together.
+    """D-Nodes of one process, whose networks have one architecture, as one network: all compute together.
 
     Each keeps its place and its state; its parameters become a row of `theta` (N, P). Raises ValueError for a
     network that torch cannot compute so.

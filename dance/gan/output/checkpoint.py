@@ -115,7 +115,6 @@ def rounds(path: Path, node_id: int | None = None) -> list[Path]:
 
 
 def latest(path: Path, node_id: int | None = None) -> Path | None:
-    """Returns the newest of `rounds`, or None."""
     return next(reversed(rounds(path, node_id)), None)
 
 
@@ -166,7 +165,6 @@ def newest_readable(
 
 
 def round_of(path: Path) -> int:
-    """Returns the number of a round from its folder."""
     if (number := STORE.step_of(path)) is None:
         raise ValueError(f"{path} is not the folder of a checkpoint; expected a name like round-00000040")
     return number

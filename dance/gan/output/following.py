@@ -18,7 +18,7 @@ OnEvaluation = Callable[[Mapping[str, Any]], None]
 class Follower:
     """Calls a function with each new line of a metrics.jsonl that another process writes.
 
-    Make it before that process begins: the file that is there then, of an earlier run or to be written anew,
+    Make it before that process begins: the file that is there then, of an earlier run or to be rewritten,
     is not read. done: the rounds of a resumed run, whose lines are kept.
     """
 
@@ -73,6 +73,5 @@ class Board:
 
 
 def check_tensorboard() -> None:
-    """Raises UnavailableError where the package is missing."""
     if find_spec("tensorboard") is None:
         raise UnavailableError("--tensorboard needs the package tensorboard: pip install tensorboard")

@@ -36,7 +36,6 @@ def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[s
 
 
 def samples_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
-    """Returns `scatter_png` of points in the plane, and `grid_png` of other images."""
     return scatter_png(images) if are_points(images.shape[1:]) else grid_png(images, columns, names)
 
 

@@ -42,7 +42,7 @@ class RunWriter:
 
     resume_round: None for a new run, whose folder is cleared of an earlier run's results: they are moved to
     previous-1, previous-2 and so on inside it. A round: what was written after it is dropped, and the run
-    goes on. Every method raises DanceError with path and remedy where the disk is full or not writable.
+    resumes. Every method raises DanceError with path and remedy where the disk is full or not writable.
     """
 
     def __init__(self, out: Path, config: Mapping[str, Any], resume_round: int | None = None) -> None:

@@ -133,7 +133,7 @@ class TrainedGenerator(nn.Module):
 
 
 def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
-    """Returns what a checkpoint says of the images of its run, which its generator makes alike."""
+    """Returns what a checkpoint says of the images of its run: shape, classes and range."""
     named = [data.real] if data.real is not None else []
     named += [] if data.folders is None else list(data.folders.nodes.values())
     names: Sequence[str] = ()

@@ -47,7 +47,6 @@ class Budget:
         return total / _MB / max(1, len(own))
 
     def is_spent(self) -> bool:
-        """Returns whether the nodes of this process have spent their budget."""
         elapsed_s = max(map(self._exchange.elapsed_s, self._exchange.nodes))
         if self._most_s is not None and elapsed_s >= self._most_s:
             return True

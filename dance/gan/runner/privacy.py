@@ -19,7 +19,7 @@ from dance.gan.runner.agreement import RUN
 
 
 def own_name(config: RunConfig, data: ImageData) -> ImageData:
-    """Returns a caller's images, in a private run under a name that no public data set has."""
+    """Returns a caller's images, in a private run under a name that no public dataset has."""
     if not config.spec.private:
         return data
     if RUN in os.environ:  # the launching process has read them, and its config says whether they are public

@@ -109,7 +109,7 @@ def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> 
     names = [name for name in sorted({*named, *changed}) if name.partition(".")[0] in foreign]
     found = [_flag(name) for name in (*names, *(name for name in changed if name in unsuited))]
     found += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
-    # A plan needs several nodes and clusters of images; who names a setting of its own gets it all the same.
+    # A plan needs several nodes and clusters of images; a setting of its own still selects it.
     if spec.own_models and not any(name.startswith(f"{spec.group}.") for name in (*named, *changed)):
         found += ["--d-nodes 1"] * (config.d_nodes == 1) + ["--data gaussians"] * (config.data == "gaussians")
     return found

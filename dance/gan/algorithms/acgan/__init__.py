@@ -24,5 +24,4 @@ LAYOUTS: dict[str, type[Algorithm]] = {
 
 
 def acgan(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
-    """Returns the nodes of this process, in the layout that the config names."""
     return LAYOUTS[config.layout](config, exchange, parts)

@@ -92,7 +92,7 @@ class SyncedDiscriminators(DiscriminatorGroup):
         return [], []
 
     def end(self, inbox: Sequence[Message], round_index: int) -> None:
-        """Takes in what arrived of the messages of `begin`."""
+        """Applies the messages of `begin`."""
         if self.gossip is not None and self.gossip.due(round_index):
             self.gossip.end(inbox, round_index)
 

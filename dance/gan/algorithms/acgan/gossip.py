@@ -125,7 +125,6 @@ class Gossip:
             self._agree()
 
     def aggregate(self, round_index: int) -> None:
-        """Calls `begin`, delivers and calls `end`."""
         outbox, expected = self.begin(round_index)
         self.end(self.network.deliver(outbox, expected, round_index, self.edges()), round_index)
 

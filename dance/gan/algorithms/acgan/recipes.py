@@ -117,7 +117,6 @@ class RecipeTable:
         return short_digest(self.to_json())
 
     def to_json(self) -> str:
-        """Returns the text of the file."""
         values = {"format": FORMAT, "version": VERSION, "about": dict(self.about), "mbps": list(self.mbps)}
         values |= {"deviations": list(self.deviations), "recipes": [asdict(each) for each in self.recipes]}
         return json.dumps({**values, "seconds": self.seconds.tolist()}, indent=1)

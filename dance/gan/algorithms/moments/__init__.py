@@ -1,6 +1,6 @@
 """Differentially private moments: every node sends noisy sums, and the hub makes a generator of them.
 
-    node:  images -> a sum for each stage (sums.py), with noise (noise.py) and few bytes (packing.py)  -> hub
+    node:  images -> a sum for each stage (sums.py), with noise, packed (noise.py)                     -> hub
     hub:   all sums -> means, directions, centres (fit.py)                                            -> nodes
     hub:   after the last stage a Gaussian mixture for each class (generator.py)
 

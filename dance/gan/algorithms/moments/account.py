@@ -127,7 +127,6 @@ class Account:
 
 
 def _upwards(path: str) -> Iterator[str]:
-    """Yields an absolute path and the folders above it."""
     yield path
     while path != (path := os.path.dirname(path)):
         yield path
@@ -250,7 +249,6 @@ class Ledger:
 
 
 def path_of(place: str) -> str:
-    """Returns where the ledger of a folder or file lies."""
     return os.path.join(place, LEDGER) if os.path.isdir(place) else f"{place}.{LEDGER}"
 
 

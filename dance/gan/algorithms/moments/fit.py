@@ -30,7 +30,7 @@ _WIDE = 1.2
 # Noise grows with the radius: where a class has fewer images than this, in units of their noise, less is lost
 # by clipping more of them.
 _FEW, _NARROW = 200.0, 0.8
-# Each direction is scaled by this power of its variance. Noise is alike in all, and grows with the square of
+# Each direction is scaled by this power of its variance. Noise is equal in all, and grows with the square of
 # the radius, so this one makes the sum of squared errors in a covariance least.
 _SCALE = -0.25
 # Neighbouring coordinates that shrink together: frequencies, directions of a mean, and of a covariance.

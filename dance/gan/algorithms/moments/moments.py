@@ -18,8 +18,7 @@ from dance.gan.algorithms.moments.generator import PrivateGenerator
 from dance.gan.algorithms.moments.hub import Hub
 from dance.gan.algorithms.moments.masks import KEY_NBYTES, Masks, fingerprint, revealed
 from dance.gan.algorithms.moments.node import Node
-from dance.gan.algorithms.moments.noise import Draw, from_system
-from dance.gan.algorithms.moments.packing import pack, unpack
+from dance.gan.algorithms.moments.noise import Draw, from_system, pack, unpack
 from dance.gan.algorithms.moments.terms import params_of, promise
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE

@@ -1,4 +1,4 @@
-"""A node's part: a sum for each stage, with its share of the budget, and what it hears from the hub."""
+"""A node's part: a sum for each stage, with its share of the budget, and what it receives from the hub."""
 
 from __future__ import annotations
 

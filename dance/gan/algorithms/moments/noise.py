@@ -1,16 +1,26 @@
-"""Noise that nobody can compute again, and the rounding of sums before they leave a node."""
+"""What happens to a sum before it leaves a node: unseeded noise, rounding, and packing into few bytes.
+
+Most rounded numbers are near 0, and take two to three bits each. They have their noise already, so neither
+the bytes nor their number reveal more than epsilon allows.
+"""
 
 from __future__ import annotations
 
 import os
+import zlib
 from collections.abc import Callable
 
 import numpy as np
 import torch
 from torch import Tensor
 
+from dance.errors import DanceError
+
 # Returns so many standard normal numbers, float64. Tests pass their own.
 Draw = Callable[[int], Tensor]
+# Bytes travel as whole numbers in float32, which holds 24 bits of them exactly.
+_BYTES, _PLACES = 3, np.array([1, 1 << 8, 1 << 16])
+_LOW, _MORE = 0x7F, 0x80
 
 
 def from_system(count: int) -> Tensor:
@@ -35,3 +45,44 @@ def released(sums: Tensor, noise: float, draw: Draw, steps: int = 1) -> Tensor:
     """
     noisy = sums / noise + draw(sums.numel()).view(sums.shape)
     return (noisy * steps).round().float()
+
+
+def pack(numbers: Tensor) -> Tensor:
+    """Returns whole numbers, float32 of any shape, as a vector of fewer float32."""
+    flat = numbers.flatten().to(torch.int64).numpy()
+    rest = np.abs(flat) * 2 + (flat < 0)
+    digits = [rest & _LOW]  # of 7 bits, the lowest first; the eighth bit says that another one follows
+    while (rest := rest >> 7).any():
+        digits[-1] = digits[-1] | np.where(rest > 0, _MORE, 0)
+        digits.append(np.where(rest > 0, rest & _LOW, -1))
+    columns = np.stack(digits, 1).ravel()
+    text = columns[columns >= 0].astype(np.uint8).tobytes()
+    coder = zlib.compressobj(9, strategy=zlib.Z_HUFFMAN_ONLY)
+    data = coder.compress(text) + coder.flush()
+    data += bytes(-len(data) % _BYTES)
+    groups = np.frombuffer(data, np.uint8).reshape(-1, _BYTES).astype(np.int64)
+    return torch.from_numpy((groups @ _PLACES).astype(np.float32))
+
+
+def unpack(packed: Tensor, count: int) -> Tensor:
+    """Returns the `count` numbers of `pack`, float64. Raises DanceError for what it cannot have made."""
+    values = packed.numpy().astype(np.int64)
+    data = ((values[:, None] // _PLACES) & 0xFF).astype(np.uint8).tobytes()
+    try:
+        text = np.frombuffer(zlib.decompressobj().decompress(data, 10 * count), np.uint8)
+    except zlib.error as error:
+        raise _damaged(str(error)) from None
+    ends = np.flatnonzero(text < _MORE)
+    if len(ends) != count or (count and ends[-1] != len(text) - 1):
+        raise _damaged(f"{len(ends)} numbers instead of {count}")
+    starts = np.concatenate([[0], ends[:-1] + 1])
+    place = np.arange(len(text)) - np.repeat(starts, ends - starts + 1)
+    if len(text) and place.max() > 8:
+        raise _damaged("a number is too large")
+    parts = (text & _LOW).astype(np.int64) << (7 * place)
+    rest = np.add.reduceat(parts, starts) if count else parts
+    return torch.from_numpy(np.where(rest & 1, -(rest >> 1), rest >> 1).astype(np.float64))
+
+
+def _damaged(why: str) -> DanceError:
+    return DanceError(f"moments: a node's sums are damaged ({why}); use the same version of dance everywhere")

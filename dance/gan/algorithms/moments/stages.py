@@ -22,7 +22,7 @@ SEVERAL_PARTS = {"first": (0.12,), "second": (0.16,), "step": (0.07, 0.07), "las
 MOST_PARTS, MOST_FREQUENCIES = 10, 196
 # Of the longest image: few are longer in weighted DCT coefficients.
 _USUAL = 0.5
-# Steps in a deviation of a node's noise, where totals of rounded numbers are heard.
+# Steps in a deviation of a node's noise, where totals of rounded numbers are summed.
 SECURE_STEPS = 2
 
 
@@ -44,7 +44,7 @@ class PrivacyParams:
     epsilon: float
     delta: float
     secure: int = 0
-    """Nodes whose sums the hub hears only together, 0: it hears each."""
+    """Nodes whose sums the hub receives only together, 0: it receives each."""
 
     @property
     def frequencies(self) -> int:
@@ -72,8 +72,8 @@ class PrivacyParams:
     def part_of_noise(self) -> float:
         """The part of a stage's noise that each node adds.
 
-        Where the hub hears totals alone, nodes share the noise. That of a third of them, and of one at least,
-        is not counted on: they may tell the hub theirs, and each node knows its own.
+        Where the hub receives totals alone, nodes share the noise. That of a third of them, and of one at
+        least, is not counted on: they may tell the hub theirs, and each node knows its own.
         """
         return (self.secure - max(1, self.secure // 3)) ** -0.5 if self.secure else 1.0
 
@@ -88,7 +88,7 @@ class PrivacyParams:
 
     @property
     def heard_noise(self) -> float:
-        """The noise of what the hub hears, each node's sum or their total, in units of a stage's noise."""
+        """The noise of what the hub receives, each node's sum or their total, in units of a stage's noise."""
         return self.part_of_noise * math.sqrt(max(1, self.secure))
 
     @property

@@ -74,7 +74,7 @@ def params_of(config: RunConfig, image_shape: Sequence[int]) -> PrivacyParams:
 def check_private(config: RunConfig) -> None:
     """Raises ValueError if the config promises privacy with an algorithm that adds no noise.
 
-    `settled` takes the default algorithm for none; only who reads the settings knows that it was named.
+    `settled` takes the default algorithm for none; only `resolve` knows that it was named.
     """
     if config.epsilon is not None and config.algorithm != "moments":
         text = f"{config.algorithm} adds no noise to its messages; drop it, or use --algorithm moments"
