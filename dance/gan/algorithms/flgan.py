@@ -26,9 +26,9 @@ from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import build_generator, discriminator_net
 from dance.gan.nodes.parts import NodeData
-from dance.gan.runner.crew import HUB
 
 
 def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:

@@ -19,10 +19,10 @@ from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm, epoch_rounds
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, GENERATE
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.parts import NodeData
 from dance.gan.nodes.stacked import DiscriminatorGroup
-from dance.gan.runner.crew import HUB
 
 
 def swap_pairs(seed: int, round_index: int, nodes: Sequence[int]) -> list[tuple[int, int]]:

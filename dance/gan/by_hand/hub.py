@@ -31,14 +31,13 @@ from dance.gan.config.settings import BY_HAND, refusal
 from dance.gan.metrics import Evaluation
 from dance.gan.models.build import count_parameters, doubt, generator
 from dance.gan.models.torch_defaults import plain_torch, torch_threads
-from dance.gan.nodes.network import NONE, content, encoded
+from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say
 from dance.gan.output.rows import file_row, line
 from dance.gan.output.trained import export_run
-from dance.gan.runner.crew import HUB
 from dance.gan.runner.resolving import with_rates
 from dance.gan.runner.stopping import Stop
 

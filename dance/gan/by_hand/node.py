@@ -39,11 +39,10 @@ from dance.gan.config.settings import ExpertsConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.build import doubt
 from dance.gan.models.torch_defaults import plain_torch, torch_threads
-from dance.gan.nodes.network import NONE, content, encoded
+from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import RunData, fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
-from dance.gan.runner.crew import HUB
 from dance.gan.runner.engine import Result
 from dance.gan.runner.resuming import Start
 from dance.gan.runner.stopping import Stop

@@ -97,7 +97,8 @@ class BlockAdam(Optimizer):
             v = torch.where(is_sudden(self.squares / in_round, lagged, rates), v, lagged)
         root = v.sqrt() + rates.epsilon
         scales = (scale * rates.learning_rate / (1 - rates.beta1**num_steps) / root).tolist()
-        for part, m, scale in zip(theta.split(self.sizes), moment.split(self.sizes), scales, strict=True):
+        parts = torch.split(theta, self.sizes), torch.split(moment, self.sizes)
+        for part, m, scale in zip(*parts, scales, strict=True):
             part.sub_(m, alpha=scale)
 
     def local_second_moment(self) -> Tensor:

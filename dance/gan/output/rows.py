@@ -14,8 +14,8 @@ from dance.base.files import write_atomic
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.metrics import NOT_MEASURED, Evaluation
+from dance.gan.nodes.network import HUB
 from dance.gan.output.progress import megabytes, say
-from dance.gan.runner.crew import HUB
 
 # The JSON row that a node reports at an evaluation, one byte per element.
 _ROW_NUMEL = 4096

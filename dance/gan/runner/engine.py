@@ -16,9 +16,9 @@ from typing import IO, Any, NamedTuple
 from dance.errors import needed_by
 from dance.gan.models.build import doubt
 from dance.gan.models.torch_defaults import torch_threads
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.parts import is_private
 from dance.gan.output.trained import export_run
-from dance.gan.runner.crew import HUB
 
 with needed_by(__name__):
     import torch

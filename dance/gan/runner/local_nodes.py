@@ -9,9 +9,9 @@ from typing import Any
 
 from dance.base.store import digest_of
 from dance.distributed.exchange import SimulatedExchange
+from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import parse_losses
-from dance.gan.config.specs import Algorithm
 from dance.gan.nodes.parts import RunData
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say

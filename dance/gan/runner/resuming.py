@@ -142,7 +142,7 @@ def last_common(
         if needed <= there and there & {*(d_nodes or nodes)}
     ]
     if not common:
-        without = ", ".join(map(str, sorted(nodes.difference(max(holders.values(), key=len, default=())))))
+        without = ", ".join(map(str, sorted(nodes - max([set(), *holders.values()], key=len))))
         raise DanceError(
             f"resume: node {without} of {len(nodes)} has no checkpoint in {folder} of a round that all "
             "others have; copy it there, or start without --resume"

@@ -13,15 +13,16 @@ from typing import Any
 
 from dance.data import ImageData
 from dance.errors import DanceError, NonFiniteError, PeerError
+from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.config.specs import Algorithm
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.parts import RunData, is_private
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.following import OnEvaluation
 from dance.gan.output.progress import Progress, say
 from dance.gan.output.rows import gathered, line, write_sent
 from dance.gan.runner.agreement import RUN
-from dance.gan.runner.crew import HUB, Crew
+from dance.gan.runner.crew import Crew
 from dance.gan.runner.ending import Budget
 from dance.gan.runner.local_nodes import LocalNodes
 from dance.gan.runner.regrouping import State

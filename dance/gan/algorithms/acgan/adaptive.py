@@ -23,8 +23,8 @@ from dance.gan.algorithms.acgan.model_parallel import ModelParallel
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.parts import NodeData
-from dance.gan.runner.crew import HUB
 
 _LOG = logging.getLogger("dance.gan")
 

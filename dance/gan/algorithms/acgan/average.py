@@ -23,9 +23,8 @@ from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Message
 from dance.gan.algorithms.acgan.gossip import MOMENT
 from dance.gan.algorithms.acgan.skew import SIZE, Sketcher, skew
-from dance.gan.nodes.network import Edge, Network, addressed, content
+from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
 from dance.gan.nodes.node import DNode, GNode
-from dance.gan.runner.crew import HUB
 
 SKETCH = "sketch"
 

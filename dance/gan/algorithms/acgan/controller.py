@@ -41,8 +41,7 @@ from dance.gan.algorithms.acgan.recipes import (
     short_digest,
 )
 from dance.gan.config import POINT, RunConfig
-from dance.gan.nodes.network import Network, addressed, codec_named, content
-from dance.gan.runner.crew import HUB
+from dance.gan.nodes.network import HUB, Network, addressed, codec_named, content
 
 DWELL = 30  # a multiple of every period, so that each window has as many gossips per round
 RECIPE = "recipe"

@@ -23,8 +23,7 @@ from dance.codecs.packet import derive_seed
 from dance.ddp.powersgd import PowerSGD, make_orthonormal
 from dance.gan.algorithms.acgan.average import FeedbackAverage
 from dance.gan.models import FlatModule
-from dance.gan.nodes.network import Network, content
-from dance.gan.runner.crew import HUB
+from dance.gan.nodes.network import HUB, Network, content
 
 LEFT, RIGHT = "d-factor-p", "d-factor-q"
 

@@ -20,12 +20,12 @@ from dataclasses import replace
 from typing import Any
 
 import torch
-from discriminators.py import SyncedDiscriminators
 from torch import Tensor
 
 from dance.distributed.exchange import Exchange, Expected, Message
 from dance.gan.algorithms.acgan.controller import Controller
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
+from dance.gan.algorithms.acgan.discriminators import SyncedDiscriminators
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE

@@ -18,10 +18,9 @@ from dance.gan.algorithms.experts.summary import CLASS_SIZE, CLUSTERS, SIZE, Sum
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
-from dance.gan.nodes.network import NONE, content
+from dance.gan.nodes.network import HUB, NONE, content
 from dance.gan.nodes.node import prefixed
 from dance.gan.nodes.parts import NodeData
-from dance.gan.runner.crew import HUB
 
 TOGETHER = 10  # rounds that a simulated node trains in a row, with its weights in the CPU cache
 CATCH_UP = 10  # rounds that a returning node trains in one round of the others

@@ -24,9 +24,9 @@ from dance.gan.models.build import g_learning_rate, seeded_generator
 from dance.gan.models.from_noise import Choice, FromNoise
 from dance.gan.models.manual_backward import manual_generator
 from dance.gan.models.torch_defaults import rng
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import build_generator
 from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
-from dance.gan.runner.crew import HUB
 
 BATCH = 128
 # Times the rate of a GAN, whose generator follows a discriminator that moves.

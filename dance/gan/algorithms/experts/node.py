@@ -27,9 +27,9 @@ from dance.gan.algorithms.experts.summary import (
 )
 from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
+from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 from dance.gan.nodes.parts import NodeData
-from dance.gan.runner.crew import HUB
 
 _IMAGES = 500
 # Halvings of the range in which the scale is sought: 1/32 of it is less than the error of so many images.
