@@ -14,6 +14,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from typing import TYPE_CHECKING
 
+from dance.base.site_names import named
 from dance.base.write_text import visible
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
@@ -82,7 +83,7 @@ def say(text: str) -> None:
     if SILENT in os.environ:
         return
     try:
-        print(visible(text, lines=True), flush=True)
+        print(visible(named(text), lines=True), flush=True)
     except OSError:
         mute()
 

@@ -21,6 +21,7 @@ from contextlib import AbstractContextManager, contextmanager, suppress
 from types import FrameType
 
 from dance.base.launch import INTERRUPTED, STOPPING, handle, orphaned
+from dance.base.site_names import withdrawn
 from dance.distributed.members.connection import Meeting, Notes
 from dance.gan.output.progress import mute
 
@@ -98,7 +99,7 @@ class Stop:
         """
         from torch.distributed.distributed_c10d import _get_default_store
 
-        self._node, self.present = node, tuple(range(num_nodes))
+        self._node, self.present = node, sorted({*range(num_nodes)} - withdrawn())
         self._name, self._store = name, store or Notes(Meeting(_get_default_store(), _ANSWER_S))
 
     def tell(self, why: str) -> None:

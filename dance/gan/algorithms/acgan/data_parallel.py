@@ -53,10 +53,11 @@ class DataParallel(Algorithm):
         self.gossip: Gossip | None = None
         followers = network.g_ids[1:]
         if g_sync == "delta":
-            options = {"followers": followers, "num_moments": self.team.num_moments, "every": self.period}
-            self.averages["delta"] = self.delta = ModelAverage(
-                network, first_g.theta, first_d.theta, **options
+            moments, w, theta = self.team.num_moments, first_g.theta, first_d.theta
+            self.delta = ModelAverage(
+                network, w, theta, followers=followers, num_moments=moments, every=self.period
             )
+            self.averages["delta"] = self.delta
         elif g_sync == "choco":
             thetas = {node: self.generators[node].net.theta for node in self.discriminators}
             self.averages["gossip"] = self.gossip = Gossip(
