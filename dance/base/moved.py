@@ -56,6 +56,8 @@ MOVED = {
     "dance.policy.cost": "dance.policy.candidates",
     "dance.policy.decision": "dance.policy.base",
     "dance.policy.explanation": "dance.policy.base",
+    "dance.policy.history": "dance.policy.consensus",
+    "dance.policy.selection": "dance.policy.auto",
     "dance.policy.send": "dance.policy.base",
     "dance.powersgd": "dance.ddp.powersgd",
     "dance.report": "dance.gan.output.report",

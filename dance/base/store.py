@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from dance.base.files import write_atomic, writing
+from dance.base.files import make_folder, write_atomic
 
 Part = dict[str, Any]  # describes what one rank has saved: "step", "run", "rank" and other JSON values
 
@@ -53,8 +53,7 @@ class CheckpointStore:
 
     def write(self, folder: Path, rank: int, files: Mapping[str, bytes], manifest: str) -> None:
         """Writes `files` by name, then the manifest, each atomically. Raises DanceError if that fails."""
-        with writing(folder):
-            folder.mkdir(parents=True, exist_ok=True)
+        make_folder(folder)
         for name, data in files.items():
             write_atomic(folder / name, data)
         write_atomic(self.manifest(folder, rank), manifest.encode())

@@ -164,7 +164,7 @@ def _round_s(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """
     import torch
 
-    from dance.gan.models.torch_defaults import torch_threads
+    from dance.base.threads import torch_threads
     from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 
     with torch_threads(run.threads):

@@ -20,7 +20,7 @@ from typing import Any
 
 import torch
 
-from dance.base.files import writing
+from dance.base.files import make_folder, writing
 from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, broadcast_bytes, rank_and_world, restored
 from dance.base.store import CheckpointStore, Part, all_parts, digest_of, read_verified
@@ -177,8 +177,7 @@ class Checkpoints:
             ValueError: A state does not fit, such as that of another model, or was saved under another name.
             DanceError: The folder cannot be created.
         """
-        with writing(self._folder):
-            self._folder.mkdir(parents=True, exist_ok=True)
+        make_folder(self._folder)
         self._own, self._continued = None, set()
         folder, own = self._folder, _parts_in(self._folder)
         if self._elastic is not None and not own:  # nodes that began together have saved as ranks

@@ -12,6 +12,7 @@ from pathlib import Path
 import torch
 
 from dance.base.files import claimed, write_atomic
+from dance.base.threads import torch_threads
 from dance.base.write_text import digest, file_name, visible
 from dance.data import ImageData, load
 from dance.data.images import shape_text, size_to_try
@@ -30,7 +31,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.settings import BY_HAND, refusal
 from dance.gan.metrics import Evaluation
 from dance.gan.models.build import count_parameters, doubt, generator
-from dance.gan.models.torch_defaults import plain_torch, torch_threads
+from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import fit_of
 from dance.gan.output import checkpoint

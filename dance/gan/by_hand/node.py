@@ -12,6 +12,7 @@ from torch import Tensor
 
 import dance
 from dance.base.files import claimed
+from dance.base.threads import torch_threads
 from dance.base.write_text import visible
 from dance.codecs.packet import Packet
 from dance.data import ImageData, load
@@ -38,7 +39,7 @@ from dance.gan.config.process import check_device
 from dance.gan.config.settings import ExpertsConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.build import doubt
-from dance.gan.models.torch_defaults import plain_torch, torch_threads
+from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import RunData, fit_of
 from dance.gan.output import checkpoint

@@ -18,9 +18,10 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.base.files import write_atomic
+from dance.base.threads import torch_threads
 from dance.data import ImageData, cache_dir
 from dance.errors import DanceError
-from dance.gan.models.torch_defaults import plain_torch, torch_threads
+from dance.gan.models.torch_defaults import plain_torch
 
 # Part of the key: raise it whenever network or training change, and train those of the package again.
 _VERSION = 1

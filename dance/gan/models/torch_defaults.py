@@ -30,16 +30,5 @@ def plain_torch() -> Iterator[None]:
         torch.set_default_dtype(dtype)
 
 
-@contextmanager
-def torch_threads(number: int) -> Iterator[None]:
-    """Sets the number of torch's threads in the block; with one, sums have the same order everywhere."""
-    before = torch.get_num_threads()
-    torch.set_num_threads(number)
-    try:
-        yield
-    finally:
-        torch.set_num_threads(before)
-
-
 def rng(seed: int, step: int, node: int, key: str, phase: str) -> torch.Generator:
     return torch.Generator().manual_seed(derive_seed(seed, step, node, key, phase))

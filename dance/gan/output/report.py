@@ -10,7 +10,7 @@ from itertools import count
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
-from dance.base.files import clear_leftovers, write_atomic, writing
+from dance.base.files import clear_leftovers, make_folder, write_atomic, writing
 
 # Names that programs import from here.
 from dance.base.files import plain as plain
@@ -132,8 +132,7 @@ class RunWriter:
 
 def write_file(path: Path, data: bytes) -> None:
     """Writes a file atomically, after creating its folder."""
-    with writing(path.parent):
-        path.parent.mkdir(parents=True, exist_ok=True)
+    make_folder(path.parent)
     write_atomic(path, data)
 
 

@@ -13,9 +13,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any, NamedTuple
 
+from dance.base.threads import torch_threads
 from dance.errors import needed_by
 from dance.gan.models.build import doubt
-from dance.gan.models.torch_defaults import torch_threads
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.parts import is_private
 from dance.gan.output.trained import export_run

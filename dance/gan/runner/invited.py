@@ -82,7 +82,7 @@ class HubJob(Job):
         if config.spec.pooled or not self._own:
             text = "trains on one machine" if config.spec.pooled else "has no hub, so node 0 needs --data"
             raise refusal("algorithm", f"{config.algorithm} {text}")
-        self.grows, self.restarts = config.spec.resizable, 0 if config.spec.private else _RESTARTS
+        self.grows, self.restarts = config.spec.resizable(config), 0 if config.spec.private else _RESTARTS
         if resolution.reason:
             say(resolution.reason)
 

@@ -7,10 +7,9 @@ link, the seconds that each recipe needs to the target; a run looks up the link 
 from __future__ import annotations
 
 import hashlib
-import json
 import math
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass, field, fields
+from dataclasses import asdict, dataclass, field
 from functools import cached_property
 from pathlib import Path
 from typing import Any
@@ -20,12 +19,10 @@ import numpy.typing as npt
 
 import dance
 from dance.bandwidth import LinkEstimate
-from dance.base.read_text import read_json
 from dance.gan.config import codec_text
-from dance.policy.table import interpolate
+from dance.policy.table import checked_seconds, interpolate, read_table, table_json
 
 FORMAT = "dance gan calibration"
-VERSION = 1
 KINDS = ("gossip", "image", "feedback")
 Array = npt.NDArray[np.float64]
 
@@ -81,17 +78,7 @@ class RecipeTable:
     about: Mapping[str, Any] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
-        for name in ("mbps", "deviations"):
-            axis = getattr(self, name)
-            if not axis or list(axis) != sorted(set(axis)) or axis[0] < 0 or not math.isfinite(axis[-1]):
-                raise ValueError(f"expected rising {name}, got {list(axis)}")
-        shape = (len(self.mbps), len(self.deviations), len(self.recipes))
-        seconds = np.asarray(self.seconds, dtype=np.float64)
-        if self.mbps[0] <= 0.0 or not self.recipes:
-            raise ValueError("expected rates above 0 and at least one recipe")
-        if seconds.shape != shape or not (np.isfinite(seconds) & (seconds > 0.0)).all():
-            raise ValueError(f"expected positive seconds of shape {shape}, got shape {seconds.shape}")
-        object.__setattr__(self, "seconds", seconds)
+        object.__setattr__(self, "seconds", checked_seconds(self, ("mbps", "deviations"), self.recipes))
 
     def at(self, mbps: float, deviation: float) -> Array:
         """Returns the seconds of each recipe, interpolated in log rate, log seconds and deviation.
@@ -117,9 +104,8 @@ class RecipeTable:
         return short_digest(self.to_json())
 
     def to_json(self) -> str:
-        values = {"format": FORMAT, "version": VERSION, "about": dict(self.about), "mbps": list(self.mbps)}
-        values |= {"deviations": list(self.deviations), "recipes": [asdict(each) for each in self.recipes]}
-        return json.dumps({**values, "seconds": self.seconds.tolist()}, indent=1)
+        recipes = [asdict(each) for each in self.recipes]
+        return table_json(FORMAT, self, mbps=self.mbps, deviations=self.deviations, recipes=recipes)
 
 
 def short_digest(text: str) -> int:
@@ -129,27 +115,4 @@ def short_digest(text: str) -> int:
 
 def read_recipes(path: str | Path) -> RecipeTable:
     """Reads a file of `dance calibrate gan`. Raises ValueError that says what is wrong with it."""
-    remedy = "make one: dance calibrate gan"
-    try:
-        values = read_json(path)
-    except ValueError as error:
-        raise ValueError(f"table: {error}; {remedy}") from None
-    try:
-        return _parse(values)
-    except (ValueError, TypeError) as error:
-        raise ValueError(f"table: {path}: {error}; {remedy}") from None
-
-
-def _parse(values: Any) -> RecipeTable:
-    if not isinstance(values, dict) or values.get("format") != FORMAT or values.get("version") != VERSION:
-        raise ValueError(f"expected an object of format {FORMAT!r}, version {VERSION}")
-    known = {"format", "version", *(entry.name for entry in fields(RecipeTable))}
-    if set(values) != known:
-        raise ValueError(f"missing or unknown entries: {', '.join(sorted(set(values) ^ known))}")
-    return RecipeTable(
-        mbps=tuple(float(each) for each in values["mbps"]),
-        deviations=tuple(float(each) for each in values["deviations"]),
-        recipes=tuple(Recipe(**each) for each in values["recipes"]),
-        seconds=np.array(values["seconds"], dtype=np.float64),
-        about=dict(values["about"]),
-    )
+    return read_table(path, FORMAT, RecipeTable, "dance calibrate gan", recipes=[lambda each: Recipe(**each)])
