@@ -25,7 +25,7 @@ from dance.data.folder_tree import LEDGER
 from dance.errors import DanceError
 from dance.gan.algorithms.moments.budget import LEAST_EPSILON, epsilon_of, noise_for, together
 from dance.gan.algorithms.moments.stages import PrivacyParams
-from dance.gan.output.progress import say
+from dance.gan.config.process import say
 
 _noise_for = cache(noise_for)
 _VERSION = 1

@@ -21,10 +21,10 @@ from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system, pack, unpack
 from dance.gan.algorithms.moments.terms import params_of, promise
 from dance.gan.config import RunConfig
+from dance.gan.config.process import say
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import FP16, HUB
 from dance.gan.nodes.parts import NodeData, is_one_node, is_private
-from dance.gan.output.progress import say
 
 KEY, SIZE, SUM, ANSWER = "key", "size", "sum", "answer"
 
