@@ -177,5 +177,5 @@ def test_data_without_labels_is_refused() -> None:
     bare = replace(data, labels=None, num_classes=0)
     with pytest.raises(ValueError, match=r"conditional.*no labels.*sub-folder for each class"):
         run_data(CONFIG, bare)
-    with pytest.raises(ValueError, match=r"num_classes.*3 classes, got 4"):
+    with pytest.raises(ValueError, match=r"--num-classes: 4, but the data has 3"):
         run_data(replace(CONFIG, num_classes=4), data)

@@ -290,7 +290,7 @@ def test_nodes_compare_nothing_that_one_image_changes(private: bool) -> None:
 
         def gather(values: Tensor, sent: list[Tensor] = sent) -> Tensor:
             sent.append(values)
-            return values.unsqueeze(0)
+            return torch.stack([torch.zeros_like(values), values, torch.zeros_like(values)])
 
         check_data(ImageData(name="mine", num_classes=CLASSES, **own), gather, private=private)
         said.append(sent)
@@ -306,7 +306,7 @@ def test_a_folder_is_described_alike_with_one_image_more(
 
     def gather(values: Tensor) -> Tensor:
         said.append(values)
-        return values.unsqueeze(0)
+        return torch.stack([torch.zeros_like(values), values, torch.zeros_like(values)])
 
     for count in (60, 61):
         folder = tmp_path / str(count) / "node-1"

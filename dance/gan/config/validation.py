@@ -167,7 +167,7 @@ def _check_layout(config: RunConfig) -> None:
         text = f"{config.aggregation} averages gradients, but --acgan.g-sync delta exchanges whole models"
         raise refusal("acgan.aggregation", f"{text}; use --acgan.g-sync gradient or exact")
     if weights != "mean" and config.loss == "d2gan":
-        text = f"{weights} weighs one logit of each D-Node, and d2gan has two; use another --loss, or mean"
+        text = f"{weights} weighs one logit per D-Node, and d2gan has two; use another --loss or weights mean"
         raise refusal("acgan.feedback_weights", text)
     if weights in NEED_ODDS and config.loss not in ("non-saturating", "minimax"):
         text = f"{weights} reads logits as odds, which those of {config.loss} are not"

@@ -158,8 +158,6 @@ class Network:
 
         It is sent once in `every` rounds, whose time it may take; the slowest link counts.
         """
-        if kind not in self.texts:
-            return NONE
         codec = self.fixed.get(kind)
         if codec is None:
             send = Send(
@@ -200,9 +198,10 @@ class Network:
         every: as in `codec`. codec: None takes that of `kind`. residual: what earlier packets lost, which is
         sent along; changed in place. key: what the packet's seed follows from; None: `kind`.
         """
-        codec = codec or self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
+        if codec is None and kind in self.texts:
+            codec = self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
         with self.computing(source):
-            return encoded(tensor, codec, self.seed, round_index, source, key or kind, residual)
+            return encoded(tensor, codec or NONE, self.seed, round_index, source, key or kind, residual)
 
     def expected(
         self, kind: str, edges: Sequence[Edge], shape: Sequence[int], round_index: int

@@ -126,9 +126,7 @@ class GNode(_Node):
 
     def generate(self, round_index: int, keys: Sequence[int]) -> dict[int, Tensor]:
         """Returns a batch of images for each key (a D-Node, or a batch's number), ready for feedback."""
-        noise = torch.cat(
-            [self._noise(self.batch_size, round_index, f"noise.{key}", "image") for key in keys]
-        )
+        noise = torch.cat([self._noise(round_index, key, self.batch_size) for key in keys])
         self._begin(round_index)
         self._keys = list(keys)
         network = self._manual or self.net.module
@@ -163,7 +161,8 @@ class GNode(_Node):
         return self.ema.decay > 0
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        given = [self._noise(num_images, 0, "noise", "sample")]
+        random = rng(self.config.seed, 0, self.node, "noise", "sample")
+        given = [torch.randn(num_images, self.config.latent, generator=random).to(self.device)]
         if shares := self.config.drawn_shares:
             given.append(shown_labels(num_images, len(shares)).to(self.device))
         with self._evaluated(raw=raw), torch.no_grad():
@@ -196,8 +195,8 @@ class GNode(_Node):
         self.ema.load_state_dict(under("ema.", state))
         self.optimizer.load_state_dict(under("g_solver.", state))
 
-    def _noise(self, size: int, round_index: int, key: str, phase: str) -> Tensor:
-        random = rng(self.config.seed, round_index, self.node, key, phase)
+    def _noise(self, round_index: int, key: int, size: int) -> Tensor:
+        random = rng(self.config.seed, round_index, self.node, f"noise.{key}", "image")
         return torch.randn(size, self.config.latent, generator=random).to(self.device)
 
 

@@ -112,7 +112,7 @@ def run_data(
         remedy = "use a folder with a sub-folder for each class, or drop --conditional"
         raise refusal("conditional", f"the images of {name} have no labels; {remedy}")
     if config.conditional and config.num_classes not in (0, found.num_classes):
-        raise refusal("num_classes", f"the data has {found.num_classes}, got {config.num_classes}; drop it")
+        raise refusal("num_classes", f"{config.num_classes}, but the data has {found.num_classes}; drop it")
     return found
 
 
