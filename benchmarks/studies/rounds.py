@@ -6,7 +6,7 @@
 Digits, four D-Nodes with three classes each, AC-GAN through the hub. One run alone is a lottery, so the
 curves of three seeds are averaged and smoothed, and the geometric mean of the rounds to three targets counts:
 coarse ones, some times the FID that uncompressed messages have at the end, which all reach. Writes
-benchmarks/results/rounds.json and its table beside it, as .md. dance/gan/algorithms/auto/rounds.py holds the
+benchmarks/results/rounds.json and its table beside it, as .md. dance/gan/algorithms/acgan/recipes.py has the
 ratios of an earlier run, with which `--codec auto` and `dance calibrate gan` multiply the seconds of a round.
 """
 

@@ -290,7 +290,7 @@ def test_nodes_compare_nothing_that_one_image_changes(private: bool) -> None:
 
         def gather(values: Tensor, sent: list[Tensor] = sent) -> Tensor:
             sent.append(values)
-            return torch.stack([torch.zeros_like(values), values, torch.zeros_like(values)])
+            return values.unsqueeze(0)
 
         check_data(ImageData(name="mine", num_classes=CLASSES, **own), gather, private=private)
         said.append(sent)

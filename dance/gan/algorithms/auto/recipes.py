@@ -1,0 +1,1 @@
+"""Moved to `dance.gan.algorithms.acgan`."""
