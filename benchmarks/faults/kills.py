@@ -70,6 +70,8 @@ def _run(folder: Path, flags: str, kills: int, gap_s: float, chance: random.Rand
                 with suppress(ProcessLookupError):
                     os.kill(child := chance.choice(left), signal.SIGKILL)
                     killed.append(nodes[child][0])
+                    last = "".join(log.read_text().splitlines()[-1:])
+                    print(f"node {killed[-1]} is killed after: {last[:80]}", file=sys.stderr)
                 next_s += chance.uniform(0.0, 2.0 * gap_s)
     summary = json.loads((folder / "summary.json").read_text()) if process.returncode == 0 else {}
     survived = bool(summary) and not any(map(summary.get, _GAPS))

@@ -17,7 +17,7 @@ from released import generators, states, surface, trainers
 
 import dance
 from dance import cli
-from dance.gan.algorithms.auto.recipes import read_recipes
+from dance.gan.algorithms.acgan.recipes import read_recipes
 
 RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "released").glob("*/surface.json"))]
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
