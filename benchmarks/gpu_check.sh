@@ -2,9 +2,9 @@
 # Everything that needs a GPU, the most valuable results first. Each stage has a time limit, and none stops the next.
 #   benchmarks/gpu_check.sh prepare      with a network: fetches what the stages need into wheels/, for PYTHON_VERSION (3.12)
 #   benchmarks/gpu_check.sh [STAGE...]   on a machine with nvcc, torch and a GPU, with or without a network. Stages:
-#     build test bench memcheck   the default: 10 minutes at most
-#     race sync full              other tools of compute-sanitizer; every codec at three sizes
-#     ncu init                    counters of the main kernels; reads of memory that nobody has written
+#     build test two bench memcheck   the default: 12 minutes at most. two: overlap and two levels over NCCL, if there are two GPUs
+#     race sync full                  other tools of compute-sanitizer; every codec at three sizes
+#     ncu init                        counters of the main kernels; reads of memory that nobody has written
 # PYTHON (python3) is the interpreter; DANCE_CUDA=OFF builds without kernels, to try this file. What a stage prints goes to OUT, by default
 # benchmarks/results/gpu-<name of the GPU>/.
 set -u
@@ -42,6 +42,7 @@ out=$(cd "$out" && pwd)
 export PYTHONPATH=$work/dance:$work/tools PATH=$work/tools/bin:$PATH:/usr/local/cuda/bin PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1 COLUMNS=150
 tests=("$python" -m pytest -c "$root/pyproject.toml" --rootdir "$root" -p no:cacheprovider -q --tb=short -m cuda "$root/tests/codecs/test_cuda.py")
 bench=("$python" -m dance bench --device cuda)
+two=("$python" -m torch.distributed.run --standalone --nproc-per-node 2 -m)
 main=(--numel 64Mi --codec int8 int4 sign topk:ratio=0.01)
 
 worst=0
@@ -83,10 +84,10 @@ sanitize() {
     --print-limit 20 "${tests[@]}" -x -k 'slices or packets_travel or hostile or mix_equals'
 }
 
-[ $# -gt 0 ] || set -- build test bench memcheck
+[ $# -gt 0 ] || set -- build test two bench memcheck
 for each in "$@"; do
-  case $each in build | test | bench | memcheck | race | sync | full | ncu | init) ;; *)
-    echo "gpu-check: unknown stage $each; choose from build test bench memcheck race sync full ncu init, or prepare" >&2
+  case $each in build | test | two | bench | memcheck | race | sync | full | ncu | init) ;; *)
+    echo "gpu-check: unknown stage $each; choose from build test two bench memcheck race sync full ncu init, or prepare" >&2
     exit 2 ;;
   esac
 done
@@ -108,6 +109,13 @@ for each in "$@"; do
   case $each in
     build) ;;  # first, wherever it stands
     test) stage test 120 "${tests[@]}" ;;
+    two)
+      if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then
+        stage overlap 60 "${two[@]}" benchmarks.gpu_overlap
+        stage levels 60 "${two[@]}" benchmarks.hierarchy --check
+      else
+        echo "== two: not run, overlap and two levels need two GPUs" | tee -a "$out/summary.txt"
+      fi ;;
     bench) LINES_OF=90 stage bench 130 "${bench[@]}" "${main[@]}" --peers ;;
     memcheck) sanitize memcheck 130 ;;
     race) sanitize racecheck 180 ;;

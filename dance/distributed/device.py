@@ -28,7 +28,7 @@ from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
 torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
 torch_all_gather: Any = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 
-_ALIGN = 256  # payloads start at multiples of it, as fresh CUDA memory does
+_ALIGN = 32  # payloads start at multiples of a GPU's memory sector, which suits the widest loads
 _FINITE = 2**63 - 1  # the flag of a kernel that found only finite elements
 
 

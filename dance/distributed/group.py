@@ -19,6 +19,7 @@ from dance.codecs import Codec, _native
 from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.exchange.waiting import lost
+from dance.distributed.members.interface import keep_alive
 from dance.distributed.same import everyones, gather_over, has_gloo, has_nccl
 from dance.distributed.streams import Download, SideStream, upload
 from dance.distributed.waiters import Worker
@@ -51,6 +52,7 @@ class GroupState:
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
         self.side = SideStream()
         self._wire = Wire(group) if self.over_host else None
+        keep_alive()
         self.worker = Worker("dance-collectives")
         self.totals = Totals()
         self.direct_timer = DirectCallTimer()
@@ -95,7 +97,8 @@ class GroupState:
         if varying:
             raise ValueError(
                 f"{varying}: its size varies, and a group without gloo moves bytes of known size only; take "
-                "topk, or call init_process_group('cpu:gloo,cuda:nccl')"
+                "a codec of fixed size such as topk or bf16, or call "
+                "init_process_group('cpu:gloo,cuda:nccl')"
             )
         return device if on_gpu else _CPU, False
 

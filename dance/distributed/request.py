@@ -11,7 +11,7 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES, Codec, Uncompressed
+from dance.codecs import DTYPES, Codec, Lossless, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.buffers import EncodeBuffer
@@ -158,7 +158,11 @@ class Request:
         if isinstance(codec, Uncompressed):
             return
         dtype = dtype_text(self.first)
-        if dtype not in DTYPES:
+        if isinstance(codec, Lossless) and self.op is not None:
+            raise ValueError(
+                f"{self.collective}: lossless is for broadcast and gathers; for exact sums pass 'none'"
+            )
+        if dtype not in DTYPES and not (isinstance(codec, Lossless) and self.direct):
             raise ValueError(
                 f"{self.collective}: {codec} takes float32, float16 or bfloat16, got {dtype}; "
                 "cast first or pass codec='none'"

@@ -202,12 +202,21 @@ def _synchronize(device: Any = None) -> None:
         torch.accelerator.synchronize(_device(device))
 
 
+def _bytes_of(storage: torch.UntypedStorage) -> torch.Tensor:
+    return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(
+        storage, 0, (storage.nbytes(),), (1,)
+    )
+
+
 def _resize_storage(storage: torch.UntypedStorage, num_bytes: int) -> torch.UntypedStorage:
     if storage.device.type == "cpu":
         return _resize_on_cpu(storage, num_bytes)
-    of = torch.empty(0, dtype=torch.uint8, device=storage.device).set_(storage, 0, (0,), (1,))
-    torch.ops.simulated.resize_storage(of, num_bytes)
+    torch.ops.simulated.resize_storage(_bytes_of(storage), num_bytes)
     return storage
+
+
+def _storage_to(storage: torch.UntypedStorage, *, device: Any, non_blocking: bool = False) -> Any:
+    return _bytes_of(storage).to(device).untyped_storage()
 
 
 _resize_on_cpu: Any = torch.UntypedStorage.resize_
@@ -219,15 +228,28 @@ def _replace_torch_cuda() -> None:
     cuda.Stream, cuda.Event = Stream, Event
     cuda.device, cuda.stream, cuda.current_stream = _UsingDevice, _using_stream, _current_stream
     torch.UntypedStorage.resize_ = _resize_storage  # type: ignore[assignment, method-assign]
+    storage: Any = torch.UntypedStorage  # as torch.save, torch.load and deepcopy use it
+    storage.to, storage.cpu = _storage_to, lambda self: _storage_to(self, device="cpu")
+    storage.clone = lambda self: _bytes_of(self).clone().untyped_storage()
     cuda.is_available, cuda.device_count = lambda: True, lambda: 2
     cuda.current_device = lambda: int(torch.ops.simulated.current_device())
     cuda.set_device = lambda device: torch.ops.simulated.set_device(_device(device).index)
     cuda.synchronize = _synchronize
     cuda.get_device_capability = lambda device=None: (9, 0)
     cuda.get_device_properties = lambda device=None: SimpleNamespace(
-        memory_clock_rate=1_000_000, memory_bus_width=512
+        name="simulated", major=9, minor=0, memory_clock_rate=1_000_000, memory_bus_width=512
     )
     cuda.CUDAGraph, cuda.graph, cuda.graph_pool_handle = _Graph, _capture, lambda: None
+    cuda.get_rng_state = lambda device=None: torch.get_rng_state()  # the CPU's generator draws for it
+    cuda.get_rng_state_all = lambda: [torch.get_rng_state()]
+    for name in ("set_rng_state", "set_rng_state_all", "manual_seed_all", "empty_cache"):
+        setattr(cuda, name, lambda *_: None)  # one each: torch.compile tells functions apart by identity
+    for name in ("get_rng_state", "get_rng_state_all", "set_rng_state", "set_rng_state_all"):
+        setattr(cuda.random, name, getattr(cuda, name))
+    cuda.default_stream = lambda device=None: Stream(
+        stream_id=0, device_index=_device(device).index, device_type=1
+    )
+    cuda.get_device_name = lambda device=None: "simulated"
     cuda.is_current_stream_capturing = lambda: False
 
 

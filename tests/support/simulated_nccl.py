@@ -111,6 +111,12 @@ class EnqueuingGroup(dist.ProcessGroup):
 
     _allgather_base = all_gather_single
 
+    def allgather_into_tensor_coalesced(self, outputs: Any, inputs: Any, opts: Any = None) -> EnqueuedWork:
+        """For `DTensor.full_tensor`."""
+        [work] = map(self.all_gather_single, outputs, inputs)
+        work.wait()
+        return work
+
     def reduce_scatter_single(self, output: Any, given: Any, opts: Any) -> EnqueuedWork:
         return self._enqueue(
             "reduce_scatter_single",

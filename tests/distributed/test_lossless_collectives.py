@@ -1,0 +1,78 @@
+"""``codec="lossless"`` in collectives, FSDP2 and the start of local SGD: the same bits in fewer bytes."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
+
+import dance.distributed as dd
+import dance.fsdp
+import dance.local_sgd
+
+NUMEL = 600_001  # two packets
+
+
+def weights(rank: int, dtype: torch.dtype = torch.bfloat16) -> torch.Tensor:
+    x = torch.randn(NUMEL, generator=torch.Generator().manual_seed(rank)).to(dtype)
+    x[:3] = torch.tensor([torch.nan, -0.0, torch.inf])
+    return x
+
+
+def same(a: torch.Tensor, b: torch.Tensor) -> bool:
+    return torch.equal(a.view(torch.uint8), b.view(torch.uint8))
+
+
+def collectives(rank: int, world: int) -> None:
+    for dtype, share in ((torch.bfloat16, 0.68), (torch.float16, 0.87), (torch.float32, 0.84)):
+        x, everyones = weights(rank, dtype), torch.cat([weights(each, dtype) for each in range(world)])
+        work = dd.all_gather_into_tensor(
+            out := torch.empty_like(everyones), x, async_op=True, codec="lossless"
+        )
+        work.wait()
+        assert same(out, everyones)
+        assert work.stats().bytes_sent < share * (world - 1) * x.nbytes
+        dd.all_gather(outs := [torch.empty_like(x) for _ in range(world)], x, codec="lossless")
+        assert same(torch.cat(outs), everyones)
+        dd.all_to_all_single(out, x.repeat(world), codec="lossless")
+        assert same(out, everyones)
+        dd.broadcast(x, 1, codec="lossless")
+        assert same(x, weights(1, dtype))
+    dd.broadcast(counts := torch.full((NUMEL,), rank), 1, codec="lossless")
+    assert (counts == 1).all()
+    with pytest.raises(ValueError, match="for exact sums pass 'none'"):
+        dd.all_reduce(x, codec="lossless")
+
+
+def sharded() -> None:
+    outputs = []
+    for codec in (None, "lossless"):
+        torch.manual_seed(0)
+        model = fully_shard(torch.nn.Linear(512, 500), mp_policy=MixedPrecisionPolicy(torch.bfloat16))
+        compression = dance.fsdp.attach(model, "none", gather_codec=codec)
+        outputs.append(model(torch.ones(1, 512)))
+    assert torch.equal(*outputs)
+    assert 0 < compression.bytes_sent["parameters"] < 0.68 * compression.raw_bytes["parameters"]
+
+
+def started(rank: int, world: int) -> None:
+    torch.manual_seed(rank)
+    model = torch.nn.Linear(512, 500, dtype=torch.bfloat16)
+    local = dance.local_sgd.LocalSGD(model, every=5)
+    torch.manual_seed(0)
+    assert same(model.weight.data, torch.nn.Linear(512, 500, dtype=torch.bfloat16).weight.data)
+    assert local.bytes_sent < 0.68 * (world - 1) * model.weight.nbytes
+
+
+def work(rank: int) -> None:
+    collectives(rank, dist.get_world_size())
+    started(rank, dist.get_world_size())
+    if hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_gather"):
+        sharded()
+
+
+@pytest.mark.processes
+def test_three_ranks_get_every_bit_in_fewer_bytes() -> None:
+    run_ranks(work, 3)

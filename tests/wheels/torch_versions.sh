@@ -1,0 +1,46 @@
+#!/usr/bin/env bash
+# Runs the README's snippet and the examples, as their first lines say, with the oldest and the newest supported torch.
+#   torch_versions.sh [NAME...]   only these: readme, or the names of examples without .py
+# VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if there is a micromamba, else that of uv's index
+# (UV_TORCH_BACKEND=cpu saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
+set -uo pipefail
+cd "$(dirname "$0")/../.."
+root=$PWD python=$(realpath -s "${PYTHON:-.venv/bin/python}") failed=0
+[ $# -gt 0 ] || set -- readme $(basename -s .py examples/*.py)
+
+install() {  # version, folder
+  if command -v micromamba >/dev/null; then
+    micromamba create --quiet --yes --prefix "$2" --channel conda-forge "pytorch-cpu=$1" \
+      "python=$("$python" -c 'import sysconfig; print(sysconfig.get_python_version())')" || return
+  else
+    uv venv --quiet --clear --python "$python" "$2" && uv pip install --quiet --python "$2" "torch==$1.*" || return
+  fi
+  local where='import sysconfig; print(sysconfig.get_path("purelib"))'
+  echo "import site; site.addsitedir('$("$python" -c "$where")')" >"$("$2/bin/python" -c "$where")/rest.pth" && touch "$2/installed"
+}
+
+for version in ${VERSIONS:-2.6 2.14}; do
+  home=$root/build/torch-$version
+  [ -e "$home/installed" ] || install "$version" "$home" || exit
+  "$home/bin/python" -c 'import sys, torch; print("torch", torch.__version__); sys.exit(not torch.__version__.startswith(sys.argv[1] + "."))' \
+    "$version" || exit
+  for name in "$@"; do
+    folder=$home/runs/$name
+    rm -rf "$folder" && mkdir -p "$folder" && ln -s "$root/examples" "$folder/examples"
+    if [ "$name" = readme ]; then
+      awk '/^```python/ {on = 1; next} on && /^```/ {exit} on' README.md >"$folder/train.py"
+      line="torchrun --standalone --nproc-per-node 2 train.py"
+    elif [[ $name == fsdp* && $version == 2.[678] ]]; then
+      echo "  skipped $name: FSDP2 takes other collectives from torch 2.9 on" && continue
+    else
+      line=$(grep -m 1 -E "^ +(torchrun|python) .*examples/$name\.py" "examples/$name.py")
+    fi
+    read -ra words <<<"${line/torchrun/python -m torch.distributed.run}"
+    if (cd "$folder" && timeout 900 "$home/bin/${words[@]}" >log 2>&1); then
+      echo "  passed  $name"
+    else
+      echo "  FAILED  $name: $folder/log" && failed=1
+    fi
+  done
+done
+exit "$failed"
