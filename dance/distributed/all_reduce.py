@@ -55,6 +55,7 @@ class _Row:
 def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub: bool) -> list[_Row]:
     """Cuts buffers into rows, in the same way at all ranks; the options are those of `AllReduce`."""
     rows: list[_Row] = []
+    most_nbytes = _MESSAGE_NBYTES // 4 if at_hub else _MESSAGE_NBYTES  # the last one delays the hub's answer
     free_nbytes = 0  # in the messages of the last row
     for sharded in (True, False):
         for buffer in buffers:
@@ -77,7 +78,7 @@ def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub
                     free_nbytes -= num_bytes
                 else:
                     rows.append(_Row(sharded, [chunk]))
-                    free_nbytes = _MESSAGE_NBYTES - num_bytes if buffer.codec.fixed_size else 0
+                    free_nbytes = most_nbytes - num_bytes if buffer.codec.fixed_size else 0
     return rows
 
 

@@ -197,9 +197,9 @@ class WireCall:
                         0, Incoming(source, 0, 0, [_EMPTY], self._tag, announced=True, empty=True)
                     )
         for source, messages in self._expected.items():
-            # Later phases may wait for what we send, and an empty header needs no receive that a payload
-            # could delay.
-            if messages[0].phase == 0 and not messages[0].empty:
+            # Later phases may wait for what we send, and an empty header alone needs no receive that a
+            # payload could delay.
+            if messages[0].phase == 0 and not messages[-1].empty:
                 self._held_back[source] = []
             for message in messages:
                 if message.announced:
@@ -345,6 +345,7 @@ class WireCall:
                             self._note_flags(head)
                             self.notes[source] = head.seed
                         self._post(messages[1:])
+                        self._release(source)
                         continue
                     if head is not None and len(message.specs) == 1:
                         message.buffer = message.buffer[: HEADER_NBYTES + head.payload_nbytes]
