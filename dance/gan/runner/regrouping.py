@@ -20,7 +20,6 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm, silenced
-from dance.gan.nodes.network import NONE
 from dance.gan.nodes.parts import NodeData
 
 State = tuple[dict[str, Tensor], dict[str, Any]]  # as `Algorithm.state` returns it
@@ -99,7 +98,7 @@ def _handed_over(
         packed, edges = pack(state), [(donor, node) for node in joined]
         load = torch.zeros(len(packed) // 4)  # for the simulated links' counts and clocks
         outgoing = dict.fromkeys(edges, load)
-        network.transfer(JOINING, outgoing, edges, load.shape, round_index, codec=NONE, reports=False)
+        network.transfer(JOINING, outgoing, edges, load.shape, round_index)
         return {node: unpack(bytearray(packed)) for node in joined}
     (own,), nets = exchange.nodes, (*made.generators.values(), *made.discriminators.values())
     most = (_COPIES + exchange.num_nodes) * sum(each.net.theta.nbytes for each in nets) + _SLACK_NBYTES
