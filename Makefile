@@ -13,7 +13,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-rea
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-all test-ptx test-least test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-all test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -67,6 +67,9 @@ test-ptx: .venv/installed  ## every case of the CUDA kernels on an interpreted G
 
 test-least: .venv/installed  ## a few tests with the least versions that pyproject.toml allows, but for torch
 	$(TOOLS) tests/least/run.sh
+
+test-torch: .venv/installed  ## the README's snippet and the examples with torch 2.6 and 2.14
+	$(TOOLS) tests/wheels/torch_versions.sh
 
 test-sanitized: .venv/installed  ## the tests of the core under AddressSanitizer and UndefinedBehaviorSanitizer
 	$(TOOLS) tests/sanitize/run.sh $(CORE_TESTS)

@@ -13,8 +13,9 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import AbortError, Roster
 from dance.errors import NonFiniteError, PeerError
 from dance.gan.algorithms.base import Algorithm
+from dance.gan.nodes.network import HUB
 from dance.gan.output.progress import say
-from dance.gan.runner.crew import HUB, Crew, MissedEndError, RestartError
+from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.ending import check_finite
 from dance.gan.runner.regrouping import State, Undo, own_copy
 from dance.gan.runner.stopping import Stop
