@@ -4,8 +4,8 @@
 
 #include "base/host_device.h"
 
-// AVX-512 has its own loops, which the compiler makes of those over floats.
-#if defined(__AVX2__) && !defined(__AVX512F__) && !defined(__CUDACC__) && !defined(DANCE_PLAIN_LOOPS)
+// With AVX-512 too: loops over these vectors keep memory busier than those that the compiler makes of floats.
+#if defined(__AVX2__) && !defined(__CUDACC__) && !defined(DANCE_PLAIN_LOOPS)
 #define DANCE_HAS_VECTORS
 #include <immintrin.h>
 #endif

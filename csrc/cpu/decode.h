@@ -49,9 +49,10 @@ inline void spread_words(const uint32_t* __restrict words, uint32_t* __restrict 
 template <class Codec, bool add, uint32_t Fixed>
 inline void decode_lanes(const uint32_t* __restrict lane, float scale, float weight, float* __restrict out) {
   constexpr uint32_t mask = (1u << Codec::bits % 32) - 1, step = 32 / (Fixed / kLanes);
-  for (uint32_t l = 0; l < kLanes; ++l) {
+  // In the order of the elements: stores that skip cache lines take up to 3 times as long from memory.
 #pragma GCC unroll 8
-    for (uint32_t t = 0; t < Fixed / kLanes; ++t) {
+  for (uint32_t t = 0; t < Fixed / kLanes; ++t) {
+    for (uint32_t l = 0; l < kLanes; ++l) {
       float* to = out + t * kLanes + l;
       *to = accumulate<add>(add ? *to : 0.0f, weight, Codec::decode(lane[l] >> t * step & mask, scale));
     }

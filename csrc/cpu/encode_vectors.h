@@ -1,5 +1,5 @@
-// The loops over a whole block of 256 for codecs that encode vectors, where the CPU has AVX2 and no AVX-512. gcc 12
-// makes 1.3 to 2 times as many instructions of the loops in encode.h, most of them to narrow codes and to join lanes.
+// The loops over a whole block of 256 for codecs that encode vectors, with AVX2 or AVX-512. gcc 12 makes 1.3 to 2 times
+// as many instructions of the loops in encode.h, and memory is idle while they encode a group of 2,048 elements.
 #pragma once
 
 #include <type_traits>

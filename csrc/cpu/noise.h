@@ -61,7 +61,7 @@ constexpr Wide kCounters = {0, 1};
 
 // Vectors that go through the rounds side by side. Each waits for its own products most of the time: with AVX2 two take
 // a tenth less time than one after the other.
-#if defined(__AVX2__) && !defined(__AVX512F__)
+#if defined(__AVX2__)
 constexpr uint32_t kAbreast = 2;
 #else
 constexpr uint32_t kAbreast = 1;

@@ -95,9 +95,10 @@ void settle(const SelectKernels& table, const Request& request, Part& part) {
   float* values = part.values.data() + part.settled;
   const uint64_t n = part.found - part.settled;
   part.settled = part.found;
-  uint32_t largest = 0;
-  for (uint64_t i = 0; i < n; ++i) largest = std::max(largest, magnitude(values[i]));
-  if (largest < kInfinityBits) return;
+  // Infinity and NaN carry into the sign bit. Not a maximum, which SSE2 lacks.
+  uint32_t carried = 0;
+  for (uint64_t i = 0; i < n; ++i) carried |= magnitude(values[i]) + (0x80000000u - kInfinityBits);
+  if (carried >> 31 == 0) return;
   for (uint64_t i = 0; i < n; ++i) {
     if (is_finite(values[i])) continue;
     if (part.first_nonfinite < 0) part.first_nonfinite = indices[i];
@@ -240,10 +241,16 @@ Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count
   if (job.numel < 4 * size) return {0, kInfinityBits};
   alignas(64) float sample[kMostSampled];
   const uint64_t step = job.numel / size;
+  // One of each stratum, so that no regular pattern of the array meets one of the sample.
+  const auto place = [&](uint64_t i) { return i * step + (static_cast<uint32_t>(i * 0x9E3779B1u) * step >> 32); };
+  const uint64_t x_nbytes = dtype_nbytes(job.dtype), state_nbytes = dtype_nbytes(job.state_dtype);
   for (uint64_t i = 0; i < size; ++i) {
-    // One of each stratum, so that no regular pattern of the array meets one of the sample.
-    const uint64_t jitter = (static_cast<uint32_t>(i * 0x9E3779B1u) * step) >> 32;
-    sample[i] = element(operation, job, i * step + jitter);
+    // Each element is a cache miss, and more of them can be under way than the CPU starts by itself.
+    const uint64_t ahead = place((i + 32) & (size - 1));
+    __builtin_prefetch(static_cast<const uint8_t*>(job.x) + ahead * x_nbytes);
+    if (operation != Operation::encode)
+      __builtin_prefetch(static_cast<const uint8_t*>(job.state) + ahead * state_nbytes);
+    sample[i] = element(operation, job, place(i));
   }
   const double expected = static_cast<double>(count) * static_cast<double>(size) / static_cast<double>(job.numel);
   const double margin = 4 * std::sqrt(expected) + 4;

@@ -157,6 +157,24 @@ inline uint64_t count_at_least(const float* __restrict values, uint64_t n, uint3
   return total;
 }
 
+// Writes the words of a group whose bits are set in `mask` one after the other; `to` may be `from` or lie before it,
+// and has room for a whole group.
+template <class Word>
+inline __attribute__((always_inline)) uint32_t gather_marked(const Word* from, uint64_t mask, Word* to) {
+  uint32_t kept = 0;
+#if defined(__AVX512F__) && !defined(DANCE_PLAIN_LOOPS)
+  // Into a register, since AMD's Zen 4 is slow at compressing into memory.
+  for (uint32_t i = 0; i < kGroup; i += 16) {
+    const auto some = static_cast<__mmask16>(mask >> i);
+    _mm512_storeu_si512(to + kept, _mm512_maskz_compress_epi32(some, _mm512_loadu_si512(from + i)));
+    kept += static_cast<uint32_t>(__builtin_popcount(some));
+  }
+#else
+  for (; mask != 0; mask &= mask - 1) to[kept++] = from[__builtin_ctzll(mask)];
+#endif
+  return kept;
+}
+
 // Bisection over the keys: counting is the fastest loop there is. As soon as only few of the values looked at are still
 // in question, they are copied out and the others dropped.
 uint32_t nth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack, uint32_t lowest,
@@ -184,10 +202,8 @@ uint32_t nth_key(const float* values, uint64_t n, uint64_t rank, uint64_t slack,
     if ((at_low - past_high) * 4 < n && n > 1024) {
       uint64_t kept = 0, i = 0;
       for (; i + kGroup <= n; i += kGroup) {
-        for (uint64_t mask = threshold_mask(scratch + i, low) & ~threshold_mask(scratch + i, high + 1); mask != 0;
-             mask &= mask - 1) {
-          scratch[kept++] = scratch[i + static_cast<uint32_t>(__builtin_ctzll(mask))];
-        }
+        const uint64_t mask = threshold_mask(scratch + i, low) & ~threshold_mask(scratch + i, high + 1);
+        kept += gather_marked(scratch + i, mask, scratch + kept);
       }
       for (; i < n; ++i) {
         const uint32_t own = magnitude(scratch[i]);
@@ -209,11 +225,16 @@ inline uint64_t compact(const uint32_t* from_indices, const float* from_values, 
   for (; i + kGroup <= n; i += kGroup) {
     uint64_t mask = threshold_mask(from_values + i, least) & ~threshold_mask(from_values + i, kInfinityBits);
     if (least == 0) mask = ~uint64_t{0};
+#if defined(__AVX512F__) && !defined(DANCE_PLAIN_LOOPS)
+    gather_marked(from_indices + i, mask, indices + kept);
+    kept += gather_marked(from_values + i, mask, values + kept);
+#else
     for (; mask != 0; mask &= mask - 1, ++kept) {
       const uint64_t at = i + static_cast<uint32_t>(__builtin_ctzll(mask));
       indices[kept] = from_indices[at];
       values[kept] = from_values[at];
     }
+#endif
   }
   for (; i < n; ++i) {
     const bool stays = selection_key(from_values[i]) >= least;
