@@ -1,0 +1,173 @@
+"""`dance diff` and `dance patch`: equal bytes, or a message and no output."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+
+from dance import cli
+from dance.patches import PatchError, diff, diff_files, files, patch_files
+
+torch = pytest.importorskip("torch")
+save_file = pytest.importorskip("safetensors.torch").save_file
+
+
+def state(step: int) -> dict[str, Any]:
+    torch.manual_seed(0)
+    tensors = {f"layers.{i}": torch.randn(200, 500).bfloat16() for i in range(4)}
+    tensors["embedding"] = torch.randn(1000, 100)[: 990 + 10 * step].half()
+    for kind in (torch.float8_e4m3fn, torch.float64, torch.int64, torch.bool, torch.complex64):
+        tensors[str(kind)] = (torch.arange(7) + step).to(kind)
+    tensors |= {"empty": torch.zeros(0, 2), "scalar": torch.tensor(-0.0), f"../only in {step}": torch.ones(3)}
+    tensors["cast"] = torch.ones(4, dtype=torch.float16 if step else torch.bfloat16)
+    tensors["layers.1"][step] += 1
+    return tensors
+
+
+def save(path: Path, step: int, shards: int) -> Path:
+    tensors = list(state(step).items())
+    if not shards:
+        save_file(dict(tensors), path, metadata={"step": "1" * 20 * step})
+        return path
+    (path / "sub folder").mkdir(parents=True)
+    for shard in range(shards):
+        save_file(dict(tensors[shard::shards]), path / f"model-{shard}-of-{shards}.safetensors")
+    (path / "config.json").write_text(json.dumps({"step": 1000**step}))
+    (path / "tokenizer.json").write_bytes(np.random.default_rng(0).bytes(100_000))
+    (path / "sub folder" / f"é {step}").write_text("")
+    (path / "._model.safetensors").write_text("from macOS")
+    return path
+
+
+def content(path: Path) -> Any:
+    if path.is_file():
+        return path.read_bytes()
+    return {each.relative_to(path): each.read_bytes() for each in path.rglob("*") if each.is_file()}
+
+
+def run(capsys: pytest.CaptureFixture[str], *words: Any) -> tuple[int, str]:
+    code = cli.main([str(word) for word in words])
+    return code, "".join(capsys.readouterr())
+
+
+@pytest.fixture
+def pair(tmp_path: Path) -> tuple[Path, Path, Path]:
+    old, new = save(tmp_path / "old", 0, 2), save(tmp_path / "new", 1, 2)
+    diff_files(old, new, tmp_path / "patch")
+    return old, new, tmp_path / "patch"
+
+
+@pytest.mark.parametrize(("before", "after"), [(0, 0), (2, 2), (2, 3), (0, 2), (3, 0)])
+def test_the_result_is_equal_byte_for_byte(
+    before: int, after: int, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old, new, patch = save(tmp_path / "old", 0, before), save(tmp_path / "new", 1, after), tmp_path / "p"
+    assert run(capsys, "diff", old, new, "-o", patch)[0] == 0
+    assert run(capsys, "patch", old, patch, "-o", tmp_path / "made" / "out")[0] == 0
+    assert content(tmp_path / "made" / "out") == content(new)
+    # 1 MB of weights, of which 3 kB are new; the tokenizer is new only beside a single file.
+    assert patch.stat().st_size < 10_000 + 101_000 * (before == 0 < after)
+
+
+def test_links_are_followed_as_in_the_hugging_face_cache(pair: tuple[Path, ...], tmp_path: Path) -> None:
+    old, new, patch = pair
+    linked = Path(
+        shutil.copytree(new, tmp_path / "snapshot", copy_function=lambda a, b: Path(b).symlink_to(a))
+    )
+    (linked / ".git").mkdir()
+    (linked / ".git" / "HEAD").write_text("left out")
+    diff_files(old, linked, patch, force=True)
+    patch_files(old, patch, tmp_path / "out")
+    assert content(tmp_path / "out") == content(new)
+
+
+@pytest.mark.parametrize("harm", ["other", "missing", "short", "flip", "cut", "of tensors", "no patch"])
+def test_a_wrong_base_or_patch_leaves_no_output(
+    harm: str, pair: tuple[Path, ...], tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old, new, patch = pair
+    shard, data = old / "model-1-of-2.safetensors", patch.read_bytes()
+    {
+        "other": lambda: shard.write_bytes(shard.read_bytes()[:-5000] + bytes(5000)),
+        "missing": shard.unlink,
+        "short": lambda: shard.write_bytes(b"1"),
+        "flip": lambda: patch.write_bytes(data[:900] + bytes([data[900] ^ 4]) + data[901:]),
+        "cut": lambda: patch.write_bytes(data[:-1]),
+        "of tensors": lambda: patch.write_bytes(diff({}, {"a": np.ones(3)}).to_bytes()),
+        "no patch": lambda: patch.write_text("text"),
+    }[harm]()
+    code, text = run(capsys, "patch", old, patch, "-o", tmp_path / "out")
+    assert code == 1
+    assert (str(shard) in text) == (harm in ("other", "missing", "short"))
+    assert set(tmp_path.iterdir()) == {old, new, patch}
+
+
+@pytest.mark.parametrize("name", ["../x", "a/../../x", "ABSOLUTE", ".", "a//b", "a\0", ".git/config"])
+@pytest.mark.parametrize("side", ["output", "base"])
+def test_names_stay_inside_their_folder(name: str, side: str, tmp_path: Path) -> None:
+    name = name.replace("ABSOLUTE", str(tmp_path / "x"))
+    old, entry = {"0": np.zeros(1, np.uint8)}, {"0": np.ones(1, np.uint8)}
+    manifest = {name: [["a", 0]]} if side == "output" else {"a": [[name, 0]]}
+    (tmp_path / "patch").write_bytes(diff(old, entry, metadata={"files": json.dumps(manifest)}).to_bytes())
+    with pytest.raises(PatchError, match="outside"):
+        patch_files(tmp_path, tmp_path / "patch", tmp_path / "out")
+    assert [path.name for path in tmp_path.iterdir()] == ["patch"]
+
+
+@pytest.mark.parametrize("command", [diff_files, patch_files])
+def test_ctrl_c_leaves_nothing(command: Any, pair: tuple[Path, ...], tmp_path: Path) -> None:
+    old, new, patch = pair
+    (tmp_path / ".out.123.partial").mkdir()  # of a process that was killed
+
+    def stop(done: int, total: int) -> None:
+        assert not (tmp_path / "out").exists()
+        if done > total / 2:
+            raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        command(old, new if command is diff_files else patch, tmp_path / "out", progress=stop)
+    assert set(tmp_path.iterdir()) == {old, new, patch}
+
+
+def test_tensors_of_several_pieces(tmp_path: Path) -> None:
+    old, new, values = tmp_path / "old", tmp_path / "new", torch.zeros(files.PIECE + 5, dtype=torch.bfloat16)
+    save_file({"a": values}, old)
+    values[[0, -1]] = 1
+    save_file({"a": values}, new)
+    diff_files(old, new, tmp_path / "patch")
+    patch_files(old, tmp_path / "patch", old, force=True)
+    assert content(old) == content(new)
+
+
+@pytest.mark.parametrize(
+    ("data", "message"),
+    [
+        (b"version https://git-lfs.github.com/spec/v1\n", "git lfs pull"),
+        (b"PK\3\4 and so on", "torch.save"),
+        (b"", "not a safetensors file"),
+        (b"\2\0\0\0\0\0\0\0[]", "not a safetensors file"),
+        (None, "its header describes"),
+    ],
+)
+def test_files_that_are_not_safetensors(
+    data: bytes | None, message: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    old, new = save(tmp_path / "old", 0, 0), tmp_path / "new"
+    new.write_bytes(old.read_bytes()[:-1] if data is None else data)
+    code, text = run(capsys, "diff", old, new, "-o", tmp_path / "patch")
+    assert code == 2
+    assert message in text
+
+
+def test_existing_outputs_stay(pair: tuple[Path, ...], capsys: pytest.CaptureFixture[str]) -> None:
+    old, new, patch = pair
+    before = content(old.parent)
+    assert "--force" in run(capsys, "diff", new, old, "-o", patch)[1]
+    assert "exists" in run(capsys, "patch", old, patch, "-o", old, "--force")[1]
+    assert "-o NEW" in run(capsys, "patch", old, patch)[1]
+    assert content(old.parent) == before
