@@ -157,8 +157,15 @@ def plain_docstring(app: Any, what: str, name: str, value: Any, options: Any, li
     if what == "module":  # the rest describes its files, for developers
         text = text.partition("\n\n")[0] + "\n"
     text = re.sub(r"^(\S.*(?<!::)\n\n)(?=    \S)", r"\1::\n\n", text, flags=re.MULTILINE)
-    marks = re.compile(r"(?s:``.*?``|`.*?`)|^ .*|([|*])", re.MULTILINE)
-    lines[:] = marks.sub(lambda found: f"\\{found[1]}" if found[1] else found[0], text).split("\n")
+    section = re.compile(r"^(?:Args|Returns|Raises):\n(?: .*\n)+", re.MULTILINE)
+    text = section.sub(lambda found: escaped(found[0], r"^ +\*+"), text)  # napoleon knows *args
+    lines[:] = escaped(text, r"^ .*").split("\n")
+
+
+def escaped(text: str, kept: str) -> str:
+    """Returns the text with | and * escaped, except in backticks and in matches of ``kept``."""
+    marks = re.compile(rf"(?s:``.*?``|`.*?`)|{kept}|([|*])", re.MULTILINE)
+    return marks.sub(lambda found: f"\\{found[1]}" if found[1] else found[0], text)
 
 
 def redirect(app: Any, error: Exception | None) -> None:
