@@ -50,6 +50,7 @@ def start(*, default_device: bool = True) -> None:
         dist.barrier()
         dist.destroy_process_group()
         simulated_nccl.register()
+        dist.distributed_c10d._get_object_coll_device = lambda group=None: GPU  # torch knows it of NCCL
         place = {"store": dist.PrefixStore("gpu", store), "rank": rank, "world_size": world}
         dist.init_process_group(simulated_nccl.NAME, timeout=timedelta(seconds=HANGS_S), **place)
 
