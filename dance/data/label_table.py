@@ -5,47 +5,51 @@ from __future__ import annotations
 import csv
 import os
 import re
-from collections.abc import Sequence
-from dataclasses import dataclass, field, replace
-from itertools import islice
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 
-from dance.base.read_text import LARGEST_TABLE, blocks_of_lines, read_text
+from dance.base.read_text import LARGEST_TABLE, read_text
 from dance.data.arrays import letters
 from dance.data.folder_layout import PictureFiles
+from dance.data.folder_tree import LEDGER
 from dance.data.images import classes_of, counted
+from dance.data.tables import LABELS, ROW_NUMBERS, Index, Table, UnclearTableError, readings, table_in
 from dance.errors import DanceError
 
-_ENDINGS = (".csv", ".tsv", ".txt")
-_DELIMITERS = ",;\t| "
+_ENDINGS = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods")
 # Tables lie in the folder that was named, in one between it and the images, or in one of these.
 _FOLDERS = ("labels", "annotations", "metadata", "csv")
-# Names of the column with labels, the surest first, also as in ClassId; then any name that ends with one.
-_COLUMNS = ("label", "labels", "class", "category", "target", "diagnosis", "dx", "breed", "species")
-# The only other column may be something else: numbers of lines (which have no name in spreadsheets, and
-# "Unnamed: 0" in those of pandas), parts, captions; and what has another value for nearly every image.
-_NO_LABELS = ("", "index", "unnamed", "split", "partition", "fold", "set", "subset", "caption", "text")
+# The only other column is not a label if it has such a name, or another value for most of _FEW images.
+_NO_LABELS = (*ROW_NUMBERS, "split", "partition", "fold", "set", "subset", "caption", "text")
 _FEW = 20
 # Sub-folders with such names are pieces of one set, not classes.
 _PIECE = re.compile(r"(.*[-_ ])?(part|images?|imgs?|batch|fold|chunk|split)[-_ ]*\d+", re.IGNORECASE)
-# Number of lines that tell which column names the files, and which character divides columns.
-_SAMPLE = 2000
-# Of more tables each is about a single image.
-_MOST = 20
+_STYLEGAN = re.compile(r".*/\d{5}/img\d{8}\.\w+")
+# Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
+_MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
+_MOST = 20  # of more tables each is about a single image
 
 
 def with_table(path: Path, pictures: PictureFiles) -> PictureFiles:
-    """Returns the images with labels from a table in `path`, if their folders give none.
+    """Returns the images with labels from a table in `path`, unless their folders are classes.
 
     Images without a label are then left out. Raises DanceError for a table that gives an image two labels, or
     has odd characters in them.
     """
-    if not all(_PIECE.fullmatch(name) for name in pictures.class_names):
-        return pictures
-    found, left_out = _labels_of(path, [file for part in pictures.parts for file in part])
+    if _STYLEGAN.fullmatch(pictures.parts[0][0]):
+        pictures = replace(pictures, labels=[None] * len(pictures.parts), class_names=())
+    folders = {
+        file: "" if labels is None else pictures.class_names[labels[k]]
+        for part, labels in zip(pictures.parts, pictures.labels, strict=True)
+        for k, file in enumerate(part)
+    }
+    found, left_out = _labels_of(path, folders)
     labelled = [[file for file in part if file in found] for part in pictures.parts]
     missing = len(pictures.parts[0]) - len(labelled[0])
     if 2 * missing > len(pictures.parts[0]):
+        left_out += [f"the labels of a table that has only {len(labelled[0]):,} images"] if found else []
         return replace(pictures, left_out=(*pictures.left_out, *left_out))
     if missing:
         left_out.append(f"{counted(missing, 'image')} without a label")
@@ -58,31 +62,43 @@ def with_table(path: Path, pictures: PictureFiles) -> PictureFiles:
     )
 
 
-def _labels_of(path: Path, files: Sequence[str]) -> tuple[dict[str, str], list[str]]:
-    """Returns the label of each file that has one in the tables below `path`, and what was not read."""
-    labels: dict[str, str] = {}
+def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
+    """Returns the labels in the tables below `path`, and what was not read. ``folders``: class by file."""
+    places = _places(path, [*folders])
+    index = Index(folders if places else ())
+    may_be_classes = not all(not name or _PIECE.fullmatch(name) for name in {*folders.values()})
     left_out: list[str] = []
-    tables: list[_Table] = []
-    places = _places(path, files)
-    index = _index(files) if places else {}
+    tables: list[tuple[str, Table]] = []
     for place in places:
         try:
-            tables += _read(place, index)
-        except (ValueError, csv.Error) as error:  # noqa: PERF203
+            tables += [(place, table)] if (table := _table(place, index, folders)) else []
+        except UnclearTableError as error:  # noqa: PERF203
+            left_out.append(f"{os.path.basename(place)} ({error})")
+        except (ValueError, csv.Error) as error:
             if not place.lower().endswith(".txt"):
                 left_out.append(str(error).removeprefix(f"{os.path.dirname(place)}{os.sep}"))
-    for table in sorted(tables, key=lambda table: -len(table.rows)):  # train.csv and test.csv
+    labels: dict[str, str] = {}
+    for place, table in sorted(tables, key=lambda each: -len(each[1].rows)):  # train.csv and test.csv
         if labels.keys() & table.rows.keys():
             continue
-        own = _labels(table)
-        name = os.path.basename(table.path)
-        if own is None:
-            left_out.append(f"{name} (no label column found; name one label)")
+        name = os.path.basename(place)
+        try:
+            own = _labels(place, table, strict=may_be_classes)
+            if may_be_classes and not _replaces_folders(table, own, folders):
+                continue
+        except (DanceError, ValueError) as error:
+            if not may_be_classes and not isinstance(error, UnclearTableError):
+                raise
+            left_out.append(f"{name} ({str(error).removeprefix(place).lstrip(':, ')})")
             continue
         labels |= own
+        if may_be_classes:
+            left_out.append(f"sub-folders as classes ({name} has the labels)")
         if table.strays:
             left_out.append(f"{counted(table.strays, 'line')} of {name} without an image")
-    return labels, left_out
+    # Typed labels differ in case. Short ones, such as the letters A and a, are meant to.
+    usual = {label.casefold(): label for label, _ in reversed(Counter(labels.values()).most_common())}
+    return {file: usual[each.casefold()] if each[2:] else each for file, each in labels.items()}, left_out
 
 
 def _places(path: Path, files: Sequence[str]) -> list[str]:
@@ -90,116 +106,105 @@ def _places(path: Path, files: Sequence[str]) -> list[str]:
     folders = {path, *(path / name for name in _FOLDERS)}
     for folder in {os.path.dirname(file) for file in files}:
         folders |= {above for above in (Path(folder), *Path(folder).parents) if path in above.parents}
-    found = sorted(entry.path for folder in folders if folder.is_dir() for entry in os.scandir(folder))
-    tables = [
-        place
-        for place in found
-        if place.lower().endswith(_ENDINGS) and "submission" not in os.path.basename(place).lower()
-    ]
-    texts = {place for place in tables if place.lower().endswith(".txt")}
-    if len(texts) > _MOST:  # one beside each image
-        tables = [place for place in tables if place not in texts]
+    tables = sorted(
+        entry.path
+        for folder in folders
+        if folder.is_dir()
+        for entry in os.scandir(folder)
+        if (name := entry.name.lower()).endswith(_ENDINGS)
+        and not (name.startswith((".", "~$")) or name.endswith(LEDGER) or "submission" in name)
+    )
+    for ending in (".txt", ".json"):  # one beside each image
+        others = [place for place in tables if not place.lower().endswith(ending)]
+        tables = others if len(tables) - len(others) > _MOST else tables
     return tables if len(tables) <= _MOST else []
 
 
-def _index(files: Sequence[str]) -> dict[str, str]:
-    """Returns each file by all names that tables may have for it; "" where several files share a name."""
-    index: dict[str, str] = {}
-    for file in files:
-        for name in _forms(file):
-            if index.setdefault(name, file) != file:
-                index[name] = ""
-    return index
+def _table(place: str, index: Index, folders: Mapping[str, str]) -> Table | None:
+    """Returns the rows of a table by file. It may name files, or their folders, such as those of patients."""
+    ways = readings(place)
+    by_file = table_in(ways, index)
+    if by_file is not None and 2 * len(by_file.rows) > len(folders):
+        return by_file
+    by_folder = table_in(ways, Index({*folders.values()}))
+    if by_folder is None:
+        return by_file
+    rows = {file: by_folder.rows[folder] for file, folder in folders.items() if folder in by_folder.rows}
+    single: dict[str, list[list[str]]] = {}  # where rows also name the file within the folder
+    for folder, own in by_folder.rows.items():
+        for row in own:
+            for cell in filter(re.compile(r"[^\d\s.,]").search, row):
+                if (file := index.find(f"{folder}/{cell}")) and folders[file] == folder:
+                    single.setdefault(file, []).append(row)
+    rows = single or rows
+    return by_file if by_file and len(by_file.rows) >= len(rows) else replace(by_folder, rows=rows)
 
 
-def _find(index: dict[str, str], cell: str) -> str | None:
-    return next((index[name] for name in _forms(cell) if index.get(name)), None)
+def _replaces_folders(table: Table, labels: Mapping[str, str], folders: Mapping[str, str]) -> bool:
+    """Returns whether a table's labels count, because the folders are numbered or are another column."""
+    pairs = {(folders[file], label) for file, label in labels.items() if folders[file]}
+    if len(pairs) == len(dict(pairs)) == len({label for _, label in pairs}):
+        return False  # both give the same classes
+    are_numbered = all(re.search(r"\d", folder) for folder, _ in pairs)
+    if are_numbered or all(folders[file] in map(str.strip, table.rows[file][0]) for file in labels):
+        return True
+    raise UnclearTableError("its labels differ from the sub-folders; to use them, move all images into one")
 
 
-def _forms(name: str) -> list[str]:
-    """Returns a file's name with folder and extension, without, and as a number without zeros."""
-    parts = name.strip().replace("\\", "/").lower().split("/")
-    stem = os.path.splitext(parts[-1])[0]
-    number = str(int(stem)) if stem.isdecimal() and len(stem) < 40 else ""
-    return [form for form in ("/".join(parts[-2:]), parts[-1], stem, number) if form]
-
-
-@dataclass(kw_only=True)
-class _Table:
-    """A table that names images in one of its columns; rows by image, strays: rows without one."""
-
-    path: str
-    column: int
-    header: list[str] = field(default_factory=list)
-    rows: dict[str, list[list[str]]] = field(default_factory=dict)
-    strays: int = 0
-
-    @property
-    def first_rows(self) -> dict[str, list[str]]:
-        return {file: rows[0] for file, rows in self.rows.items()}
-
-
-def _read(path: str, index: dict[str, str]) -> list[_Table]:
-    """Returns a table; none, if the file names no images. Raises ValueError for one that is no text."""
-    lines = [f"{line}\n" for block in blocks_of_lines(path) for line in block]
-    best, delimiter, column = 0, "", 0
-    for each in _DELIMITERS:
-        sample = list(islice(csv.reader(lines, delimiter=each, skipinitialspace=True), _SAMPLE))
-        for place in range(max(map(len, sample), default=0)):
-            found = {_find(index, row[place]) for row in sample if len(row) > max(place, 1)} - {None}
-            if len(found) > best:
-                best, delimiter, column = len(found), each, place
-    if not best:
-        return []
-    table = _Table(path=path, column=column)
-    above: list[list[str]] = []
-    for row in csv.reader(lines, delimiter=delimiter, skipinitialspace=True):
-        cell = row[column].strip() if len(row) > column else ""
-        if file := _find(index, cell):
-            table.rows.setdefault(file, []).append(row)
-        elif table.rows or re.fullmatch(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", cell, re.IGNORECASE):
-            table.strays += any(row)
-        else:
-            above.append(row)
-    # Titles stand above the names of columns, and are fewer.
-    table.header = max(
-        above,
-        key=lambda row: (not {*map(letters, row)}.isdisjoint(_COLUMNS), sum(map(bool, row))),
-        default=[],
-    )
-    return [table]
-
-
-def _labels(table: _Table) -> dict[str, str] | None:
-    """Returns the label of each image that has one; None where no column is clearly theirs."""
-    column = _label_column(table)
+def _labels(place: str, table: Table, *, strict: bool) -> dict[str, str]:
+    """Returns the label of each image that has one. ``strict``: its column must be named as such."""
+    column = _named_column(table)
+    if column is None and not strict:
+        column = _only_column(table)
     if column is None:
         return _one_hot(table)
-    found = {
-        file: [row[column].strip() for row in rows if len(row) > column] for file, rows in table.rows.items()
-    }
-    if any(re.search("[\udc80-\udcff]", label) for labels in found.values() for label in labels):
-        read_text(table.path, LARGEST_TABLE)  # raises an error with the line and the remedy
-    for file, labels in found.items():
-        if len(set(labels)) > 1:
+    found = {}
+    for file, rows in table.rows.items():
+        cells = (re.sub(r"^(-?\d+)[.,]0+$", r"\1", row[column].strip()) for row in rows if len(row) > column)
+        own = [*dict.fromkeys(cell for cell in cells if not _MISSING.fullmatch(cell))]
+        if own[1:]:
             raise DanceError(
-                f"{table.path}: {os.path.basename(file)} has two labels, "
-                f"{' and '.join(map(repr, [*dict.fromkeys(labels)][:2]))}; keep one line for each image"
+                f"{place}: {os.path.basename(file)} has two labels, {own[0]!r} and {own[1]!r}; keep one line "
+                "for each image"
             )
-    return {file: labels[0] for file, labels in found.items() if any(labels)}
+        if own:
+            found[file] = own[0]
+    distinct = dict.fromkeys(found.values())
+    for label in distinct:
+        if re.search("[\udc80-\udcff]", label):
+            read_text(place, LARGEST_TABLE)  # raises an error with the line and the remedy
+        if re.fullmatch(r"-?\d*[.,]\d+", label):
+            raise UnclearTableError(f"the label {label} is a measurement, not a class")
+        parts = [part.strip() for part in re.split("[,;+]", label)]
+        if re.search(r"\||^[\[(].*,.*[\])]$", label) or (
+            parts[1:] and all(map(distinct.__contains__, parts))
+        ):
+            raise UnclearTableError(f"{label[:40]!r} is several labels; keep one for each image")
+    return found
 
 
-def _label_column(table: _Table) -> int | None:
-    rows = table.first_rows.values()
-    width = max(map(len, rows))
-    header = list(map(letters, table.header)) or [""] * width
-    for fits in (str.__eq__, str.endswith):
-        for word in _COLUMNS:
-            for column, name in enumerate(header):
-                if column != table.column and fits(name.removesuffix("id"), word):
-                    return column
-    known = {k for k, name in enumerate(header) if table.header and name in _NO_LABELS}
-    others = set(range(width)) - known - {table.column}
+def _named_column(table: Table) -> int | None:
+    header = [letters(name).removesuffix("id") for name in table.header]
+    rows = [own[0] for own in table.rows.values()]
+    for pattern in (*LABELS, *(f".*{word}" for word in LABELS)):
+        columns = [k for k, name in enumerate(header) if k != table.column and re.fullmatch(pattern, name)]
+        if not columns:
+            continue
+        if any(any(row[len(header) :]) for row in rows):
+            raise UnclearTableError("rows have more cells than the header; quote cells with delimiters")
+        # Several columns may say the same, as class and class_id do.
+        cells = {tuple(row[k] for k in columns) for row in rows if len(row) > columns[-1]}
+        if any(len({*values}) < len(cells) for values in zip(*cells, strict=True)):
+            names = " and ".join(table.header[k].strip() for k in columns)
+            raise UnclearTableError(f"{names} differ; name only the right one label")
+        return columns[0]
+    return None
+
+
+def _only_column(table: Table) -> int | None:
+    rows = [own[0] for own in table.rows.values()]
+    known = {k for k, name in enumerate(table.header) if letters(name) in _NO_LABELS}
+    others = {k for row in rows for k, cell in enumerate(row) if cell.strip()} - known - {table.column}
     if len(others) != 1:
         return None
     column = others.pop()
@@ -207,10 +212,12 @@ def _label_column(table: _Table) -> int | None:
     return None if len(values) >= _FEW and len(set(values)) > len(values) / 2 else column
 
 
-def _one_hot(table: _Table) -> dict[str, str] | None:
-    """Returns labels from a column for each class, with a 1 at the one that it is."""
-    bits = {"0": False, "0.0": False, "1": True, "1.0": True}
-    rows = {file: [bits.get(cell.strip()) for cell in row] for file, row in table.first_rows.items()}
+def _one_hot(table: Table) -> dict[str, str]:
+    """Returns labels from a column for each class, with a 1 at the right one."""
+    bits = dict.fromkeys(("0", "0.0", "0,0", "false"), False) | dict.fromkeys(
+        ("1", "1.0", "1,0", "true"), True
+    )
+    rows = {file: [bits.get(cell.strip().lower()) for cell in own[0]] for file, own in table.rows.items()}
     columns = [
         k
         for k in range(len(table.header))
@@ -218,5 +225,5 @@ def _one_hot(table: _Table) -> dict[str, str] | None:
     ]
     labels = {file: [table.header[k].strip() for k in columns if row[k]] for file, row in rows.items()}
     if len(columns) < 2 or any(len(ones) != 1 for ones in labels.values()):
-        return None
+        raise UnclearTableError("no label column found; name one label")
     return {file: ones[0] for file, ones in labels.items()}

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Callable
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -125,3 +128,161 @@ def test_what_is_unclear_is_said(tmp_path: Path) -> None:
     (tmp_path / "meta.csv").write_bytes(table().replace("ant", "fourmi ailée").encode("latin-1"))
     with pytest.raises(ValueError, match=r"meta.csv, line .*ail.*save the file as UTF-8"):
         data.load(tmp_path)
+
+
+COUNT = 30
+SHUFFLED = np.random.default_rng(0).permutation(COUNT).tolist()
+
+
+def shade(k: int) -> str:
+    return "dark" if k < COUNT // 2 else "light"
+
+
+def shaded(folder: Path, name: Callable[[int], str] = "{}.png".format) -> None:
+    """Images whose pixels say their label."""
+    for k in range(COUNT):
+        (folder / name(k)).parent.mkdir(parents=True, exist_ok=True)
+        Image.fromarray(np.full((4, 4), 20 if shade(k) == "dark" else 230, np.uint8)).save(folder / name(k))
+
+
+def rows(header: str, form: str) -> str:
+    lines = (
+        form.format(row=row, r=row + 1, k=k, y=shade(k), p=k // 3, i=k % 3, e="")
+        for row, k in enumerate(SHUFFLED)
+    )
+    return "\n".join([header, *lines, ""])
+
+
+def check_shades(
+    found: data.ImageData, count: int = COUNT, names: tuple[str, ...] = ("dark", "light")
+) -> None:
+    assert found.labels is not None
+    assert (len(found.images), found.class_names) == (count, names)
+    assert found.labels.tolist() == (found.images.mean((1, 2, 3)) > 0).tolist()
+
+
+@pytest.mark.parametrize(
+    ("header", "form"),
+    [
+        (",file,label", "{row},{k}.png,{y}"),  # pandas
+        (",id,label", "{row},{k},{y}"),
+        ("Unnamed: 0,id,label", "{row},{k}.0,{y}"),
+        ('"","file","label"', '"{r}","{k}.png","{y}"'),  # R: write.csv
+        ('"file" "label"', '"{r}" "{k}.png" "{y}"'),  # R: write.table
+        ('"id"\t"label"', '"{r}"\t{k}\t"{y}"'),
+        ("age,image_id,label", "{row},{k},{y}"),
+        ("file;diagnosis;size", "{k}.png;{y};3,{row}"),
+        ("sep=;\ndiagnosis;size;file", "{y};3,{i};scans/{k}.png"),
+        ("file,what,,", "{k}.png,{y},,"),
+    ],
+)
+def test_the_column_of_names_wins_over_numbers_that_match_by_chance(
+    tmp_path: Path, header: str, form: str
+) -> None:
+    shaded(tmp_path)
+    (tmp_path / "labels.csv").write_text(rows(header, form))
+    check_shades(data.load(tmp_path))
+    (tmp_path / f"{SHUFFLED[0]}.png").unlink()
+    check_shades(data.load(tmp_path), COUNT - 1)
+
+
+@pytest.mark.parametrize(
+    ("header", "form", "cause"),
+    [
+        ("a,b,label", "{row},{k},{y}", "columns 1 and 2 name different images"),
+        (",file,label", "{row},other_{k}.png,{y}", "only its row numbers"),
+        ('"","label"', '"{r}","{y}"', "only its row numbers"),
+        ("file,label", "{k}.png,{y}|{i}", "several labels"),
+        ("file,label", "{k}.png,\"['{y}', 'x']\"", "several labels"),
+        ("file;label", "{k}.png;{i},5", "measurement"),
+        ("file label", "{k}.png very {y}", "more cells than the header"),
+        ("file,true_label,predicted_label", "{k}.png,{y},{i}", "true_label and predicted_label differ"),
+    ],
+)
+def test_an_ambiguous_table_gives_no_labels_and_says_why(
+    tmp_path: Path, header: str, form: str, cause: str
+) -> None:
+    shaded(tmp_path)
+    (tmp_path / "labels.csv").write_text(rows(header, form))
+    found = data.load(tmp_path)
+    assert found.labels is None
+    assert any(text.startswith("labels.csv") and cause in text for text in found.left_out), found.left_out
+
+
+@pytest.mark.parametrize("missing", ["NA", "#N/A", "NaN", "null", "<NA>", "-", "#DIV/0!"])
+def test_missing_values_are_no_class(tmp_path: Path, missing: str) -> None:
+    shaded(tmp_path)
+    text = rows("file,label", "{k}.png,{y}").replace("\n3.png,dark", f"\n3.png,{missing}")
+    (tmp_path / "labels.csv").write_text(text.replace("\n4.png,dark", "\n4.png,Dark "))
+    check_shades(data.load(tmp_path), COUNT - 1)
+    (tmp_path / "labels.csv").write_text(
+        text.replace("dark", "0.0").replace("light", "1.0")
+    )  # as pandas does
+    check_shades(data.load(tmp_path), COUNT - 1, ("0", "1"))
+
+
+RECORDS = [{"file": f"{k}.png", "age": row, "label": shade(k)} for row, k in enumerate(SHUFFLED)]
+BY_FILE = {f"{k}.png": shade(k) for k in SHUFFLED}
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        BY_FILE,
+        {"labels": BY_FILE},
+        {"labels": [*BY_FILE.items()]},
+        {file: {"label": [label]} for file, label in BY_FILE.items()},
+        RECORDS,
+        {"version": 1, "data": RECORDS},
+        dict(enumerate(RECORDS)),
+        {key: {row: each[key] for row, each in enumerate(RECORDS)} for key in RECORDS[0]},
+        {key: [each[key] for each in RECORDS] for key in RECORDS[0]},
+        {"columns": [*RECORDS[0]], "index": SHUFFLED[::-1], "data": [[*each.values()] for each in RECORDS]},
+        "\n".join(map(json.dumps, RECORDS)),
+    ],
+    ids=range(11),
+)
+def test_labels_in_json(tmp_path: Path, value: Any) -> None:
+    shaded(tmp_path)
+    (tmp_path / "labels.json").write_text(value if isinstance(value, str) else json.dumps(value), "utf-8-sig")
+    (tmp_path / "other.json").write_text('{"columns": [1], "labels": 3, "a": [[], {}], "b": {}}')
+    check_shades(data.load(tmp_path))
+
+
+@pytest.mark.parametrize(
+    ("name", "header", "form"),
+    [
+        (lambda k: f"patient_{k // 3}/{k}.png", "file,label", "{k}.png,{y}"),
+        (lambda k: f"{k // 3:03}/s/{k % 3}.png", "path,label", "{p:03}/s/{i}.png,{y}"),
+        (lambda k: f"P{k // 3}/{k % 3}.png", "patient,diagnosis", "P{p},{y}"),
+        (lambda k: f"{k // 3:03}/{k}.png", "patient,diagnosis", "{p},{y}"),
+        (lambda k: f"P{k % 3}/{k // 3}.png", "patient,file,label", "P{i},{p}.png,{y}"),
+        (lambda k: f"{'x' * (k % 3)}x/{k}.png", "name,file,label", "{e:x<{i}}x,{k}.png,{y}"),
+    ],
+    ids=range(6),
+)
+def test_folders_of_patients_are_no_classes(tmp_path: Path, name: Any, header: str, form: str) -> None:
+    shaded(tmp_path, name)
+    (tmp_path / "labels.csv").write_text(rows(header, form))
+    check_shades(data.load(tmp_path))
+
+
+def test_the_folders_of_stylegan_are_no_classes(tmp_path: Path) -> None:
+    name = "{0:05}/img{1:08}.png".format
+    shaded(tmp_path, lambda k: name(k // 10, k))
+    assert data.load(tmp_path).labels is None
+    labels = [[name(k // 10, k), int(shade(k) == "light")] for k in range(COUNT)]
+    (tmp_path / "dataset.json").write_text(json.dumps({"labels": labels}) + " " * 10**7)  # one long line
+    check_shades(data.load(tmp_path), names=("0", "1"))
+
+
+def test_a_table_never_spoils_class_folders(tmp_path: Path) -> None:
+    shaded(tmp_path, lambda k: f"{shade(k)}/{k}.png")
+    for text, said in (
+        (rows("file,label", "{k}.png,{y}"), ""),
+        (rows("file,label", "{k}.png,{i}"), "differ from the sub-folders"),
+        (rows("file,label", "{k}.png,a\n{k}.png,b"), "two labels"),
+    ):
+        (tmp_path / "labels.csv").write_text(text)
+        check_shades(found := data.load(tmp_path))
+        assert said in " ".join(found.left_out)
