@@ -107,7 +107,8 @@ class Attachment:
             ddp = ddp_in(model)
             found = ModelTensors.of("attach", ddp.module).without(ddp.parameters_to_ignore)
             kinds = found.trained, found.frozen, found.buffers
-            self._start_nbytes += sum(found.synchronize(*kinds, group=ddp.process_group))
+            levels = self._options.get("hierarchical", True)
+            self._start_nbytes += sum(found.synchronize(*kinds, group=ddp.process_group, hierarchical=levels))
             state = dance.ddp.attach(ddp, **self._options)
         elif any(isinstance(each, torch.nn.SyncBatchNorm) for each in model.modules()):
             raise ValueError(

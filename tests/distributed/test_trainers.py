@@ -40,6 +40,7 @@ CASES = [
     *(("accelerate", way, "late") for way in ("gradients", "local")),
     *((trainer, "delay", "three") for trainer in ("transformers", "accelerate", "lightning")),
     ("transformers", "gradients", "three"),
+    *(("transformers", way, "lora sites") for way in ("gradients", "delay")),
 ]
 
 
@@ -280,6 +281,8 @@ def work(rank: int, world: int) -> dict[Any, Any]:
     os.environ.update(
         RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world), LOCAL_WORLD_SIZE=str(world)
     )
+    if world == 4:  # two machines
+        os.environ.update(LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="2", GROUP_RANK=str(rank // 2))
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
     found = {}
     with tempfile.TemporaryDirectory() as own:
@@ -297,6 +300,7 @@ def work(rank: int, world: int) -> dict[Any, Any]:
                 found[trainer] = train(second.with_name(f"third {number}"), first)
         if world == 2:
             found["saved by one"] = fresh(saved_by_one, Path(shared[0], "one"))[0]["said"]
+        if world != 3:
             return found
         try:  # rank 2 fails, and its process ends
             fresh(with_transformers, LOCAL, "lost", Path(shared[0], "lost"), None)
@@ -307,7 +311,7 @@ def work(rank: int, world: int) -> dict[Any, Any]:
 
 
 def ranks_of(case: Any) -> int:
-    return 3 if "three" in case or case == "lost" else 2
+    return 3 if "three" in case or case == "lost" else 4 if "lora sites" in case else 2
 
 
 def ran(case: Any) -> list[Any]:
@@ -346,7 +350,9 @@ def test_bytes_are_those_that_the_kernel_counts(case) -> None:
     for (whole, _), _ in ran(case):
         # The trainer itself sends a few kilobytes when it starts, evaluates and saves; DDP some in each step.
         own = 40_000 if case[1] == "gradients" else 20_000
-        assert 0.95 * whole["counted"] <= whole["total"] <= 1.05 * whole["counted"] + own
+        assert 0.95 * whole["counted"] <= whole["total"]
+        if "sites" not in case[2]:  # whose traffic within a site is not counted
+            assert whole["total"] <= 1.05 * whole["counted"] + own
 
 
 @pytest.mark.parametrize("trainer", TRAINERS)
