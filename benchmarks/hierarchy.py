@@ -20,6 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
+from pathlib import Path
 from statistics import median
 from typing import Any, Literal
 
@@ -33,6 +34,7 @@ import dance
 import dance.distributed as dd
 from benchmarks.testbed.ranks import Ranks, end_on_sigterm
 from benchmarks.testbed.trial import LOOPBACK, bed_of
+from dance.distributed.model_tensors import digest
 from dance.local_sgd import LocalSGD
 
 MODULE = "benchmarks.hierarchy"
@@ -107,6 +109,8 @@ def received(size: int) -> int:
     """Returns the bytes that site 0 has so far received from site 1, as the kernel counts them."""
     own = []
     for name in os.listdir("/proc/self/fd"):
+        if not Path("/proc/self/fd", name).is_socket():
+            continue
         with suppress(OSError), socket.fromfd(int(name), socket.AF_INET, socket.SOCK_STREAM) as each:
             counts = each.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _BYTES_RECEIVED + 8)
             own.append(
@@ -121,8 +125,6 @@ def received(size: int) -> int:
 
 def is_equal(x: torch.Tensor) -> bool:
     """Returns whether ``x`` has the same bits at all ranks."""
-    from dance.distributed.model_tensors import digest
-
     digests = [None] * dist.get_world_size()
     dist.all_gather_object(digests, digest(x))
     return len({*digests}) == 1

@@ -193,7 +193,7 @@ class Averager(Placed):
             return Segment(update, some, codec, call.device, seeds, carries, rate, decay)
 
         if not self._low_rank or pays or not carries:
-            return [segment(some) for some in cut(spans, call.buffer_numel)]
+            return [segment(some) for some in update.cut(spans, codec, call.buffer_numel)]
         blocks = [*matrices(spans, update.weights, self._low_rank)]
         factored = [Factors(segment(some), columns, self._low_rank) for some, columns in blocks if columns]
         # Leftover rows of a tensor at the edge of a part are not adjacent, so each is a buffer of its own.
