@@ -74,9 +74,8 @@ def at_rank(rank: int, world: int, folder: str, packages: list[Any]) -> None:
         now, then = seconds[1:].T
         low, middle, high = (now / then).quantile(torch.tensor([0.25, 0.5, 0.75])).tolist()
         if rank == 0:
-            print(
-                f"{name}: {1e3 * then.median():.2f} ms then; now {middle:.2f} times that ({low:.2f} to {high:.2f})"
-            )
+            ratio = f"{middle:.2f} times that (quartiles {low:.2f}, {high:.2f})"
+            print(f"{name}: {1e3 * then.median():.2f} ms then, now {ratio}")
     dist.destroy_process_group()
 
 

@@ -13,10 +13,11 @@ import multiprocessing
 import os
 import socket
 import struct
+import subprocess
 import sys
 import time
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import partial
@@ -32,7 +33,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 import dance.distributed as dd
-from benchmarks.testbed.ranks import Ranks, end_on_sigterm
+from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import LOOPBACK, bed_of
 from dance.distributed.model_tensors import digest
 from dance.local_sgd import LocalSGD
@@ -54,18 +55,21 @@ class Config:
     """Ranks in each site; by default 8 for bytes and 2 for speed."""
     link: str = "100mbit"
     """Between the sites, for speed."""
-    rounds: int = 7
+    bits: int = 22
+    """For speed: the tensor has 2^bits elements."""
+    rounds: int = 5
     """For speed; each times every call once."""
     check: bool = False
     """Under torchrun: compare the collectives in two levels with torch's, and exit with 1 if they differ."""
 
 
-def all_reduce(**options: Any) -> Step:
-    x = torch.randn(_NUMEL)
+def all_reduce(numel: int = _NUMEL, **options: Any) -> Step:
+    """Returns a call of dance, or without ``options`` of torch, which adds up the last call's sums again."""
+    x, call = torch.randn(numel), dd.all_reduce if options else dist.all_reduce
 
     def step() -> torch.Tensor:
-        (dd.all_reduce if options else dist.all_reduce)(y := x.clone(), **options)  # type: ignore[operator]
-        return y
+        call(x, **options)  # type: ignore[operator]
+        return x
 
     return step
 
@@ -158,9 +162,13 @@ def measure_bytes(config: Config, size: int, say: Callable[[str], None]) -> None
 
 def measure_speed(config: Config, size: int, say: Callable[[str], None]) -> None:
     base = "none, two levels"
-    steps = {"torch": all_reduce(), base: all_reduce(codec="none")}
-    steps["int8, one level"] = all_reduce(codec="int8", hierarchical=False)
-    steps |= {f"{codec}, two levels": all_reduce(codec=codec) for codec in ("int8", "int4", "auto")}
+    make = partial(all_reduce, 1 << config.bits)
+    steps = {
+        "torch": make(),
+        base: make(codec="none"),
+        "int8, one level": make(codec="int8", hierarchical=False),
+    }
+    steps |= {f"{codec}, two levels": make(codec=codec) for codec in ("int8", "int4", "auto")}
     names = [*steps]
     seconds = torch.zeros(1 + config.rounds, len(names))  # the first round connects
     for number, row in enumerate(seconds):
@@ -170,9 +178,7 @@ def measure_speed(config: Config, size: int, say: Callable[[str], None]) -> None
             steps[names[k]]()
             row[k] = time.perf_counter() - start_s
     dist.all_reduce(seconds, dist.ReduceOp.MAX)
-    say(
-        f"all_reduce of 2^20 float32, two sites of {size} ranks, {config.link}; medians of {config.rounds}.\n"
-    )
+    say(f"all_reduce of 2^{config.bits} float32, two sites of {size} ranks, {config.link}; medians.\n")
     say(f"| | seconds | speed, in times that of {base} |\n|---|--:|--:|")
     for name, column in zip(names, seconds[1:].T, strict=True):
         ratios = seconds[1:, names.index(base)] / column
@@ -227,13 +233,15 @@ def at_rank(config: Config, size: int, site: int, index: int) -> None:
 
 
 def at_site(config: Config, site: int) -> int:
-    """Forks the ranks of a site; the testbed has started this process as its rank ``site``."""
+    """Forks the ranks of a site, which end with this process."""
     if config.what == "bytes":
         import torch._dynamo  # noqa: F401  # once, not in each rank
 
     size = config.size or (8 if config.what == "bytes" else 2)
     fork = multiprocessing.get_context("fork")
-    ranks = [fork.Process(target=at_rank, args=(config, size, site, index)) for index in range(size)]
+    ranks = [
+        fork.Process(target=at_rank, args=(config, size, site, index), daemon=True) for index in range(size)
+    ]
     for each in ranks:
         each.start()
     for each in ranks:
@@ -245,13 +253,22 @@ def main() -> int:
     config = tyro.cli(Config, prog=f"python -m {MODULE}", description=__doc__)
     if config.check:
         return check()
+    end_on_sigterm()
     if "GROUP_RANK" in os.environ:
         return at_site(config, int(os.environ["GROUP_RANK"]))
-    end_on_sigterm()
-    command, quiet = [sys.executable, "-m", MODULE, *sys.argv[1:]], {"TORCH_CPP_LOG_LEVEL": "ERROR"}
-    link = LOOPBACK if config.what == "bytes" else config.link
-    with bed_of(link, 2) as bed, Ranks(bed, command, environment=quiet) as sites:
-        return sites.wait()
+    with bed_of(LOOPBACK if config.what == "bytes" else config.link, 2) as bed, ExitStack() as stack:
+        shared = {
+            "MASTER_ADDR": bed.address(0),
+            "MASTER_PORT": str(bed.port),
+            "GLOO_SOCKET_IFNAME": bed.device,
+        }
+        shared |= {"OMP_NUM_THREADS": "1", "TORCH_CPP_LOG_LEVEL": "ERROR"}
+        sites = []
+        for site in range(2):
+            command = bed.command(site, [sys.executable, "-m", MODULE, *sys.argv[1:]])
+            sites.append(subprocess.Popen(command, env={**os.environ, **shared, "GROUP_RANK": str(site)}))
+            stack.callback(sites[-1].terminate)
+        return max(abs(each.wait()) for each in sites)
 
 
 if __name__ == "__main__":

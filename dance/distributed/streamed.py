@@ -290,6 +290,6 @@ def _in_two_levels(call: TwoLevelCall, read: Sequence[Share]) -> None:
     for each, spans in zip(read, call.lane_spans(), strict=True):
         source, span = _source(each.whole), (0, len(each.values))
         if each.errors is not None:
-            call.spread([each.errors], [spans])
+            call.settle([each.errors], [spans])
             source.keep(span, each.errors / call.levels.size, None)
         source.store(span, each.values)

@@ -11,7 +11,7 @@ grouped differently, goes into the sum of the site.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
@@ -32,6 +32,7 @@ from dance.errors import NonFiniteError, PeerError
 from dance.plan import Span, shards
 
 Tensors = Sequence[torch.Tensor]
+_Collective = tuple[Callable[..., Any], torch.Tensor]  # one of torch, and the tensor that it changes
 
 
 def in_two_levels(request: Request, levels: Hierarchy) -> Request:
@@ -117,7 +118,7 @@ class TwoLevelCall:
     def _all_reduce(self, out: torch.Tensor) -> None:
         spans = self.lane_spans()
         totals = self._reduce([[[span] for span in each] for each in spans], None)
-        self.spread(totals, spans)
+        self.settle(totals, spans)
         for vector, total in zip(self.vectors, totals, strict=True):
             vector.copy_(total.div_(self.levels.world) if self.request.mean else total)
 
@@ -138,6 +139,7 @@ class TwoLevelCall:
             for lane in range(levels.num_lanes)
         ]
         [total] = self._reduce([[[(k * numel, (k + 1) * numel) for k in each] for each in parts]], numel)
+        self.settle((), ())
         out.copy_(total.div_(levels.world) if self.request.mean else total)
 
     def _all_gather(self, out: torch.Tensor) -> None:
@@ -150,9 +152,8 @@ class TwoLevelCall:
                 vectors = [torch.zeros_like(vectors[0])]
                 buffers = [replace(each, values=vectors[0], residual=None) for each in buffers]
             self._cross(lane, vectors[0], buffers, rows[lane].view(-1))
-        self._settle()
         size = rows[0].numel()
-        self.spread([rows.view(-1)], [[(k * size, (k + 1) * size) for k in range(len(rows))]])
+        self.settle([rows.view(-1)], [[(k * size, (k + 1) * size) for k in range(len(rows))]])
         for site, ranks in enumerate(levels.sites):
             for lane, rank in enumerate(ranks):
                 out[rank * numel : (rank + 1) * numel] = rows[lane, site]
@@ -163,8 +164,7 @@ class TwoLevelCall:
         _, lane = self.levels.place(self.request.source)
         if lane in self.levels.lanes:
             self._cross(lane, self.vectors[0], self.buffers, out)
-        self._settle()
-        self.spread([out], [[(0, 0)] * lane + [(0, len(out))]])
+        self.settle([out], [[(0, 0)] * lane + [(0, len(out))]])
 
     def _reduce(self, spans: Sequence[Sequence[Sequence[Span]]], out_numel: int | None) -> Tensors:
         """Adds up each vector within the site, then its ``spans`` of each lane between the sites.
@@ -188,8 +188,7 @@ class TwoLevelCall:
                 self._cross(lane, taken[0], [*shares.values()], out)
             for k, share in shares.items():
                 _put_back(share, spans[k][lane])
-        self._settle()
-        for buffer in self.buffers if isinstance(self.call, WireCall) else ():
+        for buffer in self.buffers if isinstance(self.call, WireCall) and not self._errors else ():
             if buffer.residual is not None:
                 buffer.residual.drop_spike(buffer.codec)
         return results
@@ -230,27 +229,18 @@ class TwoLevelCall:
             request.direct(group, x, out, False)
 
     def _cross(self, *arguments: Any) -> None:
-        """Does `on_lane`; `_settle` raises its error, so that other lanes and the site do not wait."""
+        """Does `on_lane`; `settle` raises its error, so that other lanes and the site do not wait."""
         try:
             self.on_lane(*arguments)
         except Exception as error:
             self._errors.append(error)
-
-    def spread(self, vectors: Tensors, spans: Sequence[Sequence[Span]]) -> None:
-        """Broadcasts the span of each lane of each vector within the site, from the rank that serves it."""
-        self._within(
-            (partial(dist.broadcast, group_src=lane % self.levels.size), vector[start:stop].view(torch.uint8))
-            for vector, each in zip(vectors, spans, strict=True)
-            for lane, (start, stop) in enumerate(each)
-            if stop > start
-        )
 
     def _check_same(self) -> None:
         """Compares the calls within the site, because gloo aborts a process that receives too much."""
         request = self.request
         text = f"{request.collective} {request.source} {[(len(x), x.dtype) for x in self.vectors]}"
         digest = zlib.crc32(text.encode())
-        if self._most(digest, -digest) != [digest, -digest]:
+        if self._most([digest, -digest], []) != [digest, -digest]:
             raise _EndedTogetherError(
                 PeerError(
                     f"{request.collective}: ranks of this site differ in collective, source, size or dtype; "
@@ -258,10 +248,16 @@ class TwoLevelCall:
                 )
             )
 
-    def _settle(self) -> None:
-        """Shares within the site how its lanes have fared, and raises their errors."""
+    def settle(self, vectors: Tensors, spans: Sequence[Sequence[Span]]) -> None:
+        """Broadcasts the span of each lane of each vector within the site, and raises the lanes' errors."""
+        broadcasts = [
+            (partial(dist.broadcast, group_src=lane % self.levels.size), vector[start:stop].view(torch.uint8))
+            for vector, each in zip(vectors, spans, strict=True)
+            for lane, (start, stop) in enumerate(each)
+            if stop > start
+        ]
         rank = self.levels.sites[self.levels.site][self.levels.index]
-        failed, nonfinite = self._most(rank if self._errors else -1, self._nonfinite)
+        failed, nonfinite = self._most([rank if self._errors else -1, self._nonfinite], broadcasts)
         self._nonfinite = bool(nonfinite)
         if failed >= 0:
             text = (
@@ -269,16 +265,16 @@ class TwoLevelCall:
             )
             raise _EndedTogetherError(self._errors.pop(0) if self._errors else PeerError(text))
 
-    def _most(self, *values: int) -> list[int]:
+    def _most(self, values: list[int], beside: list[_Collective]) -> list[int]:
         """Returns the maxima over the site; over NCCL, where reading them would wait, the values."""
-        if self.vectors[0].is_cuda or isinstance(self.call, DeviceCall):
-            return [*values]
         most = torch.tensor(values, dtype=torch.int64, device="cpu")
-        self._within([(partial(dist.all_reduce, op=dist.ReduceOp.MAX), most)])
+        if self.vectors[0].is_cpu and not isinstance(self.call, DeviceCall):
+            beside = [*beside, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), most)]
+        self._within(beside)
         return most.tolist()
 
-    def _within(self, calls: Iterable[tuple[Callable[..., Any], torch.Tensor]]) -> None:
-        """Executes collectives of torch, each in place on its tensor, within the site."""
+    def _within(self, calls: Sequence[_Collective]) -> None:
+        """Executes collectives of torch within the site."""
         group = self.levels.within
         try:
             if isinstance(self.call, DeviceCall):
