@@ -77,7 +77,7 @@ def plan(
     """Returns what ``collective`` of ``numel`` elements of ``dtype`` (the input of a rank) costs.
 
     ``two_hops``: owners of shards add up sparse and small packets, too, as for `dance.ddp` and
-    `dance.local_sgd` in a group with gloo; it changes nothing for other collectives and two ranks. ValueError
+    `dance.local_sgd`; it changes nothing for other collectives and two ranks. ValueError
     for an unknown collective. A neighbor_exchange is planned with world - 1 neighbours.
     """
     if collective not in COLLECTIVES:

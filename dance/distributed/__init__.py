@@ -14,8 +14,8 @@ That call passes through these modules:
     wire          packets as they lie in memory; sends and receives of a gloo group, and its threads
 
 `group` keeps the state of a process group, and `work` the result. `spread` has the collectives that add
-nothing up, and `device` takes the place of the last three modules in groups without gloo (NCCL). Uncompressed
-calls end in `execution`, with torch's own collective. `same` compares settings between ranks.
+nothing up, and `device` takes the place of the last three modules over NCCL, in the stream that `streams`
+keeps. Uncompressed calls end in `execution`, with torch's own collective. `same` compares ranks' settings.
 
 Where ranks form sites (`hierarchy`), `two_level` wraps the `Request`: the algorithm then runs between sites.
 

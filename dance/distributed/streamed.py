@@ -127,7 +127,7 @@ class StreamedMean:
         self.device, self._over_wire = state.route(device, [each for _, each in self.codecs])
         """Where buffers are encoded and residuals lie."""
         lanes = self._request.shares[1] if self._adds else 1
-        self.buffer_numel = lanes * (CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL)
+        self.buffer_numel = lanes * CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL
         """The most elements that one buffer should have."""
         if at_hub and self._over_wire:  # in many parts, so that sums go out while others still come in
             self.buffer_numel = min(max(sum(sizes.values()) // _HUB_PARTS, _HUB_NUMEL), CHUNK_NUMEL)
