@@ -39,7 +39,7 @@ from dance.plan import CHUNK_NUMEL, plan
 
 NOT_READY, NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
 _WINDOW_NBYTES = 1 << 22
-_HUB_PARTS, _HUB_NUMEL = 16, 1 << 16
+_HUB_PARTS, _HUB_NUMEL = 32, 1 << 15
 _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
 
 
@@ -238,7 +238,8 @@ def _trade_notes(own: int, call: WireCall, _: object, notes: torch.Tensor) -> No
 
 
 def _reduce_on_host(call: WireCall, buffers: Sequence[EncodeBuffer], **options: Any) -> None:
-    AllReduce(call, [*map(_as_sent, buffers)], window_nbytes=_WINDOW_NBYTES, **options).run()
+    window_nbytes = 8 * _WINDOW_NBYTES if options["at_hub"] else _WINDOW_NBYTES  # each empties the pipeline
+    AllReduce(call, [*map(_as_sent, buffers)], window_nbytes=window_nbytes, **options).run()
 
 
 def _reduce_on_device(of: DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
