@@ -26,7 +26,7 @@ def all_ddp_modules() -> Iterator[DistributedDataParallel]:
     kinds: list[type] = [DistributedDataParallel]
     for kind in kinds:
         kinds += kind.__subclasses__()
-    return (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+    yield from (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
 
 
 def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:

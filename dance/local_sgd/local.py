@@ -275,9 +275,7 @@ class LocalSGD(Resumable):
         if self._checked:
             return
         self._checked, resuming, self._resuming = True, self._resuming, None
-        self._check_ddp(
-            () if self._has_ddp else checks.all_ddp_modules(), automatic=self._learning is not None
-        )
+        self._check_ddp(checks.all_ddp_modules(), automatic=self._learning is not None)
         if resuming is not None:
             resuming.check(self._model.loaded, self._sample_weights())
         elif not self.round and not self._since and not self._model.loaded and not self._is_exact():

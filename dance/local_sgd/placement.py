@@ -101,7 +101,8 @@ def own_site(model: TrackedModel) -> dict[str, Any] | None:
     meshes = {each.device_mesh for each in model.trained.values() if hasattr(each, "device_mesh")}
     if meshes:
         return {"ranks": max((each.mesh.flatten().tolist() for each in meshes), key=len), "sharded": True}
-    ddp = checks.ddp_of(checks.all_ddp_modules(), model.trained.values())
+    modules = chain((each for _, each in model.modules()), checks.all_ddp_modules())  # the search is slow
+    ddp = checks.ddp_of(modules, model.trained.values())
     return (
         None if ddp is None else {"ranks": dist.get_process_group_ranks(ddp.process_group), "sharded": False}
     )

@@ -178,12 +178,12 @@ def refusals(rank: int) -> None:
     assert is_equal_everywhere(vector(model))
 
 
-CASES: dict[str, Callable[[int], None]] = {
+AVERAGES: dict[str, Callable[[int], None]] = {
     f"{options}, {kind}": partial(averages, kind=kind, options=options)
     for kind in KINDS
     for options in (OPTIONS if kind in ("alone, unequal", "ddp, one of each", "fsdp") else ["int8"])
 }
-CASES |= {
+CASES: dict[str, Callable[[int], None]] = {
     f"{case.__name__}, {kind}": partial(case, kind=kind)
     for case, kinds in (
         (sends_one_model, KINDS),
@@ -196,10 +196,14 @@ CASES |= {
 CASES["refusals"] = refusals
 
 
-def _all_cases(rank: int, world: int) -> list[str]:
+def _averages(rank: int, world: int) -> list[str]:
+    return run_cases(AVERAGES, rank)
+
+
+def _others(rank: int, world: int) -> list[str]:
     return run_cases(CASES, rank)
 
 
-@pytest.mark.parametrize("case", CASES)
+@pytest.mark.parametrize("case", AVERAGES | CASES)
 def test_sites(case: str) -> None:
-    assert all(case in passed for passed in run_once(_all_cases, WORLD))
+    assert all(case in passed for passed in run_once(_others if case in CASES else _averages, WORLD))
