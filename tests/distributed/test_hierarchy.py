@@ -326,6 +326,7 @@ CASES: dict[str, Callable[[int], None]] = {
 CASES |= {case.__name__: case for case in (dtypes, single_level, mistakes)}
 if torch.__version__ >= "2.9":
     CASES |= {"fsdp": partial(fsdp, replicated=False), "hsdp": partial(fsdp, replicated=True)}
+TRAINING = [name for name in CASES if name.startswith(("ddp", "fsdp", "hsdp", "policy"))]
 
 
 def run_cases(cases: dict[str, Callable[[int], None]], rank: int) -> list[str]:
@@ -336,10 +337,14 @@ def run_cases(cases: dict[str, Callable[[int], None]], rank: int) -> list[str]:
     return [*cases]
 
 
-def _all_cases(rank: int, world: int) -> list[str]:
-    return run_cases(CASES, rank)
+def _collectives(rank: int, world: int) -> list[str]:
+    return run_cases({name: case for name, case in CASES.items() if name not in TRAINING}, rank)
+
+
+def _training(rank: int, world: int) -> list[str]:
+    return run_cases({name: CASES[name] for name in TRAINING}, rank)
 
 
 @pytest.mark.parametrize("case", CASES)
 def test_two_levels(case: str) -> None:
-    assert all(case in passed for passed in run_once(_all_cases, WORLD))
+    assert all(case in passed for passed in run_once(_training if case in TRAINING else _collectives, WORLD))
