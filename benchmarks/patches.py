@@ -14,6 +14,7 @@ from __future__ import annotations
 import math
 import sysconfig
 import time
+from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from importlib.util import find_spec
@@ -182,37 +183,44 @@ def patch_row(case: str, options: Options) -> list[str]:
 
 
 def lossless_rows(name: str, options: Options) -> list[list[str]]:
-    """Each tensor is coded by itself, into new memory."""
+    """Each tensor is coded by itself, into new memory. Only dance computes and checks checksums."""
     weights = list(checkpoint(name, 0, options.cache.expanduser()).values())
     nbytes = sum(each.nbytes for each in weights)
-    coders: dict[str, tuple[Callable[[Any], Any], Callable[[Any], Any]]] = {
-        "dance": (
-            lambda x: dance.encode(x, "lossless").to_bytes(),
-            lambda data: dance.decode(dance.Packet.from_bytes(data)),
+    packed = {"dance": [dance.encode(each, "lossless").to_bytes() for each in weights]}
+
+    def decoded(data: bytes) -> Any:
+        packet = dance.Packet.from_bytes(data)
+        return dance.decode(
+            packet, out=torch.from_numpy(np.empty(packet.numel, np.int16)).view(torch.bfloat16)
         )
+
+    def each_of(call: Callable[[Any], Any], inputs: list[Any]) -> Callable[[], Any]:
+        return lambda: deque(map(call, inputs), maxlen=0)
+
+    calls = {
+        "dance in": each_of(lambda x: dance.encode(x, "lossless").header(), weights),
+        "dance out": each_of(decoded, packed["dance"]),
     }
     if find_spec("zipnn") is not None:
         from zipnn import ZipNN
 
-        peer = ZipNN(input_format="byte", bytearray_dtype="bfloat16", threads=1)
-        # It reorders the bits of its input in place, so it gets a copy.
-        coders["ZipNN"] = (lambda x: peer.compress(x.view(torch.uint8).numpy().tobytes()), peer.decompress)
-    packed = {coder: [bytes(pack(each)) for each in weights] for coder, (pack, _) in coders.items()}
+        peer, copies = ZipNN(input_format="byte", bytearray_dtype="bfloat16", threads=1), list[bytes]()
 
-    def each_of(call: Callable[[Any], Any], inputs: list[Any]) -> Callable[[], Any]:
-        return lambda: sum(call(each) is None for each in inputs)
+        def copy() -> None:  # ZipNN reorders the bits of its input in place
+            copies[:] = [each.view(torch.uint8).numpy().tobytes() for each in weights]
 
-    calls = {}
-    for coder, (pack, unpack) in coders.items():
-        calls |= {f"{coder} in": each_of(pack, weights), f"{coder} out": each_of(unpack, packed[coder])}
+        copy()
+        packed["ZipNN"] = [bytes(peer.compress(each)) for each in copies]
+        calls |= {"_copy": copy, "ZipNN in": each_of(peer.compress, copies)}
+        calls["ZipNN out"] = each_of(peer.decompress, packed["ZipNN"])
     speed = rates(calls, nbytes, options.repeats)
     return [
         [
             f"{name.partition('/')[2]}, {coder}",
-            f"{sum(map(len, packed[coder])) / nbytes:.1%}",
+            f"{sum(map(len, parts)) / nbytes:.1%}",
             *(f"{speed[f'{coder} {way}']:.2f}" for way in ("in", "out")),
         ]
-        for coder in coders
+        for coder, parts in packed.items()
     ]
 
 

@@ -28,7 +28,7 @@ function(add_program name dispatch)
 endfunction()
 
 set(dispatch ${root}/csrc/cpu/dispatch.cpp)
-foreach(target frame decode round_trip targets)
+foreach(target frame decode round_trip targets patch)
   if(target STREQUAL targets)
     add_program(fuzz_${target} fuzz/switched_dispatch.cpp fuzz/${target}.cpp)
   else()

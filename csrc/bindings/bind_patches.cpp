@@ -7,6 +7,7 @@
 
 #include "bindings/bindings.h"
 #include "cpu/dispatch.h"
+#include "cuda/patches.h"
 #include "patches/arrays.h"
 
 namespace py = pybind11;
@@ -18,14 +19,14 @@ using patches::Job;
 using Rows = std::vector<std::array<uint64_t, 10>>;
 using Results = std::vector<std::array<uint64_t, 4>>;  // nbytes, base, result, changed
 
-std::vector<Job> jobs_of(const Rows& rows) {
+std::vector<Job> jobs_of(const Rows& rows, bool digests = true) {
   cpu::kernels();  // refuses a wrong DANCE_CPU
   std::vector<Job> jobs;
   jobs.reserve(rows.size());
   for (const auto& [old, now, numel, start, width, exponent_bits, payload, nbytes, base, result] : rows) {
     const patches::Layout layout = {static_cast<uint32_t>(width), static_cast<uint32_t>(exponent_bits)};
     jobs.push_back({reinterpret_cast<const void*>(old), reinterpret_cast<void*>(now), numel, start, layout,
-                    reinterpret_cast<const uint8_t*>(payload), nbytes, base, result});
+                    reinterpret_cast<const uint8_t*>(payload), nbytes, base, result, 0, digests});
   }
   return jobs;
 }
@@ -43,14 +44,14 @@ Results digest(const Rows& rows) {
   return results_of(jobs);
 }
 
-Results encode(const Rows& rows, uintptr_t out, uint64_t capacity) {
-  std::vector<Job> jobs = jobs_of(rows);
+Results encode_on_cpu(const Rows& rows, uintptr_t out, uint64_t capacity, bool digests) {
+  std::vector<Job> jobs = jobs_of(rows, digests);
   patches::encode(jobs, reinterpret_cast<uint8_t*>(out), capacity);
   return results_of(jobs);
 }
 
-std::optional<Results> decode(const Rows& rows) {
-  std::vector<Job> jobs = jobs_of(rows);
+std::optional<Results> decode_on_cpu(const Rows& rows, bool digests) {
+  std::vector<Job> jobs = jobs_of(rows, digests);
   if (!patches::decode(jobs)) return std::nullopt;
   return results_of(jobs);
 }
@@ -65,14 +66,29 @@ bool apply(const Rows& rows) {
   return patches::apply(jobs);
 }
 
+void encode_on_gpu(const Rows::value_type& row, uintptr_t out, uintptr_t reports, uintptr_t scratch, int device,
+                   uintptr_t stream) {
+  cuda::encode_patch(jobs_of({row})[0], reinterpret_cast<uint8_t*>(out), reinterpret_cast<cuda::ChunkReport*>(reports),
+                     reinterpret_cast<void*>(scratch), {device, stream});
+}
+
+void decode_on_gpu(const Rows::value_type& row, uintptr_t reports, uintptr_t scratch, int device, uintptr_t stream) {
+  cuda::decode_patch(jobs_of({row})[0], reinterpret_cast<cuda::ChunkReport*>(reports), reinterpret_cast<void*>(scratch),
+                     {device, stream});
+}
+
 }  // namespace
 
 void bind_patches(py::module_& module) {
   const py::call_guard<py::gil_scoped_release> released;
   module.def("lossless_digest", digest, py::arg("jobs"), released);
-  module.def("lossless_encode", encode, py::arg("jobs"), py::arg("out"), py::arg("capacity"), released);
-  module.def("lossless_decode", decode, py::arg("jobs"), released);
+  module.def("lossless_encode", encode_on_cpu, py::arg("jobs"), py::arg("out"), py::arg("capacity"),
+             py::arg("digests") = true, released);
+  module.def("lossless_decode", decode_on_cpu, py::arg("jobs"), py::arg("digests") = true, released);
   module.def("lossless_check", check, py::arg("jobs"), released);
+  module.def("lossless_cuda_encode", encode_on_gpu, released);
+  module.def("lossless_cuda_decode", decode_on_gpu, released);
+  module.attr("lossless_cuda_scratch_nbytes") = cuda::kChunkScratch;
   module.def("lossless_apply", apply, py::arg("jobs"), released);
 }
 

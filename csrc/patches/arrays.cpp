@@ -51,7 +51,7 @@ std::vector<Task> tasks_of(std::vector<Job>& jobs) {
     }
     for (uint64_t first = 0; first < job.numel; first += kChunk) {
       const auto n = static_cast<uint32_t>(std::min<uint64_t>(kChunk, job.numel - first));
-      tasks.push_back({&job, first, {job.layout, n, (job.start + first) / kBlock}});
+      tasks.push_back({&job, first, {job.layout, n, (job.start + first) / kBlock, job.digests}});
     }
   }
   return tasks;
@@ -71,17 +71,11 @@ bool locate(std::vector<Job>& jobs, std::vector<Task>& tasks) {
       at = task.job->payload;
       end = at + task.job->nbytes;
     }
-    uint32_t frame = 0, shift = 0;
-    do {
-      if (at == end || shift == 21) return false;
-      frame |= (*at & 127u) << shift;
-      shift += 7;
-    } while (*at++ >= 128);
-    task.chunk.mode = static_cast<Mode>(frame % 4);
-    task.chunk.nbytes = frame / 4;
-    task.bytes = at;
-    if (task.chunk.nbytes > end - at || (task.job->old == nullptr && task.chunk.mode != Mode::plain)) return false;
-    at += task.chunk.nbytes;
+    Frame frame = {};
+    if (!read_frame(at, end, frame) || (task.job->old == nullptr && frame.mode != Mode::plain)) return false;
+    task.chunk.mode = frame.mode;
+    task.chunk.nbytes = frame.nbytes;
+    task.bytes = frame.bytes;
   }
   return at == end;
 }
@@ -210,7 +204,7 @@ class UndoLog {
 
 std::vector<const Kernels*> supported_kernels() {
   std::vector<const Kernels*> all = {patch_kernels_baseline()};
-#if defined(__x86_64__)
+#if defined(DANCE_HAS_AVX512)
   if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("bmi") || !__builtin_cpu_supports("bmi2")) return all;
   all.push_back(patch_kernels_avx2());
   if (__builtin_cpu_supports("avx512bw") && __builtin_cpu_supports("avx512dq") && __builtin_cpu_supports("avx512vl") &&
@@ -236,7 +230,7 @@ void digest(std::vector<Job>& jobs) {
   std::vector<Task> tasks = tasks_of(jobs);
   for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
     Task& task = tasks[i];
-    task.chunk.result = task.kernels().digest(task.chunk, task.whole(task.now(), scratch.now), ahead);
+    task.chunk.result = task.kernels().digest(task.chunk, task.whole(task.now(), scratch.now), scratch, ahead);
     return true;
   });
   add_up(jobs, tasks);

@@ -17,6 +17,7 @@ struct Job {
   const uint8_t* payload = nullptr;
   uint64_t nbytes = 0;
   uint64_t base = 0, result = 0, changed = 0;
+  bool digests = true;  // false: without a base `result` is not needed; for the CPU
 };
 
 // Sets `result` to the digest of `now`.

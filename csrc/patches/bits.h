@@ -137,9 +137,9 @@ DANCE_HD uint32_t gap_parameter(uint32_t length, uint32_t count) {
   return bit_length((length - count / 2) / count) - 1;
 }
 
-// What begins a list: 0 if all are zero, 1 if most are not, else count + 1.
+// What begins a list: 0 if all are zero, 1 if over two thirds are not, else count + 1.
 DANCE_HD uint32_t list_head(uint32_t length, uint32_t count) {
-  return count == 0 ? 0 : 2 * count > length ? 1 : count + 1;
+  return count == 0 ? 0 : 3 * count > 2 * length ? 1 : count + 1;
 }
 
 // The order of the code of a class's head, after a class with so many changes.
@@ -175,19 +175,19 @@ DANCE_HD void write_list(BitWriter& writer, uint32_t order, uint32_t length, uin
     values[ranks[i]] = sizes[i];
     bits += bit_length(sizes[i]);
   }
-  const uint32_t k = least(bits / length, 31);
+  const uint32_t k = (4 * bits - length) / (4 * length);
   writer.number(k, 1);
   writer.rice(values, length, k);
 }
 
-// Returns the count of a list whose head has been read. Both arrays have room for length + 64: the lists within a list
-// lie behind it, and each is at most half as long.
+// Returns the count of a list whose head has been read. Both arrays have room for 2 * length + 64: the lists
+// within a list lie behind it, and each is at most two thirds as long.
 DANCE_HD uint32_t read_list(BitReader& reader, uint32_t head, uint32_t length, uint32_t* __restrict ranks,
                             uint32_t* __restrict sizes) {
-  uint32_t counts[18], depth = 0, count = 0;
+  uint32_t counts[28], depth = 0, count = 0;
   for (; head > 1; head = reader.number(0)) {
     count = head - 1;
-    if (count > length / 2 || !reader.rice(sizes, count, gap_parameter(length, count))) return reader.fail();
+    if (count > 2 * length / 3 || !reader.rice(sizes, count, gap_parameter(length, count))) return reader.fail();
     uint64_t next = 0;
     for (uint32_t i = 0; i < count; ++i) {
       next += uint64_t{sizes[i]} + 1;

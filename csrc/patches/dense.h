@@ -12,7 +12,8 @@ constexpr uint32_t kVectors = kLanes / kWords;
 using Reals = Vector<float>;
 
 DANCE_HD Words at_most(Words words, uint32_t limit) {
-  return (Ints)words < static_cast<int32_t>(limit) ? words : Words{} + limit;
+  const Words limits = Words{} + limit;
+  return words < limits ? words : limits;
 }
 DANCE_HD Words less_by(Words words, uint32_t amount) { return words - at_most(words, amount); }
 DANCE_HD Words low_bits(Words words, Words count) { return words & (((Words{} + 1) << count) - 1); }
@@ -22,7 +23,17 @@ DANCE_HD Words classes_of(Words old, Layout layout, uint32_t top) {
 }
 
 // How many bits follow a symbol: the sign, and above it those of the size that the symbol leaves open.
-DANCE_HD Words extra_bits(Words symbols) { return at_most(symbols < 2 ? symbols : symbols >> 1, 2 * kStateBits); }
+template <class T>
+DANCE_HD Words extra_bits(Words symbols) {
+  const Words count = symbols < 2 ? symbols : symbols >> 1;
+  return sizeof(T) == 4 ? at_most(count, 2 * kStateBits) : count;
+}
+
+// Of the bits that follow a symbol, those in the first or the second part.
+template <class T>
+DANCE_HD Words part_of(Words count, uint32_t part) {
+  return sizeof(T) < 4 ? count : part == 1 ? less_by(count, kStateBits) : at_most(count, kStateBits);
+}
 
 struct Steps {
   Words sizes, signs;
@@ -50,13 +61,13 @@ uint32_t encode_dense(const Chunk& chunk, const T* old, const T* now, uint32_t t
   Ahead ahead = shared;
   const uint32_t n = padded(chunk.n);
   const Layout layout = chunk.layout;
-  for (uint32_t i = 0; i < n; i += kWords) {
+  for (size_t i = 0; i < n; i += kWords) {
     const Words symbols = symbols_of<T>(steps_of(old + i, now + i).sizes);
     narrow(classes_of(widen(old + i), layout, top) * kSymbols + symbols, dense.symbols + i);
   }
   std::memset(dense.counts, 0, sizeof dense.counts);
-  for (uint32_t i = 0; i < n; i += 8) {
-    for (uint32_t j = 0; j < 8; ++j) ++dense.counts[j % 4][dense.symbols[i + j]];
+  for (size_t i = 0; i < n; i += 8) {
+    for (size_t j = 0; j < 8; ++j) ++dense.counts[j % 4][dense.symbols[i + j]];
   }
   BitWriter writer(out);
   for (uint32_t first = 0; first < kClasses * kSymbols; first += kSymbols) {
@@ -73,20 +84,20 @@ uint32_t encode_dense(const Chunk& chunk, const T* old, const T* now, uint32_t t
   uint8_t* at = writer.end();
   Words states[kVectors];
   for (Words& each : states) each = Words{} + (1 << kStateBits);
-  for (uint32_t start = n; start != 0;) {
+  for (size_t start = n; start != 0;) {
     start -= kLanes;
     fetch(ahead, 1);
     Words entries[kVectors], counts[kVectors], bits[kVectors];
-    for (uint32_t v = 0, i = start; v < kVectors; ++v, i += kWords) {
+    for (size_t v = 0, i = start; v < kVectors; ++v, i += kWords) {
       const Words symbols = widen(dense.symbols + i);
       const Steps steps = steps_of(old + i, now + i);
       entries[v] = gather(dense.table, symbols);
-      counts[v] = extra_bits(symbols % kSymbols);
+      counts[v] = extra_bits<T>(symbols % kSymbols);
       bits[v] = low_bits(steps.sizes << 1 | steps.signs, counts[v]);
     }
     for (uint32_t part = sizeof(T) == 4 ? 2 : 1; part-- > 0;) {
       for (uint32_t v = 0; v < kVectors; ++v) {
-        const Words count = part == 1 ? less_by(counts[v], kStateBits) : at_most(counts[v], kStateBits);
+        const Words count = part_of<T>(counts[v], part);
         emit(states[v], (Words{} + (1u << 31)) >> count, at);
         states[v] = states[v] << count | (bits[v] >> part * kStateBits & ((1 << kStateBits) - 1));
       }
@@ -143,8 +154,7 @@ bool decode_dense(const Chunk& chunk, const uint8_t* bytes, uint32_t top, T* dat
     }
     for (uint32_t part = 0; part < (sizeof(T) == 4 ? 2 : 1); ++part) {
       for (uint32_t v = kVectors; v-- > 0;) {
-        const Words all = extra_bits(symbols[v]),
-                    count = part == 1 ? less_by(all, kStateBits) : at_most(all, kStateBits);
+        const Words count = part_of<T>(extra_bits<T>(symbols[v]), part);
         bits[v] |= low_bits(states[v], count) << part * kStateBits;
         states[v] >>= count;
         refill(states[v], at, begin);

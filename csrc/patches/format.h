@@ -16,7 +16,7 @@ enum class Mode : uint32_t { coarse = 0, fine = 1, dense = 2, plain = 3 };
 
 constexpr uint32_t kClasses = 16;
 constexpr uint32_t kTopSamples = 32, kPlainSamples = 256;
-constexpr uint32_t kEscape = 12;  // the largest quotient of a Rice code
+constexpr uint32_t kEscape = 8;  // the largest quotient of a Rice code
 constexpr uint32_t kLanes = 32, kSymbols = 64, kScaleBits = 10, kScale = 1 << kScaleBits, kStateBits = 15;
 constexpr uint32_t kLevels = 6;  // of a plain chunk's bytes
 constexpr uint32_t kMostSparse = kChunk / 4;
@@ -159,6 +159,26 @@ DANCE_HD void write_frame(uint8_t* out, uint32_t nbytes, Mode mode) {
   uint32_t value = 4 * nbytes + static_cast<uint32_t>(mode);
   for (; value >= 128; value >>= 7) *out++ = static_cast<uint8_t>(value | 128);
   *out = static_cast<uint8_t>(value);
+}
+
+struct Frame {
+  const uint8_t* bytes;
+  uint32_t nbytes;
+  Mode mode;
+};
+
+// Moves `at` behind an untrusted chunk; false if that does not end before `end`.
+DANCE_HD bool read_frame(const uint8_t*& at, const uint8_t* end, Frame& frame) {
+  uint32_t value = 0, shift = 0;
+  do {
+    if (at == end || shift == 21) return false;
+    value |= (*at & 127u) << shift;
+    shift += 7;
+  } while (*at++ >= 128);
+  frame = {at, value / 4, static_cast<Mode>(value % 4)};
+  if (frame.nbytes > end - at) return false;
+  at += frame.nbytes;
+  return true;
 }
 
 }  // namespace dance::patches

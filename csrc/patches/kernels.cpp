@@ -10,27 +10,28 @@ namespace dance::patches {
 namespace {
 
 template <class T>
-uint64_t digest(const Chunk& chunk, const void* data, Ahead& ahead) {
+uint64_t digest(const Chunk& chunk, const void* data, Scratch& scratch, Ahead& ahead) {
   Chunk own = chunk;
-  return scan<kDigest, T>(own, static_cast<const T*>(data), nullptr, 0, nullptr, ahead);
+  return scan<kDigest, T>(own, static_cast<const T*>(data), nullptr, 0, scratch, ahead);
 }
 
 template <class T>
 void encode(Chunk& chunk, const void* old_data, const void* new_data, uint8_t* out, Scratch& scratch, Ahead& ahead) {
   const T *old = static_cast<const T*>(old_data), *now = static_cast<const T*>(new_data);
   if (old == nullptr) {
-    chunk.result = digest<T>(chunk, now, ahead);
+    if (chunk.digests) chunk.result = digest<T>(chunk, now, scratch, ahead);
     chunk.changed = chunk.n;
     chunk.mode = Mode::plain;
     chunk.nbytes = encode_plain(chunk, now, out, scratch, ahead);
     return;
   }
   const uint32_t top = top_of(old, chunk.n, chunk.layout);
-  chunk.base = scan<kCompared>(chunk, old, now, top, &scratch, ahead);
+  chunk.result = chunk.base = scan<kCompared>(chunk, old, now, top, scratch, ahead);
   if (chunk.changed == 0) return;
   chunk.mode = mode_for(chunk.changed, chunk.n);
   const auto coder = chunk.mode == Mode::dense ? encode_dense<T> : encode_sparse<T>;
   chunk.nbytes = coder(chunk, old, now, top, out, scratch, ahead);
+  chunk.result = chunk.mode == Mode::dense ? digest<T>(chunk, now, scratch, ahead) : digest_of_sums(chunk, scratch);
   if (!tries_plain(chunk.nbytes, chunk.n, chunk.layout)) return;
   uint8_t* plain = out + chunk.nbytes;
   const uint32_t nbytes = encode_plain(chunk, now, plain, scratch, ahead);
@@ -46,16 +47,16 @@ bool decode(Chunk& chunk, const uint8_t* bytes, bool has_base, void* memory, Scr
   const bool sparse = chunk.mode == Mode::coarse || chunk.mode == Mode::fine;
   bool valid;
   if (sparse && chunk.nbytes != 0) {
-    chunk.base = scan<kClassed, T>(chunk, data, nullptr, top_of(data, chunk.n, chunk.layout), &scratch, ahead);
+    chunk.base = scan<kClassed, T>(chunk, data, nullptr, top_of(data, chunk.n, chunk.layout), scratch, ahead);
     valid = decode_sparse(chunk, bytes, data, scratch, ahead);
   } else {
-    if (has_base) chunk.result = chunk.base = digest<T>(chunk, data, ahead);
+    if (has_base) chunk.result = chunk.base = digest<T>(chunk, data, scratch, ahead);
     if (sparse) return chunk.mode == Mode::coarse;
     valid = chunk.mode == Mode::plain
                 ? decode_plain(chunk, bytes, data, scratch, ahead)
                 : decode_dense(chunk, bytes, top_of(data, chunk.n, chunk.layout), data, scratch, ahead);
   }
-  chunk.result = digest<T>(chunk, data, ahead);
+  if (chunk.digests) chunk.result = sparse ? digest_of_sums(chunk, scratch) : digest<T>(chunk, data, scratch, ahead);
   return valid;
 }
 

@@ -17,14 +17,11 @@ struct Ahead {
 
 // Sizes are odd multiples of a cache line where arrays are walked together. Most pages are never touched.
 struct alignas(64) Scratch {
-  struct Change {
-    uint32_t place, step;
-  };
   struct Sparse {
     uint64_t members[kChunkWords + 8];  // of one class
     uint16_t before[kChunkWords + 32];  // members in earlier words
-    uint32_t ranks[kChunk + 80], sizes[kChunk + 80], values[kChunk + 80];
-    Change changes[kClasses][kMostSparse + 72];
+    uint32_t ranks[2 * kChunk + 80], sizes[2 * kChunk + 80], values[kChunk + 80];
+    uint32_t places[kClasses][kMostSparse + 80], steps[kClasses][kMostSparse + 80];
   };
   struct Dense {
     uint32_t counts[4][kClasses * kSymbols + 16];
@@ -36,6 +33,7 @@ struct alignas(64) Scratch {
   };
 
   uint64_t planes[4][kChunkWords + 8];  // bit b of the class of each element
+  uint64_t sums[kChunk / kBlock];       // of each block, for the digest
   uint16_t places[kChunk + 96];         // of changed elements
   Sparse sparse;
   Dense dense;
@@ -51,6 +49,7 @@ struct Chunk {
   Layout layout;
   uint32_t n;
   uint64_t block;
+  bool digests;                   // as in Job
   uint64_t base = 0, result = 0;  // what the chunk adds to the digests
   uint32_t changed = 0;
   Mode mode = Mode::coarse;
@@ -58,7 +57,7 @@ struct Chunk {
 };
 
 struct Kernels {
-  uint64_t (*digest)(const Chunk&, const void* data, Ahead&);
+  uint64_t (*digest)(const Chunk&, const void* data, Scratch&, Ahead&);
 
   // Sets all results in the chunk. `old` may be null; `out` has kEncodeRoom bytes.
   void (*encode)(Chunk&, const void* old, const void* now, uint8_t* out, Scratch&, Ahead&);

@@ -17,69 +17,75 @@ uint32_t find_members(uint32_t index, Mode mode, uint32_t n, Scratch& scratch, A
   uint32_t count = 0;
   for (uint32_t start = 0; start < padded(n) / 64; start += 16) {
     fetch(ahead, 1);
-    for (uint32_t word = start; word < start + 16; word += kVector / 8) {
+    Longs some[16 * 8 / kVector];
+    for (uint32_t i = 0, word = start; i < 16 * 8 / kVector; ++i, word += kVector / 8) {
       const auto plane = [&](uint32_t bit) { return load<Longs>(scratch.planes[bit] + word) ^ flips[bit]; };
       const Longs coarse = plane(1) & plane(2) & plane(3);
-      store(members + word, fine ? coarse & plane(0) : coarse);
+      store(members + word, some[i] = fine ? coarse & plane(0) : coarse);
     }
-    asm("" ::: "memory");  // loads are cheaper than extracting from vectors
-#pragma GCC unroll 16
-    for (uint32_t word = start; word < start + 16; ++word) {
-      scratch.sparse.before[word] = static_cast<uint16_t>(count);
-      asm("" : "+r"(count));
-      count += count_ones(members[word]);
-    }
+    count = count_before(some, members + start, count, scratch.sparse.before + start);
   }
   shared = ahead;
   return count;
 }
 
+// Both directions also turn scratch.sums from those of the old elements into those of the new.
 template <class T>
 uint32_t encode_sparse(const Chunk& chunk, const T* old, const T* now, uint32_t top, uint8_t* out, Scratch& scratch,
                        Ahead& ahead) {
   Scratch::Sparse& sparse = scratch.sparse;
   const uint32_t merged = chunk.mode == Mode::coarse, changed = chunk.changed;
   const Layout layout = chunk.layout;
-  Scratch::Change* ends[kClasses];
-  uint8_t classes[256];
-  for (uint32_t c = 0; c < kClasses; ++c) ends[c] = sparse.changes[c];
-  for (uint32_t e = 0; e < 256; ++e) classes[e] = static_cast<uint8_t>(class_of(e, top) >> merged);
+  constexpr uint32_t kUnused = 32 - 8 * sizeof(T);
   Ahead own = ahead;
+  // Three loops, because stores to addresses that come from a cache miss would hold up later loads.
+  for (uint32_t i = 0, last_word = ~0u; i < changed; ++i) {
+    if (i % 2 == 0) fetch(own, 1);
+    const uint32_t place = scratch.places[i], word = word_of<T>(place);
+    const uint64_t before = load<uint64_t>(old + word), after = load<uint64_t>(now + word);
+    scratch.sums[place / kBlock] +=
+        (product_of<T>(after, word) - product_of<T>(before, word)) & (0 - uint64_t{word != last_word});
+    last_word = word;
+    sparse.values[i] = old[place];
+    sparse.sizes[i] = now[place];
+  }
   for (uint32_t i = 0; i < changed; ++i) {
-    if (i % 4 == 0) fetch(own, 1);
-    const uint32_t place = scratch.places[i];
-    const T before = old[place];
-    // In the high bits, so that its sign is that of an int32.
-    *ends[classes[layout.exponent(before)]]++ = {place, static_cast<uint32_t>(now[place] - before)
-                                                            << (32 - 8 * sizeof(T))};
+    sparse.sizes[i] = (sparse.sizes[i] - sparse.values[i]) << kUnused;  // its sign is that of an int32
+    sparse.values[i] = class_of(layout.exponent(sparse.values[i]), top) >> merged;
+  }
+  uint32_t counts[kClasses] = {};
+  for (uint32_t i = 0; i < changed; ++i) {
+    const uint32_t c = sparse.values[i], at = counts[c]++;
+    sparse.places[c][at] = scratch.places[i];
+    sparse.steps[c][at] = sparse.sizes[i];
   }
   ahead = own;
   BitWriter writer(out);
-  for (uint32_t c = 0, count = 0; c < kClasses >> merged; ++c) {
-    const Scratch::Change* changes = sparse.changes[c];
-    const uint32_t order = head_order(count);
-    count = static_cast<uint32_t>(ends[c] - changes);
+  for (uint32_t c = 0; c < kClasses >> merged; ++c) {
+    const uint32_t *places = sparse.places[c], *steps = sparse.steps[c], count = counts[c];
     const uint32_t length = count == 0 ? 0 : find_members(c, chunk.mode, chunk.n, scratch, ahead);
     own = ahead;
     for (uint32_t i = 0; i < count; ++i) {
-      if (i % 4 == 0) fetch(own, 1);
-      const uint32_t word = changes[i].place / 64;
-      const uint64_t below = (uint64_t{1} << changes[i].place % 64) - 1;
-      sparse.ranks[i] = sparse.before[word] + count_ones(sparse.members[word] & below);
+      const uint32_t word = places[i] / 64;
+      sparse.ranks[i] = sparse.before[word] + count_ones(sparse.members[word] << 1 << (~places[i] % 64));
     }
-    for (uint32_t i = 0; i < count; ++i) {
-      const uint32_t step = changes[i].step;
-      sparse.sizes[i] = (step >> 31 ? 0 - step : step) >> (32 - 8 * sizeof(T));
+    for (uint32_t i = 0; i < count; i += kWords) {
+      const Ints some = load<Ints>(steps + i);
+      store(sparse.sizes + i, (some < 0 ? -(Words)some : (Words)some) >> kUnused);
     }
     fetch(own, 8);
-    write_list(writer, order, length, count, sparse.ranks, sparse.sizes, sparse.values);
+    write_list(writer, head_order(c == 0 ? 0 : counts[c - 1]), length, count, sparse.ranks, sparse.sizes,
+               sparse.values);
     fetch(own, 8);
     ahead = own;
-    for (uint32_t start = 0; start < count; start += 32) {
-      uint32_t signs = 0;
-      const uint32_t some = least(32, count - start);
-      for (uint32_t i = 0; i < 32; ++i) signs |= changes[start + i].step >> 31 << i;
-      writer.put(signs & ((uint64_t{1} << some) - 1), some);
+    for (uint32_t start = 0; start < count; start += kVector) {
+      Words signs[4];
+      for (uint32_t i = 0; i < 4; ++i) signs[i] = load<Words>(steps + start + i * kWords) >> 31;
+      uint64_t bits = bit_of(low_bytes<uint32_t>(signs), 0);
+      for (uint32_t i = start; i < least(count, start + kVector); i += 32, bits >>= 32) {
+        const uint32_t some = least(least(32, kVector), count - i);
+        writer.put(bits & ((uint64_t{1} << some) - 1), some);
+      }
     }
   }
   return static_cast<uint32_t>(writer.end() - out);
@@ -119,7 +125,15 @@ bool decode_sparse(Chunk& chunk, const uint8_t* bytes, T* data, Scratch& scratch
       for (uint32_t i = 0; i < 32; ++i) sizes[i] = signs >> i & 1 ? 0 - sizes[i] : sizes[i];
     }
     for (uint32_t i = 0; i < count; ++i) steps[i] = static_cast<T>(sparse.sizes[i]);
-    for (uint32_t i = 0; i < count; ++i) data[places[i]] += steps[i];
+    for (uint32_t i = 0; i < count; ++i) {
+      if (i % 4 == 0) fetch(own, 1);
+      const uint32_t place = places[i], word = word_of<T>(place);
+      const T before = data[place], after = static_cast<T>(before + steps[i]);
+      const uint64_t all = load<uint64_t>(data + word),
+                     flipped = uint64_t{static_cast<T>(before ^ after)} << 8 * sizeof(T) * (place - word);
+      scratch.sums[place / kBlock] += product_of<T>(all ^ flipped, word) - product_of<T>(all, word);
+      data[place] = after;
+    }
     chunk.changed += count;
     ahead = own;
   }

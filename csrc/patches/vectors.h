@@ -51,6 +51,7 @@ DANCE_HD void store(void* to, V value) {
 //   bit_of(bytes, b), equal(bytes, byte)  the mask of bytes with bit b set, and of those that equal `byte`
 //   differing(a, b)                       the mask of kVector elements that differ
 //   low_bytes(vectors)                    the kVector elements of sizeof(T) vectors, all below 256, as bytes
+//   distances(bytes, tops, most)          tops - bytes, limited to 0 to most
 //   select(mask, a, b)                    a where the mask is set, else b
 //   compress(bytes, mask, out)            the bytes of the mask, one after the other; may write a whole vector
 //   expand(mask, from)                    the reverse, with anything outside of the mask; may read a whole vector
@@ -60,6 +61,7 @@ DANCE_HD void store(void* to, V value) {
 //   emit(states, limits, out)             moves the low 16 bits out of the states that are not below their limit
 //   refill(states, at, begin)             moves 16 bits from before `at` into the states that are too small
 //   count_at_most(values, limit)          of 32 values
+//   count_before(vectors, words, n, out)  n + the ones before each of 16 words, given both ways; returns n + all ones
 //   nth_one(bits, n)                      the place of the one that has n ones below it
 //   append_ones(bits, base, out)          base + the place of each one; may write 64 values
 
@@ -67,7 +69,33 @@ DANCE_HD void store(void* to, V value) {
 DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) { return _tzcnt_u64(_pdep_u64(uint64_t{1} << n, bits)); }
 #endif
 
+#if !defined(__AVX512VBMI2__)
+DANCE_HD uint32_t count_before(const Longs*, const uint64_t* words, uint32_t count, uint16_t* out) {
+  asm("" ::: "memory");  // loads are cheaper than extracting from vectors
+#pragma GCC unroll 16
+  for (uint32_t i = 0; i < 16; ++i) {
+    out[i] = static_cast<uint16_t>(count);
+    asm("" : "+r"(count));
+    count += count_ones(words[i]);
+  }
+  return count;
+}
+#endif
+
 #if defined(__AVX512VBMI2__)
+
+DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
+  const __m512i fourth = (__m512i)(Longs{0, 1, 2, 3} * 0x0010001000100010 + 0x000c000800040000);
+  const __m512i both = _mm512_permutex2var_epi16(_mm512_popcnt_epi64((__m512i)vectors[0]), fourth,
+                                                 _mm512_popcnt_epi64((__m512i)vectors[1]));
+  const __m256i ones = load<__m256i>(&both);
+  __m256i sums = _mm256_add_epi16(ones, _mm256_slli_si256(ones, 2));
+  sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 4));
+  sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
+  sums = _mm256_mask_add_epi16(sums, 0xff00, sums, _mm256_permutexvar_epi16(_mm256_set1_epi16(7), sums));
+  store(out, _mm256_add_epi16(_mm256_sub_epi16(sums, ones), _mm256_set1_epi16(static_cast<short>(count))));
+  return count + _mm256_extract_epi16(sums, 15);
+}
 
 DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) {
   return _mm512_test_epi8_mask((__m512i)bytes, _mm512_set1_epi8(static_cast<char>(1 << b)));
@@ -99,6 +127,10 @@ DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
   if constexpr (sizeof(T) == 1) return vectors[0];
   if constexpr (sizeof(T) == 2) return (Bytes)even(vectors[0], vectors[1]);
   if constexpr (sizeof(T) == 4) return (Bytes)even(even(vectors[0], vectors[1]), even(vectors[2], vectors[3]));
+}
+
+DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
+  return (Bytes)_mm512_min_epu8(_mm512_subs_epu8((__m512i)tops, (__m512i)bytes), (__m512i)most);
 }
 
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
@@ -202,6 +234,10 @@ DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
   return ~bit_of(low_bytes<T, true>(same), 7);
 }
 
+DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
+  return (Bytes)_mm256_min_epu8(_mm256_subs_epu8((__m256i)tops, (__m256i)bytes), (__m256i)most);
+}
+
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
   const Longs bytes = Longs{0, 1, 2, 3} * 0x0101010101010101, bits = Longs{} + 0x8040201008040201;
   const Bytes spread = (Bytes)_mm256_shuffle_epi8(_mm256_set1_epi32(static_cast<int>(mask)), (__m256i)bytes);
@@ -300,6 +336,11 @@ DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
   Vector<T> differs[sizeof(T)];
   for (uint32_t i = 0; i < sizeof(T); ++i) differs[i] = (Vector<T>)(a[i] != b[i]);
   return bit_of(low_bytes<T>(differs), 0);
+}
+
+DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
+  const Bytes below = tops - (bytes < tops ? bytes : tops);
+  return below < most ? below : most;
 }
 
 DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {

@@ -135,7 +135,8 @@ def _encode(
     layout = c._layouts[dtype].get(numel) or c.layout(numel, dtype)
     spec, num_bytes, fixed = layout
     if out is None:
-        if device < 0 and num_bytes < SMALL_PAYLOAD:
+        # NumPy asks for huge pages; with small ones a lossless encode would take twice as long.
+        if device < 0 and (num_bytes < SMALL_PAYLOAD or type(c) is Lossless):
             payload, payload_address = _native.new_bytes(num_bytes)
         else:
             payload, payload_address = kind.new_payload(num_bytes, device)

@@ -7,7 +7,7 @@ from dance.patches.files import diff_files, patch_files
 from dance.patches.follower import Follower
 from dance.patches.patch import Entry, Patch, PatchError, TensorInfo, Writer, WrongBaseError
 from dance.patches.publisher import Publisher
-from dance.patches.tensors import apply, diff, digest
+from dance.patches.tensors import apply, changes, diff, digest
 
 __all__ = [
     "DTYPES",
@@ -21,6 +21,7 @@ __all__ = [
     "Writer",
     "WrongBaseError",
     "apply",
+    "changes",
     "diff",
     "diff_files",
     "digest",

@@ -7,7 +7,7 @@ import math
 import struct
 import zlib
 from collections.abc import Iterable, Iterator, Mapping, Sequence
-from functools import cached_property
+from functools import cached_property, lru_cache
 from hashlib import blake2b
 from itertools import islice, zip_longest
 from typing import IO, Any, NamedTuple, TypeAlias
@@ -180,34 +180,15 @@ class Patch:
         dtype, numel = entry.new.dtype, math.prod(entry.new.shape)
         bases = _cut(name, dtype, numel, old) if old is not None and entry.relative else ()
         found = []
+        _native.sync_threads_with_torch()
         for start, payload, base in zip_longest(range(0, numel, PIECE), entry.payloads, bases):
             data, out = payload.read(), np.empty(min(PIECE, numel - start) * itemsize(dtype), np.uint8)
             addresses = 0 if base is None else _native.address(base), _native.address(out)
-            found += decoded(name, entry, [job(dtype, numel, start, *addresses, at(data))])
+            found += valid(
+                name, entry, _native.lossless_decode([job(dtype, numel, start, *addresses, at(data))])
+            )
             yield out
         verify(name, entry, found)
-
-    def changes(self, old: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
-        """Yields ``(name, indices, values)`` for engines that take sparse updates.
-
-        Args:
-            old: The base, which is not changed.
-
-        Yields:
-            For each changed or added tensor, the increasing int64 indices into the flattened tensor and the
-            new values, on the CPU and in the library of ``old``. Those of another shape or dtype come whole.
-
-        Raises:
-            PatchError: The patch is damaged or the base is wrong; nothing has been yielded.
-
-        Example:
-            >>> old, new = {"w": torch.zeros(3)}, {"w": torch.tensor([0.0, 5.0, 0.0])}
-            >>> list(dance.patches.diff(old, new).changes(old))
-            [('w', tensor([1]), tensor([5.]))]
-        """
-        from dance.patches.tensors import changes
-
-        return changes(self, old)
 
     def _payloads(self) -> list[Payload]:
         own = {id(entry.payloads): entry.payloads for entry in self.entries.values()}
@@ -315,9 +296,8 @@ def at(data: Any, base: int = 0, result: int = 0) -> tuple[int, int, int, int]:
     return _native.address(data), data.size, base, result
 
 
-def decoded(name: str, entry: Entry, jobs: Sequence[Job]) -> list[list[int]]:
-    _native.sync_threads_with_torch()
-    found = _native.lossless_decode(jobs)
+def valid(name: str, entry: Entry, found: list[list[int]] | None) -> list[list[int]]:
+    """Returns the results of a decode, or raises if it has refused the payload."""
     if found is None and entry.relative:
         raise WrongBaseError(f"the patch does not fit {name}; apply it to the tensors that it was made from")
     if found is None:
@@ -422,12 +402,14 @@ def _entries(columns: Any, numbers: bytes, source: Any, end: int) -> dict[str, E
 
 
 def _info(described: Any, digests: list[int]) -> TensorInfo | None:
-    if described is None:
-        return None
-    dtype, shape = described
-    extent = itemsize(dtype)
-    for size in shape:
-        extent *= size or 1 if type(size) is int and size >= 0 else 1 << 63
-        if extent >> 63 or len(shape) > 64:
-            raise ValueError("a shape is impossible")
-    return TensorInfo(dtype, tuple(shape), digests.pop())
+    return (
+        None if described is None else TensorInfo(*_checked_type(described[0], *described[1]), digests.pop())
+    )
+
+
+@lru_cache(maxsize=1024, typed=True)
+def _checked_type(dtype: str, *shape: int) -> tuple[str, tuple[int, ...]]:
+    sized = len(shape) <= 64 and all(type(size) is int and size >= 0 for size in shape)
+    if not sized or itemsize(dtype) * math.prod(size or 1 for size in shape) >> 63:
+        raise ValueError("a shape is impossible")
+    return dtype, shape

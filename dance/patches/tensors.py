@@ -14,18 +14,20 @@ from typing import Any, Literal
 import numpy as np
 
 from dance.codecs import _native
+from dance.patches import cuda
 from dance.patches.elements import DTYPES, PIECE, Job, View, digests, itemsize, job
 from dance.patches.patch import (
     Entry,
     Patch,
     PatchError,
+    Payload,
     TensorInfo,
     WrongBaseError,
     at,
     comparable,
-    decoded,
     digest_of,
     encoded,
+    valid,
     verify,
 )
 
@@ -87,7 +89,8 @@ def diff(
         key = view.place(), view.dtype, view.shape, base and (base.place(), base.dtype, base.shape)
         owners[name] = firsts.setdefault(key, name)
         if owners[name] == name:
-            batch[name] = base and base.on_host(), view.on_host()
+            in_place = not view.address and cuda.on_one_gpu(view, base or view)
+            batch[name] = (base, view) if in_place else (base and base.on_host(), view.on_host())
             nbytes += view.nbytes
         if nbytes >= _BATCH_NBYTES:
             entries |= _encode(batch)
@@ -100,17 +103,24 @@ def diff(
 
 
 def _encode(pairs: Mapping[str, tuple[View | None, View]]) -> dict[str, Entry]:
-    jobs, unused = [], {}
+    jobs, unused, on_gpu = [], {}, dict[str, Iterator[tuple[Payload, list[int]]]]()
     for name, (old, new) in pairs.items():
         if old is not None and not comparable((old.dtype, old.shape), (new.dtype, new.shape)):
             unused[name] = old
-        jobs += _jobs(new, 0 if old is None or name in unused else old.address, new.address)
+        some = _jobs(new, 0 if name in unused else _address(old), _address(new))
+        if new.address or not some:
+            jobs += some
+        else:
+            coded = [cuda.encode(each, new.tensor.device) for each in some]
+            on_gpu[name] = (
+                (Payload(data, 0, data.size, _native.crc32c(data)), found) for data, found in coded
+            )
     results, infos, entries = iter(encoded(jobs)), _infos(unused), {}
     for name, (old, new) in pairs.items():
         base = result = changed = 0
         payloads = []
         for _ in range(0, new.numel, PIECE):
-            payload, found = next(results)
+            payload, found = next(on_gpu.get(name, results))
             payloads.append(payload)
             base, result, changed = base + found[1], result + found[2], changed + found[3]
         before = infos.get(name) or (old and TensorInfo(old.dtype, old.shape, base & _MASK))
@@ -148,6 +158,7 @@ def apply(
     """
     patch = patch if isinstance(patch, Patch) else Patch.from_bytes(patch)
     views = _views(tensors, None if strict and not patch.full else patch.entries)
+    _native.sync_threads_with_torch()
     try:
         _check_names(patch, views, strict)
         _apply(tensors, views, patch, _wants_torch(like, views, patch))
@@ -203,12 +214,15 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
             if old != new:
                 tried.append(name)
     with _uninterrupted():
-        _native.sync_threads_with_torch()
         if not _native.lossless_apply(jobs):
             raise WrongBaseError
         for name in tried:
             view = kept[name]
-            target = view if view.address else View.like(view.dtype, view.shape, view.is_torch)
+            target = (
+                view
+                if view.address or cuda.on_one_gpu(view)
+                else View.like(view.dtype, view.shape, view.is_torch)
+            )
             _decode(name, entries[name], view, target)
             if target is not view:
                 view.assign(target)
@@ -228,8 +242,26 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
             sys.modules["torch"].autograd.graph.increment_version(written)
 
 
-def changes(patch: Patch, old: Mapping[str, Any]) -> Iterator[tuple[str, Any, Any]]:
-    """Does `Patch.changes`."""
+def changes(old: Mapping[str, Any], patch: Patch | Any) -> Iterator[tuple[str, Any, Any]]:
+    """Reads a patch as ``(name, indices, values)``, for engines that take sparse updates.
+
+    Args:
+        old: The base, which is not changed.
+        patch: A `Patch`, or its bytes.
+
+    Yields:
+        For each changed or added tensor, the increasing int64 indices into the flattened tensor and the new
+        values, on the CPU and in the library of ``old``. Those of another shape or dtype come whole.
+
+    Raises:
+        PatchError: The patch is damaged or the base is wrong; nothing has been yielded.
+
+    Example:
+        >>> old, new = {"w": torch.zeros(3)}, {"w": torch.tensor([0.0, 5.0, 0.0])}
+        >>> list(dance.patches.changes(old, dance.patches.diff(old, new)))
+        [('w', tensor([1]), tensor([5.]))]
+    """
+    patch = patch if isinstance(patch, Patch) else Patch.from_bytes(patch)
     views = _views(old, patch.entries)
     _check_base(patch, views, strict=False)
     is_torch = _wants_torch(None, views, patch)
@@ -252,16 +284,28 @@ def changes(patch: Patch, old: Mapping[str, Any]) -> Iterator[tuple[str, Any, An
 
 def _decode(name: str, entry: Entry, old: View | None, out: Any) -> Any:
     """Decodes a tensor into the view ``out``, if there is one, verifies its digests and returns ``out``."""
-    base = old.on_host() if old is not None and entry.relative else None
     assert entry.new is not None
     dtype, numel = entry.new.dtype, math.prod(entry.new.shape)
+    device, base = None, old if entry.relative else None
+    if old is not None and (out is None or out is old) and cuda.on_one_gpu(old):
+        device = old.tensor.device
+    elif base is not None:
+        base = base.on_host()
+    before, after = _address(base), _address(out)
     found = []
     for start, payload in zip(range(0, numel, PIECE), entry.payloads, strict=True):
         data, offset = payload.read(), start * itemsize(dtype)
-        addresses = (view.address + offset if view else 0 for view in (base, out))
-        found += decoded(name, entry, [job(dtype, numel, start, next(addresses), next(addresses), at(data))])
+        one = job(dtype, numel, start, before and before + offset, after and after + offset, at(data))
+        found += valid(
+            name, entry, cuda.decode(one, data, device) if device else _native.lossless_decode([one])
+        )
     verify(name, entry, found)
     return out
+
+
+def _address(view: View | None) -> int:
+    """Returns the address of a tensor that the kernels of the CPU or of a GPU can use; 0 for none."""
+    return 0 if view is None or not view.numel else view.address or view.tensor.data_ptr()
 
 
 def _jobs(view: View, old: int, new: int, ends: Sequence[Sequence[int]] = ()) -> list[Job]:

@@ -40,7 +40,7 @@ for run in "${runs[@]}"; do
     grep '^[<>]' <<<"$differences" | head -6
   fi
 done
-for target in frame decode round_trip targets; do
+for target in frame decode round_trip targets patch; do
   if said=$(qemu-aarch64 build/arm/fuzz_$target tests/fuzz/corpus/$target 2>&1); then
     echo "aarch64, fuzz corpus $target: $said"
   else

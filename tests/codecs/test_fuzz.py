@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 ROOT = Path(__file__).parents[2]
-TARGETS = ("frame", "decode", "round_trip", "targets")
+TARGETS = ("frame", "decode", "round_trip", "targets", "patch")
 
 
 def program(name: str) -> str:

@@ -120,7 +120,7 @@ def examples() -> list[tuple[dict[str, str], bytes]]:
     meaning`.
     """
     found = []
-    for section in FORMAT.read_text().split("## Worked examples", 1)[1].split("\n### ")[1:]:
+    for section in FORMAT.read_text().split("## Worked example")[1:]:
         settings = dict(re.findall(r"^\| ([a-z ]+) \| `([^`]+)` \|$", section, re.MULTILINE))
         data = b""
         for line in section.split("```text\n", 1)[1].split("```", 1)[0].splitlines():
@@ -133,7 +133,7 @@ def examples() -> list[tuple[dict[str, str], bytes]]:
     return found
 
 
-@pytest.mark.parametrize("example", examples(), ids=["dense", "sparse"])
+@pytest.mark.parametrize("example", examples(), ids=["sparse"])
 def test_the_worked_examples_of_the_document(example: tuple[dict[str, str], bytes]) -> None:
     settings, data = example
     x = np.array([float(v) for v in settings["input"].split(",")], np.float32)

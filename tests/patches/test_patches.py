@@ -264,12 +264,12 @@ def test_changes_are_indices_and_values() -> None:
     new["f"] = torch.tensor([0.0, 1.0])
     before, state = frozen(old), {**cloned(old), "f": torch.ones(2)}
     patch = Patch.from_bytes(diff(old, new).to_bytes())
-    for name, indices, values in patch.changes(old):
+    for name, indices, values in patches.changes(old, patch):
         assert len(indices) == patch.entries[name].changed > 0
         state[name].view(-1)[indices] = values
     assert (frozen(state), frozen(old)) == (frozen(new), before)
     with pytest.raises(WrongBaseError):
-        next(patch.changes(new))
+        next(patches.changes(new, patch))
 
 
 def test_streams_give_the_same_patch() -> None:

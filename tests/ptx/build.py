@@ -87,6 +87,7 @@ def objects() -> list[Path]:
         *newest.glob("dance_core.dir/cuda/*.o"),
         *newest.glob("_core.dir/csrc/bindings/*.o"),
         *newest.glob("dance_cpu_*.dir/csrc/**/*.o"),
+        *newest.glob("dance_patches_*.dir/csrc/**/*.o"),
     ]
     kernels = [path.stat().st_mtime for path in found if path.name.endswith(".cu.o")]
     if max(path.stat().st_mtime for path in ROOT.glob("cuda/*")) > max(kernels):

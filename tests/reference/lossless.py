@@ -52,8 +52,8 @@ def number(value: int, order: int) -> str:
 def rice(values: list[int], k: int) -> str:
     quotients = [value >> k for value in values]
     return (
-        "".join("0" * min(q, 12) + "1" for q in quotients)
-        + "".join(number(q - 12, 0) for q in quotients if q >= 12)
+        "".join("0" * min(q, 8) + "1" for q in quotients)
+        + "".join(number(q - 8, 0) for q in quotients if q >= 8)
         + "".join(field(value, k) for value in values)
     )
 
@@ -63,8 +63,8 @@ def listed(values: Any, order: int) -> str:
     length, count = len(values), len(ranks)
     if count == 0:
         return number(0, order)
-    if 2 * count > length:
-        k = min(31, sum(int(value).bit_length() for value in values) // length)
+    if 3 * count > 2 * length:
+        k = (4 * sum(int(value).bit_length() for value in values) - length) // (4 * length)
         return number(1, order) + number(k, 1) + rice(values.tolist(), k)
     k = ((length - count // 2) // count).bit_length() - 1
     gaps = np.diff(ranks, prepend=-1) - 1

@@ -1,0 +1,108 @@
+"""Patches on GPUs: the kernels on emulated warps and as PTX, and their callers on simulated devices."""
+
+from __future__ import annotations
+
+import multiprocessing
+import os
+import subprocess
+from concurrent.futures import ProcessPoolExecutor
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import pytest
+import simulated_gpu
+import torch
+from ptx import build
+
+from dance.codecs.lossless import CHUNK
+from dance.patches import WrongBaseError, apply, cuda, diff, digest
+
+COMPARISON = "tests/emulated_cuda/patches.cpp"
+INCLUDES = ("-Itests/emulated_cuda", "-Icsrc", "-I.")
+
+
+def compare(program: Path, **environment: str) -> None:
+    ran = subprocess.run(
+        [program], env={**os.environ, **environment}, capture_output=True, text=True, check=False
+    )
+    assert ran.stdout == "508 comparisons, no difference\n", ran.stdout + ran.stderr
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
+    sources = [COMPARISON, "cuda/patches.cu", "csrc/cpu/parallel.cpp", *build.ROOT.glob("csrc/patches/*.cpp")]
+    flags = ["-std=c++17", "-O1", "-pthread", "-DDANCE_TARGET=baseline", "-fsanitize=alignment", *INCLUDES]
+    build.run(build.compiler(), *flags, "-x", "c++", *sources, "-o", tmp_path / "compare")
+    compare(tmp_path / "compare", UBSAN_OPTIONS="halt_on_error=1")
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
+    names = ("patches.cu.o", "arrays.cpp.o", "parallel.cpp.o")
+    parts = [path for path in build.objects() if path.name in names or "dance_patches_" in str(path)]
+    flags = ["-std=c++17", "-O1", "-pthread", "-DON_PTX", *INCLUDES]
+    build.run(
+        build.compiler(),
+        *flags,
+        COMPARISON,
+        *parts,
+        *build.interpreter().glob("*.o"),
+        "-o",
+        tmp_path / "compare",
+    )
+    (tmp_path / "kernels.ptx").write_text(build.run(build.cuobjdump(), "-ptx", tmp_path / "compare"))
+    compare(tmp_path / "compare", DANCE_PTX=str(tmp_path / "kernels.ptx"))
+
+
+def on_a_gpu() -> None:
+    generator = torch.Generator().manual_seed(0)
+    masters = {"large": torch.randn(5 * CHUNK + 7, generator=generator), "turned": torch.randn(9, 70).T}
+    old = {name: x.bfloat16() for name, x in masters.items()} | {
+        "empty": torch.ones(0),
+        "gone": torch.ones(3),
+    }
+    new = {name: (x + 1e-4).bfloat16() for name, x in masters.items()} | {
+        "empty": torch.ones(0),
+        "more": torch.arange(9),
+    }
+    before, after = ({name: x.cuda() for name, x in state.items()} for state in (old, new))
+    data, address = diff(before, after).to_bytes(), before["large"].data_ptr()
+    assert data == diff(old, new).to_bytes()
+    assert diff({}, after).to_bytes() == diff({}, new).to_bytes()
+    apply(before, data)
+    assert (digest(before), before["large"].data_ptr(), before["more"].is_cuda) == (
+        digest(new),
+        address,
+        True,
+    )
+    with pytest.raises(WrongBaseError, match="other values"):
+        apply({"w": after["large"]}, diff({"w": old["large"]}, {"w": -old["large"]}))
+    assert digest(after) == digest(new)
+    apply(after, diff({}, old))
+    assert torch.equal(after["large"].cpu(), old["large"])
+
+
+def on_a_simulated_gpu(library: Path) -> tuple[int, Any]:
+    simulated_gpu.start(library)
+    cuda._CHUNKS = 2
+    with mock.patch.object(cuda, "_launches", wraps=cuda._launches) as launches:
+        on_a_gpu()
+    return launches.call_count, simulated_gpu.faults()
+
+
+@pytest.mark.processes
+def test_tensors_on_a_simulated_gpu_give_the_same_patch() -> None:
+    if reason := simulated_gpu.missing():
+        pytest.skip(reason)
+    with ProcessPoolExecutor(1, multiprocessing.get_context("spawn")) as pool:
+        launches, faults = pool.submit(on_a_simulated_gpu, simulated_gpu.build()).result()
+    assert launches >= 7
+    assert not faults
+
+
+@pytest.mark.cuda
+def test_tensors_on_a_gpu_give_the_same_patch() -> None:
+    on_a_gpu()
