@@ -40,7 +40,8 @@ out=$(cd "$out" && pwd)
 # Folders of its own, beside what the machine's Python has: torch and CuPy stay as they are. Stages run in one with no dance/ in it, since
 # that of the source tree has no extension module; nor may an editable install (make test) answer for the package.
 export PYTHONPATH=$work/dance:$work/tools PATH=$work/tools/bin:$PATH:/usr/local/cuda/bin PIP_DISABLE_PIP_VERSION_CHECK=1 PYTHONUNBUFFERED=1 COLUMNS=150
-tests=("$python" -m pytest -c "$root/pyproject.toml" --rootdir "$root" -p no:cacheprovider -q --tb=short -m cuda "$root/tests/codecs/test_cuda.py")
+tests=("$python" -m pytest -c "$root/pyproject.toml" --rootdir "$root" -p no:cacheprovider -q --tb=short -m cuda "$root/tests/codecs/test_cuda.py"
+  "$root/tests/patches/test_patches_cuda.py")
 bench=("$python" -m dance bench --device cuda)
 two=("$python" -m torch.distributed.run --standalone --nproc-per-node 2 -m)
 main=(--numel 64Mi --codec int8 int4 sign topk:ratio=0.01)

@@ -18,6 +18,7 @@ from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
+import simulated_patches
 import torch
 
 ROOT = Path(__file__).parents[2]
@@ -312,6 +313,7 @@ def _replace_kernels() -> None:
     )
     native.cuda_available = native.cuda_built = lambda: True
     native.cuda_problem = lambda: ""
+    simulated_patches.replace_kernels(_launch)
     native.cuda_scratch_nbytes = lambda *_: _SCRATCH
 
 
