@@ -24,8 +24,12 @@ _DRAWS = 1000  # tries to draw a connected random graph before giving up
 class Topology:
     """A mixing matrix, or a periodic sequence of them; the functions of this module make them.
 
-    Position i takes ``weights(step)[i, j]`` of position j. Every matrix is doubly stochastic, so mixing
-    preserves the mean.
+    Args:
+        name: Names it in messages.
+        matrices: Position i takes ``weights(step)[i, j]`` of position j.
+
+    Raises:
+        ValueError: There is no matrix, shapes differ, or one is not doubly stochastic, as the mean requires.
 
     Example:
         >>> dance.topology.ring(4).neighbors(0)
@@ -111,19 +115,38 @@ class Topology:
 
 
 def ring(num_nodes: int) -> Topology:
-    """Returns the ring: each node has two neighbours."""
+    """Makes a ring.
+
+    Args:
+        num_nodes: Number of nodes.
+
+    Returns:
+        A graph in which each node has two neighbours.
+
+    Raises:
+        ValueError: ``num_nodes`` is below 1.
+
+    Example:
+        >>> graph = dance.topology.ring(8)
+    """
     return _weighted("ring", _adjacency(num_nodes, ((i, i + 1) for i in _nodes("ring", num_nodes))))
 
 
 def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
-    """Returns a torus, in which each node has up to four neighbours.
+    """Makes a torus.
 
     Args:
         num_nodes: Number of nodes.
         num_rows: Number of rows; None gives the squarest shape.
 
+    Returns:
+        A graph in which each node has up to four neighbours.
+
     Raises:
         ValueError: ``num_rows`` does not divide ``num_nodes``.
+
+    Example:
+        >>> graph = dance.topology.torus(8, num_rows=2)
     """
     nodes = _nodes("torus", num_nodes)
     if num_rows is None:
@@ -136,34 +159,77 @@ def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
 
 
 def complete(num_nodes: int) -> Topology:
-    """Returns the complete graph: every weight is 1/n, one uncompressed step averages exactly."""
+    """Makes the complete graph.
+
+    Args:
+        num_nodes: Number of nodes.
+
+    Returns:
+        A graph whose weights are all 1/n: one uncompressed step averages exactly.
+
+    Raises:
+        ValueError: ``num_nodes`` is below 1.
+
+    Example:
+        >>> graph = dance.topology.complete(8)
+    """
     _nodes("complete", num_nodes)
     return Topology(name="complete", matrices=(np.full((num_nodes, num_nodes), 1.0 / num_nodes),))
 
 
 def star(num_nodes: int) -> Topology:
-    """Returns the star with position 0 in its middle."""
+    """Makes a star.
+
+    Args:
+        num_nodes: Number of nodes.
+
+    Returns:
+        A graph that joins position 0 to all others.
+
+    Raises:
+        ValueError: ``num_nodes`` is below 1.
+
+    Example:
+        >>> graph = dance.topology.star(8)
+    """
     return _weighted("star", _adjacency(num_nodes, ((0, i) for i in _nodes("star", num_nodes))))
 
 
 def exponential(num_nodes: int) -> Topology:
-    """Returns the static exponential graph, undirected: i is joined to i + 1, i + 2, i + 4, ... modulo n."""
+    """Makes the static exponential graph.
+
+    Args:
+        num_nodes: Number of nodes.
+
+    Returns:
+        An undirected graph that joins i to i + 1, i + 2, i + 4, ... modulo n.
+
+    Raises:
+        ValueError: ``num_nodes`` is below 1.
+
+    Example:
+        >>> graph = dance.topology.exponential(8)
+    """
     edges = ((i, i + hop) for i in _nodes("exponential", num_nodes) for hop in _hops(num_nodes))
     return _weighted("exponential", _adjacency(num_nodes, edges))
 
 
 def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
-    """Returns a sequence in which each node has one peer per step, 1, 2, 4, ... positions away.
-
-    If ``num_nodes`` is a power of two, one period of uncompressed steps averages exactly.
+    """Makes a sequence in which each node has one peer per step, 1, 2, 4, ... positions away.
 
     Args:
         num_nodes: Number of nodes.
         directed: False, as gossip requires, pairs i with i XOR 2^k in step k. With True, i receives half from
             i - 2^k and sends half to i + 2^k (Ying et al. 2021).
 
+    Returns:
+        The sequence. If ``num_nodes`` is a power of two, one period of uncompressed steps averages exactly.
+
     Raises:
         ValueError: The graph is undirected and ``num_nodes`` is not a power of two.
+
+    Example:
+        >>> graph = dance.topology.one_peer_exponential(8)
     """
     name = "one_peer_exponential"
     nodes, hops = _nodes(name, num_nodes), _hops(num_nodes) or (0,)
@@ -179,15 +245,21 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
 
 
 def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0) -> Topology:
-    """Returns a periodic sequence of random pairings that connects all nodes.
+    """Draws random pairings.
 
     Args:
         num_nodes: Number of nodes; if it is odd, one rests in each step.
         period: Number of pairings; None: 2 ceil(log2 num_nodes).
         seed: Seed of the pairings.
 
+    Returns:
+        A periodic sequence that connects all nodes.
+
     Raises:
         ValueError: ``period`` is too short to connect the nodes.
+
+    Example:
+        >>> graph = dance.topology.random_matching(8, seed=1)
     """
     name = "random_matching"
     _nodes(name, num_nodes)
@@ -205,15 +277,21 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
 
 
 def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topology:
-    """Returns a connected random graph.
+    """Draws a random graph.
 
     Args:
         num_nodes: Number of nodes.
         probability: Probability of each edge.
         seed: Seed of the graph.
 
+    Returns:
+        A connected graph.
+
     Raises:
         ValueError: ``probability`` is outside [0, 1], or too low to draw a connected graph.
+
+    Example:
+        >>> graph = dance.topology.erdos_renyi(8, 0.3)
     """
     name = "erdos_renyi"
     _nodes(name, num_nodes)
@@ -231,11 +309,14 @@ def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topolog
 
 
 def from_matrix(matrices: npt.ArrayLike | Sequence[npt.ArrayLike], *, name: str = "from_matrix") -> Topology:
-    """Returns the topology with the given mixing weights.
+    """Makes a topology from mixing weights.
 
     Args:
         matrices: A doubly stochastic (n, n) matrix, or a periodic (period, n, n) sequence of them.
         name: Name of the topology.
+
+    Returns:
+        The topology, with a copy of the weights.
 
     Raises:
         ValueError: The shape is wrong, or a matrix is not doubly stochastic.
@@ -257,15 +338,21 @@ _BY_NAME: dict[str, Callable[[int], Topology]] = {
 
 
 def named(name: str, num_nodes: int, *, seed: int = 0) -> Topology:
-    """Returns a topology by name.
+    """Makes a topology by name.
 
     Args:
         name: For example ``ring`` or ``erdos_renyi:0.3``.
         num_nodes: Number of nodes.
         seed: Seed of random graphs.
 
+    Returns:
+        What the function of that name returns.
+
     Raises:
         ValueError: The name is unknown.
+
+    Example:
+        >>> graph = dance.topology.named("erdos_renyi:0.3", 8)
     """
     kind, _, option = name.partition(":")
     kind = kind.replace("-", "_")

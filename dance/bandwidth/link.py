@@ -25,7 +25,19 @@ _LARGEST = 10**6  # most bytes of a file of clauses
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Link:
-    """Access link of one node: rates up and down in Mbit/s, one-way delay; a trace replaces the rates."""
+    """Access link of one node.
+
+    Args:
+        rate_mbps, down_mbps: Upload and download rate in Mbit/s.
+        delay_s: One-way delay.
+        trace: Replaces both rates.
+
+    Raises:
+        ValueError: A rate is not positive, or the delay is negative or not finite.
+
+    Example:
+        >>> link = dance.bandwidth.Link(rate_mbps=10, delay_s=0.005)
+    """
 
     rate_mbps: float = math.inf
     down_mbps: float | None = None  # None: the same as up
@@ -94,7 +106,12 @@ def parse_link(text: str) -> Link:
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Links:
-    """Access links of all nodes: a default, and those of nodes that differ from it."""
+    """Access links of all nodes, as `parse_links` returns them.
+
+    Args:
+        default: The link of the nodes that are not in ``nodes``.
+        nodes: Links by node number.
+    """
 
     default: Link = field(default_factory=Link)
     nodes: Mapping[int, Link] = field(default_factory=dict)
@@ -110,6 +127,12 @@ def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
         text: One link (`parse_link`) or, with ``num_nodes``, clauses for groups of nodes; nodes without a
             clause are unlimited. None: no limits.
         num_nodes: Number of nodes.
+
+    Returns:
+        The links.
+
+    Raises:
+        ValueError: The text is invalid, or names a node that does not exist.
 
     Example:
         >>> links = dance.bandwidth.parse_links("10mbit,5ms; 0: 1gbit", num_nodes=4)

@@ -94,6 +94,9 @@ class LinkMeter:
         backlog: If positive, deliveries are processed only when an estimate is needed, and only this many of
             the latest. Most links of a large simulation are never asked for one.
 
+    Raises:
+        ValueError: ``window`` is below 2.
+
     Example:
         >>> meter = dance.bandwidth.LinkMeter()
         >>> meter.observe(num_bytes=1_250_000, seconds=1.0)

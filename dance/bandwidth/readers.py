@@ -64,21 +64,30 @@ class _Rows:
 
 
 def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
-    """Returns the trace in a file of one of three formats; empty lines and # comments are skipped.
+    """Reads a file of one of three formats; empty lines and # comments are skipped.
 
     - Lines 'seconds mbps'.
     - Mahimahi (Netravali et al., USENIX ATC 2015): one number per line, the millisecond of an opportunity to
-      deliver 1,500 bytes, in rising order; the trace repeats after the last one. The rate is that of bins of
-      about ``bin_s`` seconds.
+      deliver 1,500 bytes, in rising order; the trace repeats after the last one.
     - A table with a header: a column of times and one of rates, whose names end with their unit (seconds, ms,
       us; Mbit/s, mbps, kB/s, MiB/s and others: b is a bit, B a byte); other columns are ignored. Columns are
       separated by commas, semicolons, tabs or spaces. Times may be clock times, with or without a date, or
       time stamps since 1970. A title above the header is skipped. The header may be a comment.
 
-    Decimal commas, thousands separators and UTF-16 are accepted. Files may have up to 500 MB.
+    Decimal commas, thousands separators and UTF-16 are accepted.
+
+    Args:
+        path: A file of up to 500 MB.
+        bin_s: Approximate seconds over which a Mahimahi trace is averaged.
+
+    Returns:
+        The trace.
 
     Raises:
         ValueError: The format is unknown or a value is ambiguous; the message has file and line.
+
+    Example:
+        >>> trace = dance.bandwidth.read_trace("link.csv")
     """
     try:
         return _read(_rows(path), bin_s)

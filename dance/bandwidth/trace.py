@@ -19,10 +19,17 @@ from dance.base.read_text import located
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Trace:
-    """A rate that changes with time: ``mbps[k]`` from ``times_s[k]`` on, repeated without end.
+    """A rate that changes with time, repeated without end.
 
-    The last rate lasts as long as the one before it. The attribute ``times_s`` begins at 0 and has one entry
-    more than ``mbps``: the end.
+    Args:
+        times_s: When each rate begins. The attribute begins at 0 and has one more entry: the end.
+        mbps: The rates in Mbit/s; the last lasts as long as the one before it.
+
+    Raises:
+        ValueError: Lengths differ, times do not rise, a value is not finite, or rates are negative or all 0.
+
+    Example:
+        >>> trace = dance.bandwidth.Trace(times_s=[0, 30], mbps=[100, 10])
     """
 
     times_s: npt.NDArray[np.float64]
@@ -96,7 +103,21 @@ class Trace:
 
 
 def steps(mbps: Sequence[float], *, hold_s: float = 30.0) -> Trace:
-    """Returns a trace with each of the rates in turn, for ``hold_s`` seconds each."""
+    """Makes a trace of given rates.
+
+    Args:
+        mbps: The rates in Mbit/s.
+        hold_s: Seconds of each.
+
+    Returns:
+        The rates in turn.
+
+    Raises:
+        ValueError: ``hold_s`` is not positive, or `Trace` refuses the rates.
+
+    Example:
+        >>> trace = dance.bandwidth.steps([100, 10], hold_s=30)
+    """
     _positive(hold_s=hold_s)
     return _even(np.array(mbps, dtype=np.float64), hold_s)
 
@@ -109,9 +130,22 @@ def markov(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Returns a trace of a Markov chain whose states are the rates.
+    """Draws a trace from a Markov chain.
 
-    It stays in a state for ``hold_s`` seconds on average; then all others are equally probable.
+    Args:
+        mbps: Its states: two or more rates in Mbit/s.
+        hold_s: Mean seconds in a state, at least ``step_s``.
+        duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
+        seed: Seed of the rates.
+
+    Returns:
+        A trace that leaves a rate for any other with equal probability.
+
+    Raises:
+        ValueError: An argument is out of range.
+
+    Example:
+        >>> trace = dance.bandwidth.markov([100, 10], seed=1)
     """
     count = _count(duration_s, step_s)
     if len(mbps) < 2 or not hold_s >= step_s:
@@ -135,10 +169,23 @@ def walk(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Returns a trace whose log rate is a random walk from ``mbps`` on, between mbps / span and mbps * span.
+    """Draws a trace whose log rate is a random walk.
 
-    ``volatility`` is the standard deviation of the log rate after one second (0.1: about 10 %). The walk is
-    reflected at its bounds.
+    Args:
+        mbps: The first rate in Mbit/s.
+        volatility: Standard deviation of the log rate after one second (0.1: about 10 %).
+        span: A factor above 1.
+        duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
+        seed: Seed of the rates.
+
+    Returns:
+        A trace that is reflected at mbps / span and mbps * span.
+
+    Raises:
+        ValueError: An argument is out of range.
+
+    Example:
+        >>> trace = dance.bandwidth.walk(20, volatility=0.2)
     """
     _positive(mbps=mbps, volatility=volatility)
     if not 1.0 < span < math.inf:
@@ -152,7 +199,22 @@ def walk(
 
 
 def periodic(mbps: float, *, amplitude: float = 0.5, period_s: float = 60.0, step_s: float = 1.0) -> Trace:
-    """Returns one period of mbps * (1 + amplitude * sin(2 pi time / period)), with amplitude in [0, 1]."""
+    """Makes a sinusoidal trace.
+
+    Args:
+        mbps: The mean rate in Mbit/s.
+        amplitude: In [0, 1].
+        period_s, step_s: Length of a period, and of each of its 3 to 10^7 steps.
+
+    Returns:
+        One period of mbps * (1 + amplitude * sin(2 pi time / period)).
+
+    Raises:
+        ValueError: An argument is out of range.
+
+    Example:
+        >>> trace = dance.bandwidth.periodic(50, amplitude=0.8)
+    """
     _positive(mbps=mbps)
     if not 0.0 <= amplitude <= 1.0:
         raise ValueError(f"periodic: expected amplitude in [0, 1], got {amplitude:g}")
@@ -172,10 +234,23 @@ def cellular(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Returns a trace whose log rate is a Gauss-Markov process, a model of shadow fading (Gudmundson 1991).
+    """Draws a trace whose log rate is a Gauss-Markov process, a model of shadow fading (Gudmundson 1991).
 
-    Rates are lognormal with mean ``mbps`` and standard deviation ``deviation`` * mbps; the correlation of log
-    rates falls by a factor e in ``correlation_s`` seconds.
+    Args:
+        mbps: The mean rate in Mbit/s.
+        deviation: Standard deviation of the rates, relative to ``mbps``.
+        correlation_s: Seconds in which the correlation of log rates falls by a factor e.
+        duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
+        seed: Seed of the rates.
+
+    Returns:
+        A trace of lognormal rates.
+
+    Raises:
+        ValueError: An argument is out of range.
+
+    Example:
+        >>> trace = dance.bandwidth.cellular(20, seed=1)
     """
     _positive(mbps=mbps, deviation=deviation, correlation_s=correlation_s)
     noise = np.random.default_rng(seed).normal(size=_count(duration_s, step_s))
@@ -195,11 +270,21 @@ def is_synthetic(text: str) -> bool:
 
 
 def parse_trace(text: str) -> Trace:
-    """Returns the synthetic trace of a text: generator, rates in Mbit/s (or 500kbit, 1gbit), and options.
+    """Parses the description of a synthetic trace.
 
-    ``steps:100,10,100@30s``, ``markov:100,10@10s,seed=1``, ``walk:20,volatility=0.2,span=5``,
-    ``periodic:50,amplitude=0.8,period=60s``, ``cellular:20,deviation=0.5,correlation=10s,duration=600s``.
-    Options are the generator's arguments, times without their ``_s`` and with a unit; ``@30s`` is hold=30s.
+    Args:
+        text: `steps`, `markov`, `walk`, `periodic` or `cellular`, rates in Mbit/s (or 500kbit, 1gbit), and
+            that function's arguments; times drop their ``_s`` and take a unit. ``@30s`` is hold=30s.
+
+    Returns:
+        The trace.
+
+    Raises:
+        ValueError: The text is invalid.
+
+    Example:
+        >>> trace = dance.bandwidth.parse_trace("steps:100,10,100@30s")
+        >>> trace = dance.bandwidth.parse_trace("periodic:50,amplitude=0.8,period=60s")
     """
     with located(f"trace {text!r}: "):
         kind, _, rest = text.strip().partition(":")

@@ -82,9 +82,21 @@ def test_folder(path: Path) -> Path | None:
 
 
 def node_folder(path: Path, number: int, alone: bool) -> Path:
-    """Returns the folder of D-Node `number` (from 1): PATH/node-NUMBER, or PATH for a machine's only D-Node.
+    """Finds a D-Node's images.
 
-    Raises DanceError where there is none.
+    Args:
+        path: The folder of the dataset.
+        number: The D-Node, from 1.
+        alone: Whether it is the machine's only D-Node.
+
+    Returns:
+        PATH/node-NUMBER, or PATH if the node is alone and PATH has no such folders.
+
+    Raises:
+        DanceError: There is no folder for this node.
+
+    Example:
+        >>> folder = dance.data.node_folder(Path("photos"), 1, alone=True)
     """
     folder = path / f"node-{number}"
     if folder.is_dir():

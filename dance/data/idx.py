@@ -139,10 +139,20 @@ def load_folder_of_idx(name: str, folder: Path, fit: Fit | None = None) -> Image
 
 
 def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
-    """Returns the array in an IDX file, plain or gzipped, with the file's dtype.
+    """Reads an IDX file.
+
+    Args:
+        path: The file, plain or gzipped.
+        dimensions: The expected number of dimensions; None: any.
+
+    Returns:
+        Its array, with the file's dtype.
 
     Raises:
         DanceError: The file is damaged, or has another number of ``dimensions`` than given.
+
+    Example:
+        >>> labels = dance.data.read_idx(Path("train-labels-idx1-ubyte.gz"), 1)
     """
     remedy = "delete it and get it again (`dance data fetch`)"
     with reading(path, remedy), open(path, "rb") as plain:

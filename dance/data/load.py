@@ -98,7 +98,21 @@ def _load_path(path: Path, fit: Fit) -> ImageData:
 
 
 def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
-    """Reads every image below `path`. Raises DanceError naming the files at fault and the remedy."""
+    """Reads every image below a folder.
+
+    Args:
+        path: The folder.
+        fit: Size, channels and range to convert to.
+
+    Returns:
+        The images and labels.
+
+    Raises:
+        DanceError: Files cannot be used; the message names them and the remedy.
+
+    Example:
+        >>> data = dance.data.load_folder(Path("photos"))
+    """
     return replace(_load_pictures(scanned(str(path)), fit or Fit()), source=Path(path).absolute())
 
 

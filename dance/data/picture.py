@@ -51,6 +51,9 @@ class Fit:
             clipped. None infers it from the whole dataset.
         exact: Values outside ``value_range`` are an error, and 8-bit images are left unchanged.
         pad: Pad with the mean colour of the border instead of cropping.
+
+    Example:
+        >>> fit = dance.data.Fit(size=32, channels=1)
     """
 
     size: int | None = None

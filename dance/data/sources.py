@@ -35,9 +35,15 @@ _PAGE = (b"<!doctype html", b"<html")
 
 @dataclass(frozen=True, kw_only=True)
 class Source:
-    """A dataset known by name: its mirrors, its files' SHA-256, its layouts on disk.
+    """A dataset known by name: an entry of `SOURCES`.
 
-    read: called with name, folder and, where images are to be changed, a Fit.
+    Args:
+        name, title: Its name for `load`, and its description.
+        homes, sha256: Its mirrors, and the digest of each file.
+        folders, system_folders: Where it may be on disk.
+        complete: Whether a folder holds it.
+        read: Called with name, folder and, where images are to be changed, a `Fit`.
+        files, hint: For error messages: the expected files, and advice.
     """
 
     name: str
@@ -54,7 +60,12 @@ class Source:
 
 @dataclass(frozen=True, kw_only=True)
 class Available:
-    """A line of `dance data list`; folder is None where the set is not on this machine."""
+    """A line of `dance data list`.
+
+    Args:
+        name, title: The dataset's name for `load`, and its description.
+        folder: None where it is not on this machine.
+    """
 
     name: str
     title: str
@@ -237,6 +248,9 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
     Raises:
         ValueError: The name is unknown or needs no download.
         DanceError: The files cannot be downloaded or written.
+
+    Example:
+        >>> folder = dance.data.fetch("mnist")  # doctest: +SKIP
     """
     from filelock import FileLock
 

@@ -35,6 +35,12 @@ class HubNode(NodeBase):
         node: This node's id.
         options: ``order`` must be "fresh"; ``memory`` and ``rebuild_every`` have no effect.
         reference: As for `GossipNode`; the relay starts from it too.
+
+    Raises:
+        ValueError: ``theta`` or ``reference`` is not such a tensor, or ``order`` is not "fresh".
+
+    Example:
+        >>> node = dance.gossip.HubNode(torch.zeros(1000), 1)
     """
 
     def __init__(
@@ -85,6 +91,12 @@ class HubRelay:
         node: The id of the node that runs the relay.
         num_nodes: Number of nodes that gossip.
         options: Codec and seeds of the relay's packets.
+
+    Raises:
+        ValueError: ``reference`` is not a flat float32 CPU tensor, or ``num_nodes`` is below 1.
+
+    Example:
+        >>> relay = dance.gossip.HubRelay(torch.zeros(1000), 0, num_nodes=4)
     """
 
     def __init__(

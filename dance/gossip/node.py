@@ -197,6 +197,9 @@ class GossipNode(NodeBase):
             at all nodes.
         ids: The node ids of the positions, if they are not 0..n-1.
 
+    Raises:
+        ValueError: The graph is directed or not connected, or an argument does not fit the others.
+
     Example:
         >>> node = dance.gossip.GossipNode(torch.zeros(1000), dance.topology.ring(4), 0)
         >>> sorted(node.encode())  # a packet for each peer

@@ -55,6 +55,12 @@ class GossipOptions:
         key: Names the tensor in seeds and log lines.
         outlier: Where `ChocoGossip` can lose nodes, it drops one whose change exceeds this multiple of the
             median of its neighbours; that node then copies a model. It costs a pass over each packet.
+
+    Raises:
+        ValueError: ``step_size``, ``order``, ``memory``, ``rebuild_every`` or ``outlier`` is invalid.
+
+    Example:
+        >>> options = dance.gossip.GossipOptions(codec="int8", order="overlap")
     """
 
     codec: Like = "sign"
@@ -82,9 +88,8 @@ class GossipOptions:
 
 
 def default_step_size(codec: Like, topology: Topology | None = None) -> float:
-    """Returns the step size that "auto" stands for.
+    """Computes the step size that "auto" stands for.
 
-    It is the value for a ring of 8, on other graphs times ((2/3) / max_i (1 - w_ii))^2 if that is below 1.
     The weight that a node gives away limits the step, not the spectral gap: top-10 % diverges at 0.3 on the
     complete graph of 8 (gap 1), but not on a ring of 32 (gap 1/78). Through a hub a node gives away all its
     weight; sign is an exception there, because steps below 0.9 end in a limit cycle.
@@ -92,6 +97,9 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
     Args:
         codec: The codec of the packets.
         topology: The graph; None for gossip through a hub.
+
+    Returns:
+        The value for a ring of 8, on other graphs times ((2/3) / max_i (1 - w_ii))^2 if that is below 1.
 
     Raises:
         ValueError: The graph is not connected, or the codec has no known contraction.
@@ -120,13 +128,20 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
 
 
 def theory_step_size(codec: Like, topology: Topology) -> float:
-    """Returns the step size that is proved to converge (Koloskova et al. 2019), far below those that work.
+    """Computes the step size that is proved to converge (Koloskova et al. 2019), far below those that work.
 
-    For spectral gap delta, contraction w and beta = ||I - W||_2 it is
-    delta^2 w / (16 delta + delta^2 + 4 beta^2 + 2 delta beta^2 - 8 delta w).
+    Args:
+        codec: A codec of contraction w.
+        topology: A matrix W of spectral gap delta, with beta = ||I - W||_2.
+
+    Returns:
+        delta^2 w / (16 delta + delta^2 + 4 beta^2 + 2 delta beta^2 - 8 delta w).
 
     Raises:
         ValueError: ``topology`` is not one symmetric matrix W, or ``codec`` has no known contraction.
+
+    Example:
+        >>> step = dance.gossip.theory_step_size("sign", dance.topology.ring(8))
     """
     contraction = to_codec(codec).contraction
     if contraction is None or topology.period != 1 or not topology.symmetric:

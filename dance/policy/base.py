@@ -36,6 +36,12 @@ class Send:
         feedback: Whether it has error feedback.
         device: Where the codec runs, "cpu" or "cuda".
         two_hops: As for `dance.plan.plan`.
+
+    Raises:
+        ValueError: ``numel`` is not an integer of at least 0, or ``world`` of at least 1.
+
+    Example:
+        >>> send = dance.policy.Send(kind="all_reduce", round=1, numel=1000, world=2)
     """
 
     kind: str
@@ -102,10 +108,11 @@ def sent_nbytes(codec: Codec, send: Send) -> int:
 class Outcome:
     """Measurements of a collective at this rank.
 
-    seconds: from its first action to its result, without the time it was queued behind others of the group.
-    encode_s, decode_s: spent in the codec, including what overlapped the wire. wire_bytes, wire_s: payload
-    bytes received, and the time in which at least one payload was being received; wire_s is None for direct
-    calls, which torch times as a whole.
+    Args:
+        seconds: From its first action to its result, without the time it was queued behind others.
+        encode_s, decode_s: Time in the codec, including what overlapped the wire.
+        wire_bytes: Payload bytes received.
+        wire_s: Time in which any payload was being received; None for direct calls, timed as a whole.
     """
 
     seconds: float
@@ -117,10 +124,11 @@ class Outcome:
 
 @dataclass(frozen=True, kw_only=True)
 class Cost:
-    """Predicted seconds of one candidate; parts are None where only the total is known.
+    """Predicted seconds of one candidate.
 
-    total_s is less than the sum where coding overlaps the wire, and more where measured calls took longer
-    than their parts.
+    Args:
+        encode_s, wire_s, decode_s: The parts; None where only the total is known.
+        total_s: Less than their sum where coding overlaps the wire, more where measured calls took longer.
     """
 
     encode_s: float | None = None
@@ -145,9 +153,14 @@ def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | No
 
 @dataclass(frozen=True, kw_only=True)
 class CandidateCost:
-    """A row of an `Explanation`; ``cost`` is None before the link has been measured.
+    """A row of an `Explanation`.
 
-    num_bytes: sent by the busiest rank, headers included. error: ||decoded - x|| / ||x|| of normal data.
+    Args:
+        codec: The candidate.
+        num_bytes: Sent by the busiest rank, headers included.
+        cost: None before the link has been measured.
+        error: ||decoded - x|| / ||x|| of normal data.
+        fits, chosen, note: Whether it meets the time budget, whether it was chosen, and a remark.
     """
 
     codec: str
@@ -168,7 +181,13 @@ Row = CandidateCost  # the name in version 0.2
 
 @dataclass(frozen=True, kw_only=True)
 class Explanation:
-    """The candidates of one send with their cost; ``str()`` of it is a table."""
+    """The candidates of one send with their cost; ``str()`` of it is a table.
+
+    Args:
+        send: What needs a codec.
+        rows: One for each candidate.
+        reason: Why one was chosen.
+    """
 
     send: Send
     rows: tuple[CandidateCost, ...]
@@ -201,7 +220,12 @@ def _readable(seconds: float | None) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Decision:
-    """A codec that was chosen for a send, and the time predicted for it."""
+    """An entry of a policy's ``log``.
+
+    Args:
+        kind, target, round, budget_s: Those of the `Send`.
+        codec, num_bytes, predicted_s: The chosen codec, its bytes, and its predicted time if known.
+    """
 
     kind: str
     target: str

@@ -15,6 +15,12 @@ class Fixed(Policy):
 
     Args:
         codec: A codec or its string.
+
+    Raises:
+        ValueError: The string is invalid.
+
+    Example:
+        >>> policy = dance.policy.Fixed("int8")
     """
 
     def __init__(self, codec: Like) -> None:

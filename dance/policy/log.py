@@ -28,6 +28,9 @@ class CallLog(Policy):
         policy: The policy that chooses.
         path: The log file; use one per rank, or log on a single rank.
 
+    Raises:
+        DanceError: The file cannot be written.
+
     Example:
         >>> dd.all_reduce(grad, codec=CallLog(Auto(), "calls.jsonl"))
     """

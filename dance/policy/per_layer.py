@@ -32,6 +32,9 @@ class PerLayer(Policy):
         rules: Codecs or policies by glob pattern, such as ``layer[12].*``; the first match wins.
         default: The codec or policy of all other tensors.
 
+    Raises:
+        ValueError: A codec's string is invalid.
+
     Example:
         >>> policy = dance.policy.PerLayer({"*.bias": "bf16"}, default=dance.policy.Auto())
     """

@@ -35,10 +35,17 @@ _GAIN = 0.04  # least predicted saving for a change of the codec
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Calibration:
-    """Seconds of ``collective`` over ``world`` ranks by size, link and codec.
+    """Seconds of a collective by size, link and codec, as `read_calibration` returns them.
 
-    ``seconds[i, j, k, c]`` is for numels[i] float32 elements, a link of mean mbps[j] Mbit/s whose standard
-    deviation is deviations[k] of that, and codecs[c]. The axes rise. ``about`` describes its origin.
+    Args:
+        collective, world: The collective's name and its number of ranks.
+        numels, mbps, deviations: Rising axes: float32 elements, mean Mbit/s, relative standard deviation.
+        codecs: The last axis.
+        seconds: ``seconds[i, j, k, c]`` is for numels[i], mbps[j], deviations[k] and codecs[c].
+        about: Describes its origin.
+
+    Raises:
+        ValueError: An axis or ``seconds`` is invalid, or there are fewer than 2 ranks.
     """
 
     collective: str
@@ -138,7 +145,20 @@ def _number(value: Any, *, whole: bool = False) -> float:
 
 
 def read_calibration(path: str | Path) -> Calibration:
-    """Reads a file of `dance calibrate`. Raises ValueError for an invalid one."""
+    """Reads a file of `dance calibrate`.
+
+    Args:
+        path: The file.
+
+    Returns:
+        Its measurements, for a `Table`.
+
+    Raises:
+        ValueError: The file is invalid.
+
+    Example:
+        >>> calibration = dance.policy.read_calibration("calibration.json")
+    """
     whole = partial(_number, whole=True)
     entries = {"collective": str, "world": whole, "numels": [whole], "codecs": [to_codec]}
     return read_table(path, FORMAT, Calibration, "dance calibrate", **entries)

@@ -20,7 +20,12 @@ _BACKWARD = 0.6
 
 
 class Message:
-    """A result on its way. `arrived` says whether it is there; `wait` moves the clock on until it is."""
+    """A result on its way. `arrived` says whether it is there; `wait` moves the clock on until it is.
+
+    Args:
+        link: The link whose clock counts.
+        result, at_s: What arrives, and when.
+    """
 
     def __init__(self, link: Link, result: Tensor, at_s: float) -> None:
         self._link, self._result, self._at_s = link, result, at_s
@@ -38,10 +43,17 @@ class Message:
 class Link:
     """The clock of a run, and the link of every worker. Methods take tensors with a row for each worker.
 
+    Args:
+        workers, mbps, latency_ms, step_ms: As for `Network`.
+        total: Steps of the run.
+
     Attributes:
         steps: Steps done, of ``total``.
         seconds: The modelled time.
         bytes_sent: Traffic of the busiest worker.
+
+    Example:
+        >>> link = Link(4, mbps=1, latency_ms=25, step_ms=20, total=100)
     """
 
     def __init__(self, workers: int, *, mbps: float, latency_ms: float, step_ms: float, total: int) -> None:

@@ -19,7 +19,15 @@ _TESTS = 50  # of a run, evenly spread over its steps
 
 @dataclass(frozen=True, kw_only=True)
 class Network:
-    """The modelled machines: ``workers`` that need ``step_ms`` for a step, and the link of each."""
+    """The modelled machines.
+
+    Args:
+        workers, step_ms: Their number, and the time that each needs for a step.
+        mbps, latency_ms: The link of each.
+
+    Example:
+        >>> network = Network(workers=8, mbps=100)
+    """
 
     workers: int = 4
     mbps: float = 1.0
@@ -29,7 +37,12 @@ class Network:
 
 @dataclass(frozen=True, kw_only=True)
 class Point:
-    """The state of a run: bytes are those that the busiest worker has sent."""
+    """An evaluation of a run, as `train` returns it.
+
+    Args:
+        step, seconds, bytes_sent: Steps, modelled time and the busiest worker's traffic so far.
+        loss, accuracy: On the task's test data.
+    """
 
     step: int
     seconds: float

@@ -20,7 +20,16 @@ Examples = tuple[Tensor, Tensor]  # inputs and labels
 
 @dataclass(frozen=True, kw_only=True)
 class Task:
-    """A model and its data. Each worker takes ``batch`` examples a step, for ``steps`` steps."""
+    """A model and its data.
+
+    Args:
+        name, model: The task's name, and a function that makes its model.
+        train, test: Inputs and labels.
+        batch, steps: Each worker's examples a step, and the default number of steps.
+
+    Example:
+        >>> task = TASKS["digits"]()
+    """
 
     name: str
     model: Callable[[], nn.Module]

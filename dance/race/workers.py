@@ -11,9 +11,15 @@ from torch.nn.functional import cross_entropy
 
 
 class Workers:
-    """``count`` copies of ``model``; ``weights`` has a row of parameters for each.
+    """Copies of a model; ``weights`` has a row of parameters for each.
 
-    ``train`` are inputs and labels, of which worker w holds those with the indices ``parts[w]``.
+    Args:
+        model, count: The model, which needs a ``Linear`` layer, and the number of copies.
+        train: Inputs and labels.
+        parts: Worker w holds the examples with the indices ``parts[w]``.
+
+    Example:
+        >>> workers = Workers(torch.nn.Linear(8, 2), 4)
     """
 
     def __init__(
