@@ -265,7 +265,7 @@ class TwoLevelCall:
             )
             raise _EndedTogetherError(self._errors.pop(0) if self._errors else PeerError(text))
 
-    def _most(self, values: list[int], beside: list[_Collective]) -> list[int]:
+    def _most(self, values: list[int], beside: Sequence[_Collective]) -> list[int]:
         """Returns the maxima over the site; over NCCL, where reading them would wait, the values."""
         most = torch.tensor(values, dtype=torch.int64, device="cpu")
         if self.vectors[0].is_cpu and not isinstance(self.call, DeviceCall):

@@ -33,7 +33,7 @@ class Replicas(dist.ProcessGroup):
         group: dist.ProcessGroup,
         add_up: Callable[[torch.Tensor, dist.ProcessGroup], None],
     ) -> None:
-        super().__init__(group.rank(), group.size())  # type: ignore[call-arg, arg-type]
+        super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
         self.group, self._message, self._add_up = group, message, add_up
         self._mesh_info = message.param_group.mesh_info
         self._divisor = 1  # that the reduce-scatter has left to the all-reduce
