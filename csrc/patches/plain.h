@@ -79,7 +79,8 @@ const uint8_t* decode_plane(const uint8_t*& at, const uint8_t* end, uint32_t n, 
     Bytes some = select(upper, select(odd, expand(odd & upper, escapes), third), select(odd, second, first));
     escapes += count_ones(odd & upper);
     for (uint32_t b = 0; b < low; ++b) {
-      some = select(load<Mask>(bits + (2 + b) * stride + i / 8), some | static_cast<uint8_t>(1 << b), some);
+      const auto bit = static_cast<uint8_t>(1 << b);
+      some = select(load<Mask>(bits + (2 + b) * stride + i / 8), some | bit, some);
     }
     store(out + i, some);
   }

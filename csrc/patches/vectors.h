@@ -47,6 +47,7 @@ DANCE_HD void store(void* to, V value) {
   std::memcpy(to, &value, sizeof value);
 }
 
+// NOLINTBEGIN(portability-simd-intrinsics,portability-no-assembler): the last variant below is the portable one
 // Every target has these:
 //   bit_of(bytes, b), equal(bytes, byte)  the mask of bytes with bit b set, and of those that equal `byte`
 //   differing(a, b)                       the mask of kVector elements that differ
@@ -401,6 +402,8 @@ DANCE_HD void append_ones(uint64_t bits, uint32_t base, uint16_t* out) {
 }
 
 #endif
+
+// NOLINTEND(portability-simd-intrinsics,portability-no-assembler)
 
 DANCE_HD Words widen(const uint32_t* from) { return load<Words>(from); }
 

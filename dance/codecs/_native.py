@@ -49,9 +49,9 @@ lossless_encode = _core.lossless_encode
 lossless_decode = _core.lossless_decode
 lossless_check = _core.lossless_check
 lossless_apply = _core.lossless_apply
-lossless_cuda_encode: Any = getattr(_core, "lossless_cuda_encode", None)
-lossless_cuda_decode: Any = getattr(_core, "lossless_cuda_decode", None)
-lossless_cuda_scratch_nbytes: int = getattr(_core, "lossless_cuda_scratch_nbytes", 0)
+lossless_cuda_encode = _core.lossless_cuda_encode
+lossless_cuda_decode = _core.lossless_cuda_decode
+lossless_cuda_scratch_nbytes = _core.lossless_cuda_scratch_nbytes
 version = _core.version
 
 # With fewer elements (in a reduce: times packets) the core uses one thread, however many are allowed.

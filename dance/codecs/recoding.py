@@ -16,7 +16,7 @@ NONE = Uncompressed()
 def write_lossless(packet: Packet, address: int) -> Packet:
     """Encodes the array at ``address`` into the payload of ``packet``, and returns that."""
     jobs = lossless.job(address, packet.numel, packet._dtype)
-    packet._cut(_native.lossless_encode(jobs, *_payload(packet, address))[0][0])
+    packet._cut(_native.lossless_encode(jobs, *_payload(packet, address), digests=False)[0][0])
     return packet
 
 
@@ -24,7 +24,7 @@ def read_lossless(packet: Packet, address: int) -> None:
     """Decodes into the array at ``address``, which has the packet's dtype; FrameError leaves it unchanged."""
     described = packet.numel, packet._dtype, *_payload(packet, address)
     lossless.check(*described)
-    _native.lossless_decode(lossless.job(address, *described))
+    _native.lossless_decode(lossless.job(address, *described), digests=False)
 
 
 def expanded(packet: Packet) -> Packet:
