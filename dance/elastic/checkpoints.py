@@ -231,8 +231,7 @@ class Checkpoints:
             )
         if lacking and rank == 0:
             warnings.warn(
-                f"Checkpoints: step {step} has no {', '.join(lacking)}, which is not restored",
-                stacklevel=3,
+                f"Checkpoints: step {step} has no {', '.join(lacking)}, which is not restored", stacklevel=3
             )
         # The elastic part comes last: it may replace the model with that of another node.
         for name, files in sorted(wanted.items(), key=lambda item: self._parts[item[0]] is self._elastic):

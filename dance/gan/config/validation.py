@@ -14,14 +14,7 @@ from dance import topology
 from dance.bandwidth import parse_links
 from dance.gan.config import CONVOLUTIONAL, MODELS, RunConfig, codec_text, under_torchrun
 from dance.gan.config.process import check_device
-from dance.gan.config.settings import (
-    NEED_ODDS,
-    AcganConfig,
-    AlgorithmSettings,
-    check_fields,
-    one_of,
-    refusal,
-)
+from dance.gan.config.settings import NEED_ODDS, AcganConfig, AlgorithmSettings, check_fields, one_of, refusal
 from dance.gan.config.simulation import parse_computing, parse_losses
 from dance.gan.config.specs import SPECS
 

@@ -20,13 +20,7 @@ from numpy.typing import NDArray
 from dance.base.files import writing
 from dance.base.write_text import file_name
 from dance.errors import DanceError
-from dance.gan.output.pictures import (
-    are_points,
-    column_names,
-    columns_for,
-    png_of,
-    samples_png,
-)
+from dance.gan.output.pictures import are_points, column_names, columns_for, png_of, samples_png
 from dance.gan.output.report import write_file
 from dance.gan.output.trained import BLOCK, TrainedGenerator, export
 
