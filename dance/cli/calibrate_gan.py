@@ -14,7 +14,7 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import date
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 import numpy as np
 
@@ -23,9 +23,11 @@ from dance.bandwidth import Trace
 from dance.cli.calibrate import checked_links, print_links, trace_of
 from dance.codecs.speed import measure_speed
 from dance.data import load
-from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe, RecipeTable
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
+
+if TYPE_CHECKING:  # they import torch, which --help does not need
+    from dance.gan.algorithms.acgan.recipes import Recipe, RecipeTable
 
 _STARTS = 20  # places on a trace, at equal distances, at which simulated rounds begin
 _TIMED = 8  # rounds of which the median computing time counts
@@ -65,6 +67,8 @@ def calibrate_gan(
 
     Raises ValueError for what is out of range.
     """
+    from dance.gan.algorithms.acgan.recipes import ROUNDS, RecipeTable
+
     rates, deviations = checked_links(config.mbps, config.deviation, config.latency_ms)
     if config.hub_mbps is not None and not 0.0 < config.hub_mbps < float("inf"):
         raise ValueError(f"calibrate: --hub-mbps: expected a rate above 0, got {config.hub_mbps}")
@@ -144,6 +148,7 @@ def mean_round_s(
 
 def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: int) -> dict[str, Load]:
     from dance.gan.algorithms.acgan.controller import recipe_codec
+    from dance.gan.algorithms.acgan.recipes import KINDS
 
     image_numel = math.prod(shape)
     loads = {}

@@ -9,6 +9,7 @@ import torch
 from tiny_gan import BASE, SHAPE, parts
 
 from dance.distributed.exchange import SimulatedExchange
+from dance.gan.algorithms.experts.hub import Mixture
 from dance.gan.config import ALGORITHMS
 from dance.gan.models.from_noise import Choice
 from dance.gan.nodes.node import build_generator
@@ -56,3 +57,21 @@ def test_shares_of_choices_are_those_of_the_normal_distribution() -> None:
     assert counts.sum() == 10_000
     assert (counts - 10_000 * torch.tensor(shares)).abs().max() <= 1
     assert counts[1] == counts[4] == 0
+
+
+@pytest.mark.parametrize("traced", [False, True])
+@pytest.mark.filterwarnings(
+    "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::torch.jit.TracerWarning"
+)
+def test_a_mixture_keeps_its_shares_under_truncation_and_tracing(traced: bool) -> None:
+    """Expert k returns k. A share of 4,000 draws is within 5 deviations, 0.04, of its probability."""
+    shares, experts = [0.1, 0.0, 0.5, 0.4], [torch.nn.Linear(64, 1).requires_grad_(False) for _ in range(4)]
+    for number, expert in enumerate(experts):
+        expert.weight.zero_()
+        expert.bias.fill_(number)
+    mixture = Mixture(experts, shares, 64)
+    mixture.choice.make_relative(64)
+    example, noise = torch.randn(2, 4000, 65, generator=torch.Generator().manual_seed(0))
+    module = torch.jit.trace(mixture, example) if traced else mixture
+    assert torch.equal(module(noise / 2), mixture(noise))
+    assert (module(noise).long().flatten().bincount() / 4000).tolist() == pytest.approx(shares, abs=0.04)

@@ -97,14 +97,14 @@ def missing(root: Path) -> str:
 def other_size(root: Path) -> str:
     fill(root / "node-1", 5)
     fill(root / "node-2", 5, size=9)
-    return r"node-2 are 9 x 9 pixels, grey, of node-1 8 x 8 pixels, grey; add --image-size"
+    return r"node-2 are 9 x 9 grey, of node-1 8 x 8 grey; add --image-size"
 
 
 def other_test(root: Path) -> str:
     fill(root / "node-1", 5)
     fill(root / "node-2", 5)
     fill(root / "test", 5, mode="RGB")
-    return r"test: images are 8 x 8 pixels, colour, of node-1 8 x 8 pixels, grey"
+    return r"test: images are 8 x 8 colour, of node-1 8 x 8 grey"
 
 
 @pytest.mark.parametrize("break_it", [too_few, missing, other_size, other_test])
@@ -176,7 +176,7 @@ def test_images_of_unlike_ranges_or_unreadable_ones_are_told_to_all_machines(tmp
     (tmp_path / "unread" / "machine-2" / "3.png").write_bytes(b"")
     said = run_ranks(_seen_both, 3, [str(tmp_path / root) for root in ("unlike", "unread", "dark")])
     for unlike, *_ in said:
-        assert "node-1 takes 0 and 65,535 for black and white, node-2 0 and 255" in unlike
+        assert "for black and white node-1 has 0 and 65,535, node-2 has 0 and 255" in unlike
     assert "3.png: not a readable image (an empty file)" in said[2][1]
     assert all("the images of node-2 cannot be read" in unread for _, unread, _ in said[:2])
     assert said[2][2].endswith("By the images of other nodes it is --image-range 0 65535")
@@ -186,7 +186,7 @@ def test_machines_with_unlike_images_all_say_so(tmp_path: Path) -> None:
     fill(tmp_path / "machine-1", 5)
     fill(tmp_path / "machine-2", 5, mode="RGB")
     for message in run_ranks(_seen, 3, str(tmp_path)):
-        assert "node-2 are 8 x 8 pixels, colour" in message
+        assert "node-2 are 8 x 8 colour" in message
 
 
 def test_a_process_keeps_only_the_images_of_its_own_node() -> None:

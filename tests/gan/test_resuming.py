@@ -12,6 +12,7 @@ from tiny_gan import BASE
 
 from dance.base.files import writing
 from dance.cli.gans import train as command
+from dance.data import load
 from dance.gan import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.output import checkpoint
@@ -117,3 +118,15 @@ def test_machines_that_share_no_folder_find_their_own_part(tmp_path: Path) -> No
     for done in (5, 10):
         checkpoint.save(tmp_path, 2, {}, {}, round=done, num_nodes=4)
     assert checkpoint.round_of(checkpoint.find(tmp_path)) == 10
+
+
+@pytest.mark.parametrize("algorithm", ["experts", "md-gan", "standalone"])
+def test_a_resumed_run_says_that_its_images_have_changed(
+    algorithm: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    digits = load("digits")
+    other = replace(digits, images=digits.images.flip(3))
+    train(replace(SMALL, algorithm=algorithm, out=str(tmp_path)), data=digits)
+    for rounds, data in ((5, digits), (6, other)):
+        train(RunConfig(resume=str(tmp_path), rounds=rounds), data=data)
+        assert ("images have changed since the checkpoint" in capsys.readouterr().out) == (data is other)

@@ -8,6 +8,7 @@ import os
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
+from typing import Any
 
 import torch
 
@@ -38,7 +39,7 @@ from dance.gan.output import checkpoint
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say
 from dance.gan.output.rows import file_row, line
-from dance.gan.output.trained import export_run
+from dance.gan.output.trained import RELATIVE, export_run
 from dance.gan.runner.resolving import with_rates
 from dance.gan.runner.stopping import Stop
 
@@ -252,7 +253,12 @@ def _join(
         config = replace(
             hub.config, out=str(out), data=", ".join(names), simulate=True, evaluate_accuracy="off"
         )
-        images = {"shape": list(shape), "class_names": list(classes), "range": span and list(span)}
+        images: dict[str, Any] = {
+            "shape": list(shape),
+            "class_names": list(classes),
+            "range": span and list(span),
+        }
+        images[RELATIVE] = all(file.about.get(RELATIVE) is True for file in given.values())
         missing, done = tuple(name for name in names if name not in given), config.rounds
         about = {"interrupted": False, "missing": missing}
         about |= promise(replace(config, public_test=real is not None)) if private else {}

@@ -44,6 +44,7 @@ from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import RunData, fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
+from dance.gan.output.trained import RELATIVE
 from dance.gan.runner.engine import Result
 from dance.gan.runner.resuming import Start
 from dance.gan.runner.stopping import Stop
@@ -177,7 +178,8 @@ def train(
             with torch_threads(threads):
                 change = expert.change(terms.codec)
             packet = encoded(change, terms.codec, own.seed, result.rounds, terms.number, f"{EXPERT}.{HUB}")
-            write(out, "generator", terms.about() | {each: file.about.get(each) for each in IMAGES}, [packet])
+            about = terms.about() | {each: file.about.get(each) for each in IMAGES}
+            write(out, "generator", {**about, RELATIVE: True}, [packet])
     return result
 
 

@@ -34,6 +34,7 @@ from dance.gan.nodes.network import FP16, NONE, content
 from dance.gan.nodes.parts import FOLDERS, NodeData, as_declared, check_labels, fit_of
 from dance.gan.output.pictures import columns_for
 from dance.gan.output.progress import say
+from dance.gan.output.trained import RELATIVE
 
 KIND = "private"
 _MOST_CLASSES = 10_000
@@ -91,6 +92,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
         "directions": fitted.centres.shape[2],
         "epsilon": config.epsilon,
         "delta": config.delta,
+        RELATIVE: True,
     }
     values = [each[held] for each in (fitted.shares / fitted.shares.sum(1, keepdim=True), *fitted[1:3])]
     packets = [dance.encode(counts[held].float(), NONE)]

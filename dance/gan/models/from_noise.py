@@ -13,6 +13,7 @@ class Choice(nn.Module):
     """A column of standard normal noise (n,) -> numbers (n,), int64, each as often as its share says."""
 
     bounds: Tensor
+    relative = False
 
     def __init__(self, shares: Sequence[float]) -> None:
         super().__init__()
@@ -21,7 +22,23 @@ class Choice(nn.Module):
         # Between number k and k + 1 the normal distribution function has the sum of the shares up to k.
         self.register_buffer("bounds", torch.special.ndtri(below).float())
 
-    def forward(self, column: Tensor) -> Tensor:
+    def make_relative(self, latent: int) -> None:
+        """Chooses by the column's ratio to the other `latent` ones, so that scaling noise keeps the choice.
+
+        The ratio has Student's t distribution. With few columns it would bias their norm, so nothing changes.
+        """
+        from scipy.special import ndtr, stdtrit
+
+        if latent >= 32:
+            finite = self.bounds.isfinite()  # others are those of shares of 0
+            self.bounds[finite] = torch.from_numpy(
+                stdtrit(latent, ndtr(self.bounds[finite].double().numpy()))
+            ).float()
+            self.relative = True
+
+    def forward(self, column: Tensor, others: Tensor | None = None) -> Tensor:
+        if self.relative and others is not None:
+            column = column / others.square().mean(1).sqrt().clamp(min=1e-20)
         return (column.unsqueeze(1) >= self.bounds).sum(1)
 
 
@@ -44,6 +61,6 @@ class FromNoise(nn.Module):
         if self.choice is None:
             images = self.net(noise)
         else:
-            given = self.choice(noise[:, self.latent]) if labels is None else labels
+            given = self.choice(noise[:, self.latent], noise[:, : self.latent]) if labels is None else labels
             images = self.net(noise[:, : self.latent], given)
         return images

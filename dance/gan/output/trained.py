@@ -27,6 +27,7 @@ from dance.gan.models import Models
 from dance.gan.models.build import count_parameters
 from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import registered
+from dance.gan.models.from_noise import Choice
 from dance.gan.models.torch_defaults import plain_torch, rng
 from dance.gan.nodes.parts import RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
@@ -35,6 +36,8 @@ from dance.gan.output.report import write_file
 
 PROGRAM = "generator.pt2"
 ABOUT = "about.json"  # the description's name within generator.pt2
+# Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
+RELATIVE = "relative_choice"
 # Images that are drawn together. Always as many: a batch of another size may round differently.
 BLOCK = 100
 _MOST_AT_ONCE = 2**31 - 1  # of the exported program; torch 2.6 refuses to export one without a bound
@@ -111,7 +114,8 @@ class TrainedGenerator(nn.Module):
         known = range(len(self.class_names))
         if wrong := [number for number in classes if number not in known]:
             raise ValueError(f"sample: class {wrong[0]}: the generator has {len(known)} classes, from 0")
-        device = next(iter(self.state_dict().values())).device  # noise is drawn on the CPU, for all devices
+        # Noise is drawn on the CPU, so it is the same for all devices.
+        device = next((tensor.device for tensor in self.state_dict().values()), None)
         shown = torch.tensor(list(classes or known), device=device)
         for start in range(0, num_images, BLOCK):
             noise = torch.randn(BLOCK, self.noise_size, generator=rng(seed, start, 0, "noise", "sample"))
@@ -148,6 +152,7 @@ def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
         "shape": list(data.parts[0].shape[1:]),
         "class_names": list(names),
         "range": None if span is None else list(span),
+        RELATIVE: True,
     }
 
 
@@ -195,6 +200,8 @@ def load_generator(
         evaluated = build_evaluated(dataclasses.replace(config, device="cpu"), shape)
         evaluated.load_state_dict(saved.tensors)
         module = evaluated.module(raw=raw)
+    if known.get(RELATIVE) and isinstance(choice := getattr(module, "choice", None), Choice):
+        choice.make_relative(int(module.latent))  # type: ignore[arg-type]
     return TrainedGenerator(
         module,
         shape,

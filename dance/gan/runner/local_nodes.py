@@ -15,7 +15,7 @@ from dance.gan.config.simulation import parse_losses
 from dance.gan.nodes.parts import RunData
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
-from dance.gan.output.trained import about_images
+from dance.gan.output.trained import RELATIVE, about_images
 from dance.gan.runner.ending import check_finite, diverged
 from dance.gan.runner.regrouping import State, regrouped
 from dance.gan.runner.resuming import Start, own_state
@@ -56,7 +56,7 @@ class LocalNodes:
             tensors, meta = self.algorithm.state(node)
             head = {**shared, "algorithm": meta, "links": exchange.links.state_dict(node)}
             head["traffic"] = {**traffic, "rows": [row for row in traffic["rows"] if row[column] == node]}
-            if self.config.spec.own_models and node in self._digests:
+            if node in self._digests:
                 head["data"] = self._digests[node]
             save(node, tensors, head, num_nodes=there, common=common)
         self.saved = self.done
@@ -66,6 +66,7 @@ class LocalNodes:
         exchange, folder = self.exchange, start.folder
         traffic: dict[str, Any] = {"columns": [], "rows": []}
         states: dict[int, State] = {}
+        changed: list[str] = []
         self.done, here = checkpoint.round_of(folder), {*exchange.nodes} - start.joined
         if self.alone:
             here &= checkpoint.nodes_of(folder)
@@ -76,13 +77,21 @@ class LocalNodes:
             states[node], own = (saved.tensors, saved.meta["algorithm"]), saved.meta["traffic"]
             traffic = {"columns": own["columns"], "rows": traffic["rows"] + own["rows"]}
             exchange.links.load_state_dict(saved.meta["links"])
+            self.images[RELATIVE] = saved.meta.get("images", {}).get(RELATIVE, False)
+            if saved.meta.get("data") not in (None, self._digests.get(node)):
+                changed.append(str(node))
             self.seconds, clock = saved.meta["seconds"], saved.meta.get("clock", {"clock_s": ()})
             if isinstance(exchange, SimulatedExchange) and len(clock["clock_s"]) == exchange.num_nodes:
                 exchange.load_state_dict(clock)
-        if states and folder.resolve().is_relative_to(self.config.folder.resolve()):
+        # A node that joins must not save this round either: its part would be of another session.
+        if (states or not self.alone) and folder.resolve().is_relative_to(self.config.folder.resolve()):
             self.saved = self.common = self.done
+        if changed:
+            say(f"node {', '.join(changed)}: images have changed since the checkpoint")
+            if self.config.spec.own_models:
+                say("the plan and the shares remain those of the earlier images; a new run plans again")
         exchange.counts.load_state_dict(traffic)
-        new = {*exchange.nodes} - states.keys() - exchange.lost if self.alone else start.joined
+        new = ({*exchange.nodes} - states.keys() if self.alone else start.joined) - exchange.lost
         if new or exchange.lost:
             self.continue_with(states, frozenset(new), self.done)
         else:
@@ -131,6 +140,8 @@ class LocalNodes:
     @cached_property
     def _digests(self) -> dict[int, str]:
         """A digest of the images of each local D-Node, by which it recognises its checkpoints."""
+        if self.config.spec.private:  # a digest would reveal whether an image is among them
+            return {}
         parts = zip(self.algorithm.network.all_d_ids, self._parts, strict=True)
-        own = {node: part.images.contiguous() for node, part in parts if node in self.exchange.nodes}
+        own = {node: part.images.detach().contiguous() for node, part in parts if node in self.exchange.nodes}
         return {node: digest_of(images.numpy().data) for node, images in own.items()}

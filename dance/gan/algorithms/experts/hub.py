@@ -179,11 +179,13 @@ class Mixture(nn.Module):
         self.noise_size = latent + 1
 
     def forward(self, noise: Tensor) -> Tensor:
-        return self.drawn(noise[:, : self.latent], self.choice(noise[:, self.latent]))
+        own = noise[:, : self.latent]
+        return self.drawn(own, self.choice(noise[:, self.latent], own))
 
     def drawn(self, noise: Tensor, numbers: Tensor) -> Tensor:
         """Returns images of noise (n, latent), each by the expert with its number, (n,), int64."""
-        if torch.compiler.is_compiling():  # shapes may not follow from values: all experts draw all images
+        # In a graph, shapes may not follow from values: all experts make all images.
+        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined,no-untyped-call]
             drawn = torch.stack([expert(noise) for expert in self.experts])
             return drawn[numbers, torch.arange(noise.shape[0], device=noise.device)]
         order = numbers.argsort(stable=True)

@@ -1,1 +1,0 @@
-"""Moved to `dance.gan.algorithms.acgan`."""
