@@ -15,6 +15,7 @@ import resource
 import subprocess
 import sys
 import tempfile
+import time
 from pathlib import Path
 
 import numpy as np
@@ -69,15 +70,15 @@ def run_rank(rank: int, folder: str, gb: float) -> None:
         weights["0"][0, 0] = 1 + rank  # so that a full version is needed
         side = Follower(weights, place) if rank else Publisher(weights, place)
         for _ in range(3):
-            if isinstance(side, Publisher):
-                for each in weights.values():
-                    each.view(torch.int16)[:, ::100] += 1
-                side.publish()
-            else:
-                side.update(timeout=600)
+            for each in [] if rank else weights.values():
+                each.view(torch.int16)[:, ::100] += 1
+            start = time.process_time()
+            side.publish() if isinstance(side, Publisher) else side.update(timeout=600)
+            seconds = time.process_time() - start
             dist.barrier()
         more = (_peak_nbytes() - before) / 1e6
-        print(f"{type(side).__name__}, {name}: {more:.0f} MB beside {nbytes / 1e6:.0f} MB, {digest(weights)}")
+        memory = f"{more:.0f} MB beside {nbytes / 1e6:.0f} MB"
+        print(f"{type(side).__name__}, {name}: {memory}, {seconds:.2f} CPU s a patch, {digest(weights)}")
         del side
 
 

@@ -76,7 +76,7 @@ def _run(work: Callable[..., int], label: str, *paths: str, force: bool) -> int:
     from rich.progress import DownloadColumn, Progress
 
     console = Console(stderr=True)
-    with Progress(*Progress.get_default_columns(), DownloadColumn(), console=console) as bar:
+    with Progress(*Progress.get_default_columns(), DownloadColumn(), console=console, transient=True) as bar:
         task = bar.add_task(label, total=None)
         return work(
             *paths, force=force, progress=lambda done, total: bar.update(task, completed=done, total=total)

@@ -8,7 +8,8 @@ import time
 from collections.abc import Iterator, Mapping
 from typing import TYPE_CHECKING, Any
 
-from dance.patches.layout import Layout, combined, describe, detached, named, tied_names, views
+from dance.patches.elements import View
+from dance.patches.layout import Layout, combined, describe, named, tied_names, views
 from dance.patches.patch import Patch, PatchError, WrongBaseError
 from dance.patches.stores import Store, Version, read_records, write_records
 from dance.patches.tensors import apply, digest
@@ -116,7 +117,7 @@ class Follower:
 
         def reached(version: Version) -> None:
             for tensor, name in untied:
-                detached(tensor)[...] = detached(tensors[name])
+                View(name, tensor).assign(View(name, tensors[name]))
             self._held = version
 
         def advance(steps: list[Version], first: str) -> None:
@@ -181,9 +182,9 @@ def _matched(own: dict[str, Any], layout: Layout) -> tuple[dict[str, Any], list[
     owners: dict[str, str] = {}  # the first name of each piece of memory here -> its published name
     for name in (name for name in own if name in layout.tensors):
         published, memory = layout.tied.get(name, name), tied.get(name, name)
-        if describe(own[name]) != layout.tensors[name]:
+        if (here := describe(name, own[name])) != layout.tensors[name]:
             raise ValueError(
-                f"Follower: {name!r} is {describe(own[name])} here, but published as {layout.tensors[name]}; "
+                f"Follower: {name!r} is {here} here, but published as {layout.tensors[name]}; "
                 "build the same model, and cast it or pass dtype= to the Publisher"
             )
         if owners.get(memory, published) != published:

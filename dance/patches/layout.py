@@ -12,7 +12,7 @@ from dataclasses import asdict, dataclass
 from functools import cached_property
 from typing import Any
 
-import numpy as np
+from dance.patches.elements import View
 
 BATCH_NUMEL = 1 << 22
 Box = list[list[int]]  # start and stop in each dimension
@@ -47,20 +47,15 @@ def views(tensors: Mapping[str, Any], batch: Batch) -> dict[str, Any]:
     for number, (name, box) in enumerate(batch):
         local, held = shard(tensors[name])
         slices = (slice(start - at, stop - at) for (start, stop), (at, _) in zip(box, held, strict=True))
-        found[str(number)] = detached(local)[(*slices, ...)]
+        found[str(number)] = (local.detach() if hasattr(local, "detach") else local)[(*slices, ...)]
     return found
 
 
-def detached(tensor: Any) -> Any:
-    return tensor if isinstance(tensor, np.ndarray) else tensor.detach()
-
-
-def describe(tensor: Any, dtype: Any = None) -> str:
+def describe(name: str, tensor: Any, dtype: Any = None) -> str:
     """Returns dtype and shape, such as "bfloat16[768, 3]"; ``dtype`` replaces a floating-point one."""
-    own = str(tensor.dtype)
-    return f"{dtype if dtype is not None and 'float' in own else own}{list(tensor.shape)}".replace(
-        "torch.", ""
-    )
+    own = View(name, shard(tensor)[0]).dtype
+    kind = str(dtype).removeprefix("torch.") if dtype is not None and "float" in own else own
+    return f"{kind}{list(tensor.shape)}"
 
 
 def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:
@@ -68,13 +63,9 @@ def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:
     first: dict[tuple[Any, ...], str] = {}
     tied = {}
     for name, tensor in tensors.items():
-        local, _ = shard(tensor)
-        if isinstance(local, np.ndarray):
-            place = (local.ctypes.data, local.strides)
-        else:
-            place = (local.data_ptr(), (local.device, local.stride()))
-        if math.prod(local.shape) and first.setdefault((place, describe(tensor)), name) != name:
-            tied[name] = first[place, describe(tensor)]
+        view = View(name, shard(tensor)[0])
+        if view.numel and (owner := first.setdefault((view.place(), describe(name, tensor)), name)) != name:
+            tied[name] = owner
     return tied
 
 

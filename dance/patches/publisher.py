@@ -17,6 +17,7 @@ from typing import Any
 import numpy as np
 
 from dance.errors import DanceError, PeerError
+from dance.patches.elements import View
 from dance.patches.layout import Layout, combined, describe, named, shard, tied_names, views
 from dance.patches.stores import Store, Version, index_text, read_records, write_records
 from dance.patches.tensors import diff, digest
@@ -64,6 +65,9 @@ class Publisher:
         for name, value in (("full_every", full_every), ("keep", keep)):
             if not isinstance(value, int) or value < 1:
                 raise ValueError(f"Publisher: {name}: expected an integer of at least 1, got {value!r}")
+        dtype = np.dtype(dtype) if isinstance(dtype, type) else dtype
+        if dtype is not None and (isinstance(dtype, str) or "float" not in str(dtype)):
+            raise ValueError(f"Publisher: dtype: expected one such as torch.bfloat16, got {dtype!r}")
         self._weights, self._dtype, self._full_every, self._keep = weights, dtype, full_every, keep
         tensors = named(weights)
         meshes = [tensor.device_mesh for tensor in tensors.values() if hasattr(tensor, "device_mesh")]
@@ -135,7 +139,7 @@ class Publisher:
         return self.version
 
     def _surveyed(self, tensors: Mapping[str, Any]) -> list[dict[str, Any]]:
-        described = {name: describe(tensor, self._dtype) for name, tensor in tensors.items()}
+        described = {name: describe(name, tensor, self._dtype) for name, tensor in tensors.items()}
         return [described, tied_names(tensors), {name: shard(tensor)[1] for name, tensor in tensors.items()}]
 
     def _begin(self, tensors: Mapping[str, Any]) -> str:
@@ -154,7 +158,7 @@ class Publisher:
             patch = diff(copy, new) if patched else None
             if copy:
                 for key, tensor in new.items():
-                    copy[key][...] = tensor
+                    View(key, copy[key]).assign(View(key, tensor))
             else:
                 copy.update(new)
             digests.append(digest(copy) if patch is None else patch.result)

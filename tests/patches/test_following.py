@@ -291,6 +291,19 @@ def test_models_in_bfloat16_from_float32(form: str, tmp_path: Path) -> None:
         assert bits(other) == bits(copy.deepcopy(net).bfloat16())
 
 
+def test_numpy_publishes_to_torch_in_and_out_of_inference_mode(tmp_path: Path) -> None:
+    own = {"a": np.arange(9, dtype=np.float32)}
+    with torch.inference_mode():
+        other = {"a": torch.zeros(9, dtype=torch.float16)}
+        relay = Publisher(other, tmp_path / "relay")
+        relay.publish()
+    Publisher(own, tmp_path, dtype=np.float16).publish()
+    assert Follower(other, tmp_path).update()
+    relay.publish()
+    assert Follower(last := {"a": np.ones(9, np.float16)}, tmp_path / "relay").update()
+    assert last["a"].tolist() == own["a"].tolist()
+
+
 def test_other_models_are_refused_unchanged(tmp_path: Path) -> None:
     publisher = Publisher(net := model(0, tied=False), tmp_path)
     publisher.publish()
@@ -313,6 +326,7 @@ def test_other_models_are_refused_unchanged(tmp_path: Path) -> None:
         publisher.publish()
     for wrong, message in [
         ({"keep": 0}, "keep"),
+        ({"dtype": "bfloat16"}, "torch.bfloat16"),
         ({"to": None}, "a path, a URL"),
         ({"weights": []}, "a module"),
     ]:
