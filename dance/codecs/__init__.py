@@ -36,8 +36,9 @@ __all__ += sparse.__all__
 Like: TypeAlias = "Codec | str"  # every codec argument takes the value or its text
 
 CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE)  # those of csrc/codecs/list.h: all but Lossless
-_BY_NAME: dict[str, type[Codec]] = {kind.name: kind for kind in (*CODECS, Lossless)}
-_BY_ID: dict[int, type[Codec]] = {kind.id: kind for kind in (*CODECS, Lossless)}
+_ALL: tuple[type[Codec], ...] = (*CODECS, Lossless)
+_BY_NAME: dict[str, type[Codec]] = {kind.name: kind for kind in _ALL}
+_BY_ID: dict[int, type[Codec]] = {kind.id: kind for kind in _ALL}
 
 
 def codec(text: Like) -> Codec:

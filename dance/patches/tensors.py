@@ -123,7 +123,7 @@ def _encode(pairs: Mapping[str, tuple[View | None, View]]) -> dict[str, Entry]:
             payload, found = next(on_gpu.get(name, results))
             payloads.append(payload)
             base, result, changed = base + found[1], result + found[2], changed + found[3]
-        before = infos.get(name) or (old and TensorInfo(old.dtype, old.shape, base & _MASK))
+        before = infos.get(name) or (TensorInfo(old.dtype, old.shape, base & _MASK) if old else None)
         entries[name] = Entry(before, TensorInfo(new.dtype, new.shape, result & _MASK), changed, payloads)
     return entries
 
@@ -310,7 +310,7 @@ def _address(view: View | None) -> int:
 
 def _jobs(view: View, old: int, new: int, ends: Sequence[Sequence[int]] = ()) -> list[Job]:
     """Returns a job for each piece of tensors like ``view`` at these addresses."""
-    jobs = []
+    jobs: list[Job] = []
     for start in range(0, view.numel, PIECE):
         offset = start * view.nbytes // view.numel
         end = ends[len(jobs)] if ends else (0, 0, 0, 0)
