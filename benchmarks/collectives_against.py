@@ -30,6 +30,7 @@ def imported(folder: str | None) -> Any:
     """Returns a new copy of the package, from ``folder`` if one is given."""
     for name in [name for name in sys.modules if name.split(".")[0] == "dance" and name != "dance._core"]:
         del sys.modules[name]
+    sys.meta_path[:] = [each for each in sys.meta_path if not type(each).__module__.startswith("dance")]
     sys.path[:0] = [folder] if folder else []
     core = sys.modules.get("dance._core")
     package: Any = importlib.import_module("dance")
