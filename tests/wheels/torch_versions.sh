@@ -1,19 +1,19 @@
 #!/usr/bin/env bash
 # Runs the README's snippet and the examples, as their first lines say, with the oldest and the newest supported torch.
 #   torch_versions.sh [NAME...]   only these: readme, or the names of examples without .py
-# VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if there is a micromamba, else that of uv's index
-# (UV_TORCH_BACKEND=cpu saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
+# VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if micromamba finds one, else that of pip's index
+# (PyTorch's CPU index in PIP_EXTRA_INDEX_URL saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD python=$(realpath -s "${PYTHON:-.venv/bin/python}") failed=0
 [ $# -gt 0 ] || set -- readme $(basename -s .py examples/*.py)
 
 install() {  # version, folder
-  if command -v micromamba >/dev/null; then
-    micromamba create --quiet --yes --prefix "$2" --channel conda-forge "pytorch-cpu=$1" \
-      "python=$("$python" -c 'import sysconfig; print(sysconfig.get_python_version())')" || return
-  else
-    uv venv --quiet --clear --python "$python" "$2" && uv pip install --quiet --python "$2" "torch==$1.*" || return
+  local own
+  own=$("$python" -c 'import sysconfig; print(sysconfig.get_python_version())')
+  if ! micromamba create --quiet --yes --prefix "$2" --channel conda-forge "pytorch-cpu=$1" "python=$own" 2>/dev/null; then
+    echo "torch $1: no build of conda-forge for Python $own, or no micromamba; installing with pip"
+    "$python" -m venv --clear "$2" && "$2/bin/python" -m pip install --quiet "torch==$1.*" || return
   fi
   local where='import sysconfig; print(sysconfig.get_path("purelib"))'
   echo "import site; site.addsitedir('$("$python" -c "$where")')" >"$("$2/bin/python" -c "$where")/rest.pth" && touch "$2/installed"
