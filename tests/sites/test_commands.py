@@ -1,0 +1,162 @@
+"""`dance join` and `dance train --invitation` as processes on loopback, while sites come and go."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import socket
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack
+from pathlib import Path
+
+import numpy as np
+import pytest
+from PIL import Image
+from processes import HANGS_S, wait_for
+
+from dance.cli import main
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+DDP = """
+import json, os, sys, torch, dance
+torch.distributed.init_process_group("gloo")
+rank = torch.distributed.get_rank()
+pair = torch.distributed.new_group([0, 2])
+model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
+dance.ddp.attach(model, codec="fp16")
+model(torch.tensor([[float(rank)]])).sum().backward()
+total = torch.tensor(float(rank))
+if rank != 1:
+    torch.distributed.all_reduce(total, group=pair)
+places = [int(os.environ[name]) for name in ("GROUP_RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE")]
+json.dump([model.module.weight.grad.item(), total.item(), *places, *sys.argv[1:]], open(f"{rank}.json", "w"))
+torch.distributed.destroy_process_group()
+sys.exit(7 * (rank == 0))
+"""
+
+
+class Sites:
+    """Starts commands in the current folder, which has a log for each name."""
+
+    def __init__(self, stack: ExitStack) -> None:
+        with socket.create_server(("127.0.0.1", 0)) as probe:
+            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self._stack = stack
+        self.running: dict[str, subprocess.Popen[bytes]] = {}
+
+    def start(self, name: str, *arguments: str) -> None:
+        with open(f"{name}.log", "wb") as log:
+            command = [sys.executable, "-m", "dance", *arguments]
+            self.running[name] = subprocess.Popen(command, stdout=log, stderr=log)
+        self._stack.callback(self.running[name].kill)
+
+    def train(self, name: str, *flags: str, images: int = 40) -> None:
+        if images and not Path(name).exists():
+            for number in range(images):
+                Path(name, str(number % 2)).mkdir(parents=True, exist_ok=True)
+                pixels = np.random.default_rng([*name.encode(), number]).integers(256, size=(8, 8))
+                Image.fromarray(pixels.astype(np.uint8)).save(f"{name}/{number % 2}/{number}.png")
+        data = ["--data", name] * bool(images)
+        self.start(name, "train", "--invitation", f"{name}.invitation", "--out", f"at-{name}", *data, *flags)
+
+    def kill(self, name: str) -> None:
+        process = self.running.pop(name)
+        children = Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split()
+        for number in (process.pid, *map(int, children)):
+            os.kill(number, signal.SIGKILL)
+        process.wait()
+
+    def until(self, happened: Callable[[], bool]) -> None:
+        wait_for(happened, *self.running.values())
+        assert happened(), logs()
+
+    def until_checkpoints(self, *names: str) -> None:
+        before = max(map(newest, ("hub", *names)))
+        self.until(lambda: all(newest(name) > before for name in ("hub", *names)))
+
+    def codes(self, *names: str) -> list[int]:
+        return [self.running.pop(name).wait(HANGS_S) for name in names]
+
+
+def log(name: str) -> str:
+    return Path(f"{name}.log").read_text()
+
+
+def logs() -> str:
+    return "\n".join(f"{path.stem}:\n{path.read_text()}" for path in Path().glob("*.log"))
+
+
+def newest(name: str) -> int:
+    return max(
+        (int(path.name[6:]) for path in Path(f"at-{name}").glob("checkpoints/round-????????")), default=0
+    )
+
+
+@pytest.fixture
+def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sites]:
+    pytest.importorskip("asyncssh")
+    monkeypatch.chdir(tmp_path)
+    with ExitStack() as stack:
+        yield Sites(stack)
+    assert "Traceback" not in logs()
+
+
+def test_ddp_and_subgroups_with_a_site_of_two_ranks(sites: Sites) -> None:
+    Path("ddp.py").write_text(DDP)
+    main(["invite", sites.address, "a", "--ranks", "a=2"])
+    for name in ("a", "hub"):
+        sites.start(name, "join", f"{name}.invitation", "ddp.py", "--help")
+    assert sites.codes("a", "hub") == [0, 7], logs()
+    found = [json.loads(Path(f"{rank}.json").read_text()) for rank in range(3)]
+    assert found == [[1, 2, 0, 0, 1, "--help"], [1, 1, 1, 0, 2, "--help"], [1, 2, 1, 1, 2, "--help"]]
+
+
+def test_secure_sums_with_a_hub_that_has_images(sites: Sites) -> None:
+    main(["invite", sites.address, "a", "b"])
+    sites.train("a", "--epsilon", "0.5", "--secure-sums", images=300)
+    sites.train("hub", "--epsilon", "8", "--secure-sums", images=300)
+    assert sites.codes("a") == [2]
+    assert "--epsilon: the hub's run has 8, above 0.5" in log("a")
+    sites.train("a", "--epsilon", "9", "--secure-sums")
+    sites.train("b", images=300)
+    assert sites.codes("a", "b", "hub") == [0, 0, 0], logs()
+    assert json.loads(Path("at-hub/sites.json").read_text()) == ["hub", "hub", "a", "b"]
+    assert json.loads(Path("at-hub/summary.json").read_text())["epsilon"] == 8
+
+
+@pytest.mark.parametrize("flags", ["", "--layout model-parallel"], ids=["experts", "ac-gan"])
+def test_a_run_goes_on_with_a_new_site_without_a_withdrawn_one_and_after_a_crash(
+    sites: Sites, flags: str
+) -> None:
+    flags += " --rounds 1000000 --checkpoint-every 50 --evaluate-every 0 --g-widths 8 --d-widths 8"
+    main(["invite", sites.address, "a", "b"])
+    sites.train("hub", *flags.split(), images=0)
+    sites.train("a")
+    sites.train("b")
+    sites.until_checkpoints("a", "b")
+    main(["invite", "hub.invitation", "c"])
+    sites.train("c")
+    sites.until_checkpoints("a", "b", "c")
+    assert "resuming" in log("hub")
+    main(["invite", "hub.invitation", "--withdraw", "a"])
+    assert sites.codes("a") == [1]
+    assert "withdrawn" in log("a")
+    sites.until(lambda: "node 1 (a) is lost" in log("hub"))
+    sites.until_checkpoints("b", "c")
+    sites.kill("hub")
+    sites.train("hub", *flags.split(), images=0)
+    sites.until(lambda: "resuming" in log("hub"))
+    sites.until_checkpoints("b", "c")
+    sites.running["b"].send_signal(signal.SIGINT)
+    assert sites.codes("b", "c", "hub") == [130] * 3, logs()
+    last = newest("hub") + 5
+    sites.train("hub", "--resume", "at-hub", "--rounds", str(last), "--timeout", "60", images=0)
+    sites.train("b")
+    sites.train("c")
+    assert sites.codes("b", "c", "hub") == [0, 0, 0], logs()
+    assert f"after round {last - 5}" in log("hub")
+    assert json.loads(Path("at-hub/sites.json").read_text()) == ["hub", "a", "b", "c"]
