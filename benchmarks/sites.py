@@ -145,8 +145,8 @@ def faults(idle_s: int = 20) -> dict[str, float]:
         after("site restarted, s", lambda: run.start(2), everyone)
         after("cable cut, s", lambda: bed.plug(2, False), (0, 1))
         after("cable back, s", lambda: bed.plug(2, True), everyone)
-        reset = "table ip reset { chain c { type filter hook forward priority -1; meta l4proto tcp %s; }; }"
-        script = f"echo '{reset % 'reject with tcp reset'}' | nft -f -; sleep 1; nft delete table ip reset"
+        reset = "table ip fault { chain c { type filter hook forward priority -1; meta l4proto tcp %s; }; }"
+        script = f"echo '{reset % 'reject with tcp reset'}' | nft -f -; sleep 1; nft delete table ip fault"
         after("connections reset, s", lambda: _at_router(bed, 2, script), everyone)
         forget = "echo 0 > nf_conntrack_tcp_loose; echo 6 > nf_conntrack_tcp_timeout_established"
         _at_router(bed, 1, f"cd /proc/sys/net/netfilter; {forget}")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
@@ -35,6 +36,7 @@ from dance.sites.tunnel import (
 _LOOK_S = 0.25  # between looks at the hub's invitation
 _LOGIN_S = 20.0
 _ANSWER_S = 3.0  # for an earlier connection of a site that connects again
+_ENDING_S = 60.0  # that a run may still take after a site has ended; later that site may join it again
 _MOST_STRANGERS = 20  # addresses that are reported
 
 
@@ -50,6 +52,7 @@ class Hub(End):
         self._path = path
         self._fixed = job.earlier  # the ranks that keep their numbers
         self._under_way = False
+        self._done_s: dict[str, float] = {}
         self._listeners: dict[Door, asyncssh.SSHWriter[bytes]] = {}  # of the plan
 
     async def open(self) -> None:
@@ -96,6 +99,10 @@ class Hub(End):
         """Admits a site, unless its invitation is in use, and from then on sends it each new plan."""
         with suppress(DanceError, *FAILURES):
             running = Plan.parse(await reader.readline())
+            is_done = time.monotonic() < self._done_s.get(door.name, 0.0)
+            if is_done or (self.code is not None and not running.started):
+                door.connection.abort()  # it has come for the next run, and calls again
+                return
             earlier = self.doors.get((door.name, CONTROL))
             if earlier is None or not await earlier.answers():
                 self.enter(door)
@@ -106,6 +113,8 @@ class Hub(End):
                     say(f"{door.name} is connected")
                     self._listeners[door] = writer
                     self._replan(also=writer)
+                    if await reader.readline():
+                        self._done_s[door.name] = time.monotonic() + _ENDING_S
                     return
         writer.close()
 

@@ -52,9 +52,8 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
         end = Hub(*common, path) if invitation.is_hub else Site(*common, wait_s)
         with _opened(end):
             store = _store(end) if isinstance(end, Hub) else None  # noqa: F841  # serves while it is kept
-            code = None
-            while code is None:
-                code = _run_ranks(end, _started(end), path)
+            while (code := end.code) is None:
+                end.code = _run_ranks(end, _started(end), path)
             until_s = time.monotonic() + (_DRAIN_FAILED_S if code else _DRAIN_S)
             while end.is_needed() and time.monotonic() < until_s:
                 time.sleep(_POLL_S)

@@ -78,6 +78,9 @@ class Site(End):
 
     async def close(self) -> None:
         self._store.close()
+        if self.code == 0 and self._up.is_set():
+            with suppress(*FAILURES):
+                self._writer.write(b"done\n")
         await super().close()
 
     async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
@@ -127,10 +130,11 @@ class Site(End):
         """Connects, and follows the hub's plans until a connection ends."""
         self._lanes[CONTROL] = control = await connect(self.invitation, CONTROL)
         reader, writer = await control.open_connection(PLANS, 1)
+        self._writer = writer
         writer.write((self.running or Plan()).line())
         if not await reader.readline():
             if control.is_closed():
-                raise ConnectionResetError("the connection was closed")
+                raise ConnectionResetError("it has closed the connection")
             raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
         self._lanes[DATA] = data = await connect(self.invitation, DATA)
         await data.create_server(self.inward, CALLBACK, 1, **CHANNEL)

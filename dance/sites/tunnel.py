@@ -140,6 +140,8 @@ class End:
         self.plan = Plan()
         self.running: Plan | None = None
         """The plan for which this site's ranks were started, while they run."""
+        self.code: int | None = None
+        """Their exit code, once they have ended for good."""
         self.error: Exception | None = None
         self.store_port = 0
         self.pipes: set[Pipe] = set()
@@ -196,7 +198,7 @@ class End:
         """Serves a rank that forms a group: its first line has its own port, the second those of others."""
         own, mirrors = None, list[asyncio.Server]()
         try:
-            with suppress(OSError, ValueError):  # the rank was killed, or has given up
+            with suppress(OSError, OverflowError, ValueError):  # the rank was killed, or has given up
                 rank, port = json.loads(await reader.readline())
                 self._offered.add(own := (str(rank), port))
                 writer.write(b"\n")

@@ -188,3 +188,17 @@ async def test_ranks_keep_their_numbers_through_withdrawal_addition_and_a_new_hu
         await until(lambda: hub.plan.started and not hub.absent())
         assert (hub.plan.ranks, hub.plan.withdrawn) == expected
         assert b.error is c.error is hub.error is None
+
+
+@in_loop
+async def test_a_site_that_is_done_waits_for_the_next_run() -> None:
+    async with started() as (run, hub, a, _):
+        a.code = 0
+        await run.stop(a)
+        await until(hub.absent)
+        a = await run.start("a")
+        await until(lambda: a._said or a.plan.started)
+        assert not a.plan.started
+        await run.stop(hub)
+        await run.start("hub")
+        await until(lambda: a.plan.started)
