@@ -215,5 +215,6 @@ if __name__ == "__main__":
     parts = {each.__name__: each for each in (rate, delay, faults, restarts, rounds, many)}
     if reason := unavailable() if sys.argv[1:] and sys.argv[1] in parts else __doc__:
         sys.exit(reason)
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     for label, value in parts[sys.argv[1]](*map(int, sys.argv[2:])).items():
         print(f"{label:<36}{value:.3g}")

@@ -47,8 +47,9 @@ class Hub(End):
         super().__init__(invitation, job, folder)
         self.doors: dict[tuple[str, str], Door] = {}  # by site and lane
         self.strangers: set[str] = set()
-        self.store_socket = socket.create_server(("127.0.0.1", 0))
+        self.store_socket = socket.create_server(("127.0.0.1", 0), backlog=socket.SOMAXCONN)
         self.store_port = self.store_socket.getsockname()[1]
+        self.store: object = None  # serves for as long as it is kept
         self._path = path
         self._fixed = job.earlier  # the ranks that keep their numbers
         self._under_way = False

@@ -12,7 +12,6 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 from dance.base import launch, site_names
 from dance.errors import DanceError
@@ -51,7 +50,9 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
         common = invitation, job, Path(name)
         end = Hub(*common, path) if invitation.is_hub else Site(*common, wait_s)
         with _opened(end):
-            store = _store(end) if isinstance(end, Hub) else None  # noqa: F841  # serves while it is kept
+            if isinstance(end, Hub):  # imports torch while its ranks do; their connections wait meanwhile
+                before_torch()
+                threading.Thread(target=_start_store, args=(end,), name="dance-store").start()
             while (code := end.code) is None:
                 end.code = _run_ranks(end, _started(end), path)
             until_s = time.monotonic() + (_DRAIN_FAILED_S if code else _DRAIN_S)
@@ -80,12 +81,11 @@ def before_torch() -> None:
     os.environ.setdefault("TORCH_CPP_LOG_LEVEL", "ERROR")
 
 
-def _store(hub: Hub) -> Any:
-    before_torch()
+def _start_store(hub: Hub) -> None:
     from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
 
-    number = hub.store_socket.detach()
-    return TCPStore("127.0.0.1", hub.store_port, None, True, wait_for_workers=False, master_listen_fd=number)
+    port, number = hub.store_port, hub.store_socket.detach()
+    hub.store = TCPStore("127.0.0.1", port, None, True, wait_for_workers=False, master_listen_fd=number)
 
 
 def _started(end: End) -> Plan:
