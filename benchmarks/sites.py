@@ -51,8 +51,10 @@ class Run:
             variables |= {"GLOO_SOCKET_IFNAME": bed.device}
             variables |= {"MASTER_ADDR": bed.address(0), "MASTER_PORT": str(bed.port)}
         with open(self.folder / f"{node}.log", "ab") as log:
+            options: dict[str, Any] = {"env": os.environ | variables, "stdout": log, "stderr": log}
+            # The scheduler shares the cores between sessions, and each rank has one.
             self.processes[node] = subprocess.Popen(
-                bed.command(node, command), env=os.environ | variables, stdout=log, stderr=log
+                bed.command(node, command), start_new_session=True, **options
             )
 
     def kill(self, node: int) -> None:

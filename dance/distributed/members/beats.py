@@ -261,18 +261,18 @@ class Beats:
 
     def _add_started(self, store: Store, starts: int) -> bool:
         """Adds processes that have started since; returns whether there are any."""
-        found = False
-        for number in sorted({*range(1, starts + 1)} - self._known):
-            if not store.check([f"node/{number}"]):
-                continue  # it is about to write it, or was killed before
-            node, _, address = store.get(f"node/{number}").decode().partition(" ")
+        keys = {number: f"node/{number}" for number in sorted({*range(1, starts + 1)} - self._known)}
+        if keys and not store.check([*keys.values()]):  # one is about to write it, or was killed before
+            keys = {number: key for number, key in keys.items() if store.check([key])}
+        for number, text in zip(keys, store.multi_get([*keys.values()]) if keys else (), strict=True):
+            node, _, address = text.decode().partition(" ")
             known = {**self.processes, number: Process(node=int(node), address=address)}
             *earlier, _ = sorted(each for each, process in known.items() if process.node == int(node))
             known = {each: process for each, process in known.items() if each not in earlier}
             self.replaced |= {*earlier}
-            self.processes, found = known, True
+            self.processes = known
             self._known.add(number)
-        return found
+        return bool(keys)
 
     def _hear_data(self, processes: dict[int, Process], signs: list[bytes]) -> None:
         """Takes data from a silent node, received here or by others, for a sign of life.
