@@ -4,7 +4,7 @@
 
 rate, delay: one message at 100 Mbit/s, without and with a round trip of 100 ms, beside plain gloo on an open
 network. faults: a killed site, a cut cable, reset connections and an idle firewall. restarts: of the hub.
-rounds: of local SGD at 10 Mbit/s, beside an open network. many: local SGD with 32 sites.
+rounds: of local SGD at 10 Mbit/s, beside an open network. many: all-reduce over 32 sites.
 """
 
 from __future__ import annotations
@@ -200,12 +200,12 @@ def rounds(numel: int = 1_000_000) -> dict[str, float]:
 
 
 def many(sites: int = 32) -> dict[str, float]:
-    """Returns the number of nodes that end five rounds with equal weights, and the seconds of a round."""
-    with running(NatTestbed(sites + 1, rate_mbps=100.0), ["train", "10000", "5", "0"]) as run:
+    """Returns the number of nodes that end five all-reduces with equal sums, and the seconds of one."""
+    with running(NatTestbed(sites + 1, rate_mbps=100.0), ["sum"]) as run:
         run.finish()
         assert run.agree()
         first, *_, last = run.told(1)
-        return {"nodes": last["nodes"], "round, s": (last["at_s"] - first["at_s"]) / 4}
+        return {"nodes": last["nodes"], "all-reduce, s": (last["at_s"] - first["at_s"]) / 4}
 
 
 def unavailable() -> str | None:

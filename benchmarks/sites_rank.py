@@ -1,13 +1,17 @@
-"""The programs of `benchmarks.sites`: `send MEGABYTES`, or `train ELEMENTS ROUNDS PAUSE_S` with local SGD."""
+"""The programs of `benchmarks.sites`: `send MEGABYTES`, `sum`, or `train ELEMENTS ROUNDS PAUSE_S`."""
 
 from __future__ import annotations
 
 import json
+import os
 import sys
 import time
 
 import torch
 import torch.distributed as dist
+
+import dance
+from dance.distributed.members import Members
 
 
 def tell(**values: object) -> None:
@@ -34,13 +38,22 @@ def send(megabytes: float) -> None:
     dist.destroy_process_group()
 
 
+def add_up() -> None:
+    """Adds up random vectors five times, in int8, between members that send heartbeats."""
+    members = Members.from_env()
+    group = members.regroup(least=int(os.environ["WORLD_SIZE"]), timeout_s=600.0)
+    for number in range(5):
+        values = torch.rand(10_000)
+        dance.distributed.all_reduce(values, group=group.process_group, codec="int8")
+        tell(round=number, nodes=len(group.nodes), sum=values.double().sum().item())
+    group.process_group.barrier().wait()
+    members.close()
+
+
 def train(numel: int, rounds: int, pause_s: float) -> None:
     """Averages random changes of a model after every step, and tells of each round."""
-    from dance.distributed.members import Members
-    from dance.local_sgd import LocalSGD
-
     members, model = Members.from_env(), torch.nn.Linear(numel // 100, 100, bias=False)
-    local = LocalSGD(model, every=1, codec="int8", members=members)
+    local = dance.LocalSGD(model, every=1, codec="int8", members=members)
     while local.round < rounds:
         time.sleep(pause_s)
         model.weight.data += 0.01 * torch.rand_like(model.weight)
@@ -52,5 +65,7 @@ def train(numel: int, rounds: int, pause_s: float) -> None:
 if __name__ == "__main__":
     if sys.argv[1] == "send":
         send(float(sys.argv[2]))
+    elif sys.argv[1] == "sum":
+        add_up()
     else:
         train(int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]))

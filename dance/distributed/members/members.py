@@ -341,7 +341,8 @@ class Members:
     @quiet()
     def _agree(self, attempt: _Attempt) -> None:
         """Takes part in the decision on the next generation until there is a group."""
-        tried, connect_s, failed = self._present.number, self._timeout_s, bool(self._present.number)
+        tried, failed = self._present.number, bool(self._present.number)
+        connect_s = self._timeout_s * max(1.0, len(self._nodes) / 8)  # each two nodes connect
         while not attempt.over:
             asked_s = time.monotonic()
             try:
@@ -372,7 +373,10 @@ class Members:
                 attempt.error = error
                 return
             self._beats.hurry()
-            time.sleep(max(_POLL_S, min(time.monotonic() - asked_s, _FAILED_S)))  # a slow link is soon full
+            # A slow link is soon full, and many nodes that wait for long must leave the store to the others.
+            now_s = time.monotonic()
+            waited_s = min((now_s - attempt.start_s) / 10.0, _ASKED_S)
+            time.sleep(max(_POLL_S, min(now_s - asked_s, _FAILED_S), waited_s))
 
     def _renew(self) -> None:
         """Moves to the store that has taken the place of the former one, and tells whom to expect there."""
@@ -475,7 +479,7 @@ class Members:
                 "node %d did not connect to all of nodes %s (%s); one was lost meanwhile%s",
                 self.node,
                 ", ".join(str(node) for node in now.nodes if node != self.node),
-                str(error).partition("\n")[0],
+                str(error).partition("\n")[0].partition(", keys: ")[0],
                 "" if is_invited() else _NO_ROUTE,
             )
             if watch is not None:
