@@ -27,7 +27,7 @@ from benchmarks.testbed.namespaces import NatTestbed, Testbed, why_unavailable
 
 _PROGRAM = str(Path(__file__).with_name("sites_rank.py"))
 _ENDLESS = ["train", "10000", "1000000", "0.1"]
-_HANGS_S = 300.0
+_HANGS_S = 900.0
 
 
 class Run:

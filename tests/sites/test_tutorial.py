@@ -1,4 +1,4 @@
-"""The commands of docs/tutorial.md as written, on three machines with NAT, by a user without root."""
+"""The commands of docs/tutorial.md as written, but for the rounds, on three machines with NAT, by a user without root."""
 
 from __future__ import annotations
 
@@ -102,7 +102,7 @@ def machines() -> Iterator[Machines]:
 )
 def test_the_tutorial(machines: Machines, at_hub: str, everywhere: str, algorithm: str) -> None:
     lines = dict(re.findall(r"# (.*)\n(.*)", block("--invitation")))
-    lines["hub"] = f"{lines['hub']} {at_hub}".replace("2000", os.environ.get("TUTORIAL_ROUNDS", "210"))
+    lines["hub"] = f"{lines['hub']} {at_hub}".replace("2000", "210")
     machines.finish(*(machines.start(name, f"{lines[name]} {everywhere}") for name in reversed(MACHINES)))
     shutil.rmtree(samples := machines.root / "hub" / "samples", ignore_errors=True)
     machines.finish(machines.start("hub", block("dance sample")))
@@ -111,6 +111,3 @@ def test_the_tutorial(machines: Machines, at_hub: str, everywhere: str, algorith
     assert json.loads((folder / "config.json").read_text())["algorithm"] == algorithm
     assert json.loads((folder / "summary.json").read_text())["bytes_sent"] > 0
     assert "Traceback" not in "".join(map(machines.log, MACHINES))
-    if keep := os.environ.get("KEEP"):
-        shutil.copytree(folder, f"{keep}/{algorithm}", dirs_exist_ok=True)
-        print(*map(machines.log, MACHINES), sep="\n=====\n")

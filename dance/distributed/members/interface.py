@@ -10,6 +10,10 @@ import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+NO_ROUTE = (
+    ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "
+    "or use `dance invite`, which needs one"
+)
 _VARIABLE = "GLOO_SOCKET_IFNAME"
 _GET_ADDRESS = 0x8915  # SIOCGIFADDR
 _PROBE_S, _PROBES = 3, 127  # the most that Linux allows: heartbeats decide whether a node is lost

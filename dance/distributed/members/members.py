@@ -22,7 +22,7 @@ from dance.distributed.members import generation, groups
 from dance.distributed.members.beats import Beats, Process, read_ready, write_ready
 from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.interface import choose_interface, keep_alive
+from dance.distributed.members.interface import NO_ROUTE, choose_interface, keep_alive
 from dance.distributed.members.quiet import quiet
 from dance.distributed.members.watch import Watch
 from dance.errors import DanceError, PeerError
@@ -34,10 +34,6 @@ _FAILED_S = 0.5  # between tries to reach the store
 _GRACE_S = 1.0  # after the end of a process, for those who need nothing more of it
 _WAITING_S = 1.0  # for which members wait for a node that asked to join and is not ready at once
 _EXPECTED = 2.0  # timeouts for which the nodes of a run wait for each other at a store that was started again
-_NO_ROUTE = (
-    ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "
-    "or use `dance invite`, which needs one"
-)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -373,8 +369,7 @@ class Members:
                 attempt.error = error
                 return
             self._beats.hurry()
-            # A slow link is soon full, and many nodes that wait for long must leave the store to the others.
-            now_s = time.monotonic()
+            now_s = time.monotonic()  # polls must fill neither a slow link nor a hub with many sites
             waited_s = min((now_s - attempt.start_s) / 10.0, _ASKED_S)
             time.sleep(max(_POLL_S, min(now_s - asked_s, _FAILED_S), waited_s))
 
@@ -480,7 +475,7 @@ class Members:
                 self.node,
                 ", ".join(str(node) for node in now.nodes if node != self.node),
                 str(error).partition("\n")[0].partition(", keys: ")[0],
-                "" if is_invited() else _NO_ROUTE,
+                "" if is_invited() else NO_ROUTE,
             )
             if watch is not None:
                 watch.close()
