@@ -1,4 +1,4 @@
-"""The commands of docs/tutorial.md as written, but for the rounds, on three machines with NAT, by a user without root."""
+"""The commands of docs/tutorial.md, with fewer rounds, on three machines with NAT, as a user without root."""
 
 from __future__ import annotations
 
