@@ -145,7 +145,7 @@ def patch_files(
                     (temporary / name).parent.mkdir(parents=True, exist_ok=True)
                     with open(temporary / name, "wb") as file:
                         for entry, base in entries:
-                            for piece in opened.pieces(entry, base and _pieces(old, base)):
+                            for piece in opened.pieces(entry, _pieces(old, base) if base else None):
                                 done += file.write(piece)
                                 if progress is not None:
                                     progress(done, total)
@@ -229,7 +229,7 @@ def _pieces(root: Path, segment: _Segment) -> Iterator[Any]:
         file.seek(segment.start)
         for at in range(0, segment.nbytes, step):
             piece = buffer[: segment.nbytes - at]
-            if file.readinto(piece) != piece.size:
+            if file.readinto(piece.data) != piece.size:
                 raise DanceError(f"{path} has changed while it was read; try again")
             yield piece
 

@@ -47,7 +47,8 @@ def views(tensors: Mapping[str, Any], batch: Batch) -> dict[str, Any]:
     for number, (name, box) in enumerate(batch):
         local, held = shard(tensors[name])
         slices = (slice(start - at, stop - at) for (start, stop), (at, _) in zip(box, held, strict=True))
-        found[str(number)] = (local.detach() if hasattr(local, "detach") else local)[(*slices, ...)]
+        index = (*slices, ...)  # a view also of a tensor without dimensions
+        found[str(number)] = (local.detach() if hasattr(local, "detach") else local)[index]
     return found
 
 
