@@ -53,7 +53,7 @@ def add_up() -> None:
 def train(numel: int, rounds: int, pause_s: float) -> None:
     """Averages random changes of a model after every step, and tells of each round."""
     members, model = Members.from_env(), torch.nn.Linear(numel // 100, 100, bias=False)
-    local = dance.LocalSGD(model, every=1, codec="int8", members=members)
+    local = dance.local_sgd.LocalSGD(model, every=1, codec="int8", members=members)
     while local.round < rounds:
         time.sleep(pause_s)
         model.weight.data += 0.01 * torch.rand_like(model.weight)
