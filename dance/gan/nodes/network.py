@@ -18,7 +18,7 @@ from torch import Tensor
 
 import dance
 from dance.bandwidth import LinkEstimate, LinkInfo, LinkMeter
-from dance.codecs import Codec
+from dance.codecs import Codec, Lossless
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Exchange, Expected, Message
 from dance.distributed.members import OutlierError, outliers, size_of
@@ -326,6 +326,8 @@ def encoded(
     """Encodes a tensor of any device, with a seed that follows from run, step, sender and key."""
     seed = derive_seed(run_seed, step, source, key, "packet")
     if residual is None:
+        if isinstance(codec, Lossless):  # it keeps NaN, for which other codecs raise
+            dance.encode(tensor.cpu(), NONE)
         packet = dance.encode(tensor.cpu(), codec, seed=seed)
     else:
         packet = dance.encode_feedback(tensor.cpu(), residual, codec, seed=seed)
@@ -337,6 +339,8 @@ def content(packet: Packet) -> Tensor:
     """Decodes a packet into memory of its own, on the CPU."""
     out = torch.empty(packet.shape)
     dance.decode(packet, out=out)
+    if isinstance(packet.codec, Lossless) and not out.isfinite().all():
+        raise dance.FrameError(f"node {packet.sender} sent values that are not finite")
     return out
 
 
