@@ -162,8 +162,8 @@ FAULTS = [
 def try_once(fault: Fault, run: Run, bed: Testbed | None, node: int) -> dict[str, object]:
     """Injects ``fault`` at ``node``, waits until the run goes on, and then until all nodes are in it again.
 
-    It goes on when every node that can has ended a whole round after the fault; ``seconds`` is when the last
-    of them has. ``lost`` counts rounds that a node had ended before and ends again.
+    It goes on when every node that can has ended a whole round without the others; ``seconds`` is when the
+    last one has. ``lost`` counts rounds that a node had ended before and ends again.
     """
     run.listen(lambda: False, 0.1)
     before = {each: run.rounds[each][-1].number for each in run.nodes}
@@ -173,8 +173,9 @@ def try_once(fault: Fault, run: Run, bed: Testbed | None, node: int) -> dict[str
         start_s = time.monotonic()
 
     def after(each: int) -> list[float]:
-        # The first one may have begun before the fault.
-        return [r.time_s for r in run.rounds[each] if r.time_s > start_s][1:]
+        # The first one may have begun before the fault, and experts train on until they notice it.
+        later = [r for r in run.rounds[each] if r.time_s > start_s][1:]
+        return [r.time_s for r in later if {*r.nodes} <= {*going_on}]
 
     survived = run.listen(lambda: all(after(each) for each in going_on), fault.limit_s)
     entry: dict[str, object] = {"survived": survived}
