@@ -23,7 +23,7 @@ import torch._dynamo  # DDP imports it: once, not in each rank
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
-_ROUNDS = 60
+_ROUNDS = 200
 
 
 def imported(folder: str | None) -> Any:
