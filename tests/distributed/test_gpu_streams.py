@@ -218,7 +218,7 @@ def sparse_bytes(rank: int, group: Any) -> None:
         before = local.bytes_sent
         local.step()
         found.append((local.bytes_sent - before, model.weight.detach().cpu()))
-    assert abs(found[1][0] - found[0][0]) <= 4 * 32 + 1024  # padding of four payloads; headers and framing
+    assert 0 <= found[0][0] - found[1][0] <= 2 * 1024  # headers and framing of three messages to each peer
     assert torch.equal(found[0][1], found[1][1])
 
 
