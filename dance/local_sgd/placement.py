@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import time
+import warnings
+from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import chain
 from typing import Any
 
 import torch
 import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
 
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import (
@@ -22,6 +26,9 @@ from dance.distributed.hierarchy import (
 from dance.distributed.same import GroupGather, check_same, everyones
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
+
+_PATIENCE_S = 20.0  # for the other ranks of a site, which have just made their DDP modules together
+_MADE: Counter[Sites] = Counter()
 
 
 class Placed:
@@ -48,6 +55,8 @@ class Placed:
             self.bytes_sent += check_same("local_sgd", settings, given, device)
             sites, self._sharded = sites_of_models([each["site"] for each in everyone], ranks)
         self._has_ddp = sites is not None  # which is as it should be
+        if sites is not None and len(sites) == len(ranks) and not self._sharded and not all_take_part(sites):
+            sites = None
         over = SitesOver(sites or sites_of(group), given)
         levels = hierarchy_of(over, device) if hierarchical else None
         if levels is not None and 1 < len(levels.sites) < levels.world:
@@ -106,6 +115,27 @@ def own_site(model: TrackedModel) -> dict[str, Any] | None:
     return (
         None if ddp is None else {"ranks": dist.get_process_group_ranks(ddp.process_group), "sharded": False}
     )
+
+
+def all_take_part(sites: Sites) -> bool:
+    """Returns whether all ranks of ``sites`` make a `LocalSGD`, and warns if not; all get the same answer.
+
+    A program may average at one rank of each site only, and copy the result within the site by itself.
+    """
+    _MADE[sites] += 1
+    store = dist.PrefixStore(f"dance/local_sgd/{sites}/{_MADE[sites]}", c10d._get_default_store())
+    store.set(str(dist.get_rank()), "")
+    keys, end_s = [str(rank) for rank in chain(*sites)], time.monotonic() + _PATIENCE_S
+    while not (found := store.check(keys)) and not store.check(["all"]) and time.monotonic() < end_s:
+        time.sleep(0.02)
+    if store.compare_set("all", "", str(found)) == b"True":
+        return True
+    warnings.warn(
+        f"local_sgd: not all ranks of the sites {sites} made a LocalSGD within {_PATIENCE_S:g} s, so each "
+        "that did sends the whole model; make one at all ranks, or pass hierarchical=False",
+        stacklevel=4,
+    )
+    return False
 
 
 def sites_of_models(

@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from dance.errors import NonFiniteError
-from dance.local_sgd import LocalSGD, diloco
+from dance.local_sgd import LocalSGD, diloco, placement
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 UNEQUAL = [[0], [1, 2, 3]]
@@ -178,6 +178,22 @@ def refusals(rank: int) -> None:
     assert is_equal_everywhere(vector(model))
 
 
+def only_leaders(rank: int) -> None:
+    """As in released programs, one rank of each site averages, and the others make no LocalSGD."""
+    mesh, _ = groups()
+    model = DistributedDataParallel(torch.nn.Linear(4, 4), process_group=mesh.get_group(1))
+    if rank % 2 == 0:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(placement, "_PATIENCE_S", 0.2)
+            with pytest.warns(UserWarning, match="hierarchical=False"):
+                local = LocalSGD(model, every=1, codec="none", group=mesh.get_group("between"))
+        expected = vector(model) + 1.0
+        for each in model.parameters():
+            each.detach().add_(rank)
+        local.step()
+        assert torch.allclose(vector(model), expected)
+
+
 AVERAGES: dict[str, Callable[[int], None]] = {
     f"{options}, {kind}": partial(averages, kind=kind, options=options)
     for kind in KINDS
@@ -194,6 +210,7 @@ CASES: dict[str, Callable[[int], None]] = {
     for kind in kinds
 }
 CASES["refusals"] = refusals
+CASES["only leaders"] = only_leaders  # last, because ranks have then made unequally many
 
 
 def _averages(rank: int, world: int) -> list[str]:
