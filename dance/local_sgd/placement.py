@@ -12,6 +12,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
+from torch._C._distributed_c10d import PrefixStore
 
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import (
@@ -123,7 +124,7 @@ def all_take_part(sites: Sites) -> bool:
     A program may average at one rank of each site only, and copy the result within the site by itself.
     """
     _MADE[sites] += 1
-    store = dist.PrefixStore(f"dance/local_sgd/{sites}/{_MADE[sites]}", c10d._get_default_store())
+    store = PrefixStore(f"dance/local_sgd/{sites}/{_MADE[sites]}", c10d._get_default_store())
     store.set(str(dist.get_rank()), "")
     keys, end_s = [str(rank) for rank in chain(*sites)], time.monotonic() + _PATIENCE_S
     while not (found := store.check(keys)) and not store.check(["all"]) and time.monotonic() < end_s:
