@@ -17,6 +17,7 @@ using Payload = std::tuple<CodecSpec, uint64_t, uintptr_t, uint64_t>;  // codec,
 
 cpu::Runs runs_of(const Tensors& tensors) {
   cpu::Runs runs;
+  runs.reserve(tensors.size());
   for (const auto& [address, numel] : tensors) runs.push_back({reinterpret_cast<float*>(address), numel});
   return runs;
 }
@@ -37,6 +38,7 @@ int64_t encode_update(const Payload& packet, uintptr_t start, uintptr_t residual
 void outer_step(const std::vector<Payload>& payloads, float weight, float rate, float lr, uintptr_t start,
                 uint64_t numel, const Tensors& weights) {
   std::vector<DecodeRequest> packets;
+  packets.reserve(payloads.size());
   for (const auto& [codec, seed, address, size] : payloads) {
     packets.push_back({codec,
                        Dtype::float32,

@@ -128,6 +128,7 @@ int64_t encode_update(const EncodeRequest& request, const Runs& weights) {
 void outer_step(const ReduceRequest& request, float rate, float lr, const Runs& weights) {
   const uint64_t numel = request.numel;
   std::vector<DenseLayout> layouts;
+  layouts.reserve(request.num_packets);
   for (uint32_t k = 0; k < request.num_packets; ++k) {
     layouts.push_back(checked_layout(request.packets[k].codec, request.packets[k].payload_size, numel));
     if (layouts[k].block != layouts[0].block) throw ArgumentError("outer step: expected packets of one block size");

@@ -179,7 +179,7 @@ def _broadcast(values: torch.Tensor, send: Callable[[torch.Tensor], object], *, 
         send(values.view(torch.uint8))
         return values.nbytes
     packet = bytearray(encode(values.cpu(), "lossless").to_bytes() if sends else b"")
-    size = torch.tensor([len(packet)], device=values.device)
+    size = torch.tensor([len(packet)], dtype=torch.int64, device=values.device)
     send(size)
     data = torch.frombuffer(packet or bytearray(int(size)), dtype=torch.uint8).to(values.device)
     send(data)

@@ -71,6 +71,7 @@ class Beats:
     ValueError if another process of the node is alive.
     """
 
+    @quiet()
     def __init__(self, meeting: Meeting, node: int, timeout_s: float, changed: Callable[[], None]) -> None:
         self._meeting = meeting
         self._interval_s = timeout_s / _PER_TIMEOUT
