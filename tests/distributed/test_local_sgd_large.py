@@ -162,7 +162,8 @@ def test_bytes_sent_is_within_5_percent_of_the_kernels_count(world: int, way: st
 def test_the_start_copies_only_what_differs(world: int) -> None:
     found = [answers["started"] for answers in ran(world)]
     assert all(equal for _, _, equal in found)
-    assert sum(wire for wire, _, _ in found) == pytest.approx((world - 1) * 4 * 50_000, rel=0.05)
+    # The adapter alone, without loss: uniform values keep their 24 bits of sign and mantissa.
+    assert 3 * 50_000 < sum(wire for wire, _, _ in found) / (world - 1) < 4 * 50_000
     for wire, counted, _ in found:
         assert counted == pytest.approx(wire, rel=0.05, abs=1000)  # two barriers are on the wire, too
 

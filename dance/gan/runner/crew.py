@@ -22,6 +22,7 @@ from dance.base.site_names import withdrawn
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.members.connection import listens
+from dance.distributed.members.quiet import quiet
 from dance.distributed.recovery import AbortError, Recovery, Roster
 from dance.distributed.same import gather_over
 from dance.errors import DanceError, PeerError
@@ -63,7 +64,7 @@ class Crew:
         self._own_models = config.spec.own_models
         self._d_ids = {*range(self.num_nodes - config.d_nodes, self.num_nodes)}
         self._hosts = self.node == HUB and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True)
-        with self._said_late():
+        with self._said_late(), quiet():
             store = self._store()
         try:
             timeout = timedelta(seconds=config.timeout)
@@ -117,10 +118,16 @@ class Crew:
                 self.late = self.lacks(roster) is None
                 if self.late or (not roster.statuses and self._expected <= {*roster.nodes}):
                     break
+        self.notes = self.members.notes()  # node 0 may have been restarted meanwhile, with another store
         self.run = int(self._note("run") or 0) if self.late else roster.group.generation
         self.again, self._asked = self.again or bool(self._note("trained")), 0
         if not self.late:
             self._write("run", str(self.run))
+            again = torch.tensor([self.again], dtype=torch.int64, device="cpu")
+            try:  # all must resume, or none
+                self.again = bool(gather_over(roster.group.process_group, again.device)(again).any())
+            except RuntimeError as error:
+                raise RestartError(str(self.members.explain(error))) from error
 
     def allow(self, seconds: float) -> None:
         """Lets the others wait so long for this node's heartbeats; for node 0's longer, as they need it."""
