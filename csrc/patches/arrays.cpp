@@ -261,7 +261,8 @@ void encode(std::vector<Job>& jobs, uint8_t* out, uint64_t capacity) {
     return true;
   });
   for (const Part& part : parts) {
-    if (part.begin != nullptr && part.begin != out) std::memmove(out, part.begin, part.end - part.begin);
+    if (part.begin == nullptr) continue;
+    if (part.begin != out) std::memmove(out, part.begin, part.end - part.begin);
     out += part.end - part.begin;
   }
   for (Job& job : jobs) job.nbytes = 0;
