@@ -175,6 +175,7 @@ DANCE_HD void write_list(BitWriter& writer, uint32_t order, uint32_t length, uin
     values[ranks[i]] = sizes[i];
     bits += bit_length(sizes[i]);
   }
+  // NOLINTNEXTLINE(clang-analyzer-core.DivideZero): a list that is not empty has a length
   const uint32_t k = (4 * bits - length) / (4 * length);
   writer.number(k, 1);
   writer.rice(values, length, k);
