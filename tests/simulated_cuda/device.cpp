@@ -21,6 +21,10 @@
 
 #include "order.h"
 
+extern "C" int PyGILState_Check();
+extern "C" void* PyEval_SaveThread();
+extern "C" void PyEval_RestoreThread(void* thread);
+
 namespace {
 
 using at::Tensor;
@@ -39,7 +43,22 @@ struct Arrival {  // a copy to the host that nobody has waited for
   Tensor to, values;
 };
 
-std::recursive_mutex lock;
+// Its holder may need the GIL, as torch does to copy a tensor that Python knows. So nobody waits for it with the GIL.
+class Mutex {
+ public:
+  void lock() {
+    if (mutex_.try_lock()) return;
+    void* thread = PyGILState_Check() != 0 ? PyEval_SaveThread() : nullptr;
+    mutex_.lock();
+    if (thread != nullptr) PyEval_RestoreThread(thread);
+  }
+  void unlock() { mutex_.unlock(); }
+
+ private:
+  std::recursive_mutex mutex_;
+};
+
+Mutex lock;
 simulated::Order order;
 std::vector<Arrival> arrivals;
 std::set<const void*> pinned;
@@ -60,7 +79,7 @@ void deliver() {
 }
 
 void wait_on_host(const Clock& event) {
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   ++host_waits;
   order.finish(event);
   deliver();
@@ -81,24 +100,24 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   Stream getDefaultStream(Device device) const override { return stream_of(device.index(), 0); }
   Stream getStreamFromGlobalPool(Device device, bool) const override { return getNewStream(device, 0); }
   Stream getNewStream(Device device, int) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     return stream_of(device.index() < 0 ? current_device : device.index(), ++last_stream);
   }
   Stream exchangeStream(Stream stream) const override {
     return stream_of(stream.device_index(), std::exchange(current_streams[stream.device_index()], stream.id()));
   }
   void record(void** event, const Stream& stream, const DeviceIndex, const c10::EventFlag) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     if (*event == nullptr) *event = new Clock;
     *static_cast<Clock*>(*event) = order.record(key(stream));
   }
   void block(void* event, const Stream& stream) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     if (event != nullptr) order.wait(key(stream), *static_cast<Clock*>(event));
   }
   // The device is as slow as can be: it has done only what the host has waited for.
   bool queryEvent(void* event) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     if (event == nullptr) return true;
     for (const auto& [stream, count] : *static_cast<Clock*>(event)) {
       if (!order.finished(stream, count)) return false;
@@ -111,16 +130,16 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
   }
   bool queryStream(const Stream&) const override { return true; }
   void synchronizeStream(const Stream& stream) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     wait_on_host(order.record(key(stream)));
   }
   void synchronizeDevice(const DeviceIndex) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     order.finish_all();
     wait_on_host({});
   }
   void recordDataPtrOnStream(const c10::DataPtr& data, const Stream& stream) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     order.record_stream(reinterpret_cast<uintptr_t>(data.get()), key(stream));
   }
 };
@@ -149,7 +168,7 @@ void* allocate_filled(size_t num_bytes) {
 
 void free_device(void* memory) {
   {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     order.free(reinterpret_cast<uintptr_t>(memory));
   }
   std::free(memory);
@@ -157,7 +176,7 @@ void free_device(void* memory) {
 
 void free_pinned(void* memory) {
   {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     pinned.erase(memory);
   }
   std::free(memory);
@@ -166,7 +185,7 @@ void free_pinned(void* memory) {
 struct DeviceMemory final : c10::Allocator {
   c10::DataPtr allocate(size_t num_bytes) override {
     void* memory = num_bytes == 0 ? nullptr : allocate_filled(num_bytes);
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     if (memory != nullptr) {
       order.allocate(reinterpret_cast<uintptr_t>(memory), num_bytes, current_key(current_device));
     }
@@ -178,7 +197,7 @@ struct DeviceMemory final : c10::Allocator {
 struct PinnedMemory final : c10::Allocator {
   c10::DataPtr allocate(size_t num_bytes) override {
     void* memory = allocate_filled(num_bytes);
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     pinned.insert(memory);
     return {memory, memory, &free_pinned, Device(c10::DeviceType::CPU)};
   }
@@ -202,7 +221,7 @@ struct Hooks final : at::CUDAHooksInterface {
   void setCurrentDevice(DeviceIndex device) const override { ::current_device = device; }
   at::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
   bool isPinnedPtr(const void* data) const override {
-    const std::lock_guard<std::recursive_mutex> guard(lock);
+    const std::lock_guard<Mutex> guard(lock);
     return pinned.count(data) > 0;
   }
 
@@ -250,7 +269,7 @@ void touch(const Tensor& tensor, StreamKey stream, uint64_t count, bool writes, 
 
 void use(const std::vector<Tensor>& reads, const std::vector<Tensor>& writes, DeviceIndex device,
          const std::string& name) {
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   const StreamKey stream = current_key(device);
   const uint64_t count = order.begin(stream);
   for (const Tensor& each : reads) touch(each, stream, count, false, name);
@@ -258,7 +277,7 @@ void use(const std::vector<Tensor>& reads, const std::vector<Tensor>& writes, De
 }
 
 void wait_for_stream(DeviceIndex device) {
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   wait_on_host(order.record(current_key(device)));
 }
 
@@ -352,7 +371,7 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 
 Tensor& copy(Tensor& self, const Tensor& from, bool non_blocking) {
   const std::string name = "aten::copy_";
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   if (self.is_cuda() && from.is_cuda()) {
     const DeviceIndex source = from.device().index(), target = self.device().index();
     if (source != target) order.wait(current_key(source), order.record(current_key(target)));
@@ -401,7 +420,7 @@ Tensor empty_strided(at::IntArrayRef size, at::IntArrayRef strides, std::optiona
 }
 
 void record_stream(Tensor& self, Stream stream) {
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   order.record_stream(reinterpret_cast<uintptr_t>(self.storage().data()), key(stream));
 }
 
@@ -454,7 +473,7 @@ void use_memory(const std::vector<Tensor>& reads, const std::vector<Tensor>& wri
 }
 
 void use_addresses(at::IntArrayRef spans, int64_t num_reads, int64_t device, int64_t stream, const std::string& name) {
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   const StreamKey on = (device << 32) + stream;
   const uint64_t count = order.begin(on);
   for (size_t k = 0; k < spans.size(); k += 2) {
@@ -465,7 +484,7 @@ void use_addresses(at::IntArrayRef spans, int64_t num_reads, int64_t device, int
 }
 
 std::vector<std::string> take_faults() {
-  const std::lock_guard<std::recursive_mutex> guard(lock);
+  const std::lock_guard<Mutex> guard(lock);
   return order.take_faults();
 }
 
