@@ -104,15 +104,16 @@ def overlap(rank: int, group: Any) -> None:
 def host_waits(rank: int, group: Any) -> None:
     """On a GPU that is as slow as can be, the host waits only to stay within a step of it."""
     x = torch.ones(4, 60, device=GPU)
-    makers = [partial(attached, group, codec) for codec in ("int8", "auto", "powersgd:rank=2")]
+    # Not "auto": its trials follow measured times, so their number depends on the load.
+    makers = [partial(attached, group, codec) for codec in ("int8", "powersgd:rank=2")]
     for make in (*makers, partial(sharded, group, gather_codec="int8")):
-        model, state = make()
+        model, _ = make()
         for step in range(12):
             if step == 6:
                 before = simulated_gpu.host_waits()
             model.zero_grad()
             model(x).sum().backward()
-        assert simulated_gpu.host_waits() - before <= 6 + 2 * isinstance(state.codec, dance.policy.Auto), make
+        assert simulated_gpu.host_waits() - before <= 6, make
     before = simulated_gpu.host_waits()
     for codec in ("none", "int8", "eden:bits=2"):
         dd.all_reduce(torch.ones(NUMEL, device=GPU), group=group, codec=codec, nonfinite="zero")
