@@ -3,10 +3,19 @@
 from __future__ import annotations
 
 import copy
+import math
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
+
+
+def turned(noise: Tensor) -> Tensor:
+    """Returns numbers (n,), uniform in [0, 1), from the angle of the last two columns of normal noise.
+
+    Scaling keeps the angle. Three turns even out the corners of noise that was truncated column by column.
+    """
+    return (torch.atan2(noise[:, -1], noise[:, -2]) * (1.5 / math.pi) + 2).frac()
 
 
 class Choice(nn.Module):

@@ -10,7 +10,8 @@ import torch
 from numpy.typing import NDArray
 from torch import Tensor
 
-from dance.gan.algorithms.experts.summary import Summary, k_means
+from dance.gan.algorithms.experts.summary import Summary
+from dance.gan.models.gaussians import k_means
 
 Floats = NDArray[np.float64]
 

@@ -17,6 +17,7 @@ from torch import Tensor, nn
 from torch.nn.functional import adaptive_avg_pool2d
 
 from dance.gan.metrics.network import photograph_network
+from dance.gan.models.gaussians import grouped, k_means
 from dance.gan.nodes.parts import NodeData
 
 CLUSTERS = 32  # of a node, at most
@@ -25,7 +26,6 @@ SUMMARY_SEED = 0  # of all runs and nodes: a summary may be older than the run t
 LEAST = 100
 # Images among which clusters are sought; all are then counted.
 _SOUGHT = 4000
-_STEPS = 12
 _LARGEST, _WHOLE = 16, 8  # pixels on a side of a thumbnail, and of images that are their own
 SIZE, CLASS_SIZE = 256, 32  # numbers that are kept of an image, and of its class
 # Classes then differ by about a quarter as much as images do. Without them nodes mix look-alikes.
@@ -68,16 +68,10 @@ def summarise(rows: Tensor, clusters: int, seed: int) -> Summary:
         return summary
     generator = torch.Generator().manual_seed(seed)
     sought = rows[torch.randperm(len(rows), generator=generator)[:_SOUGHT]]
-    centres = k_means(sought, wanted, generator)
-    nearest = torch.cdist(rows, centres).argmin(1)
-    counts = torch.bincount(nearest, minlength=len(centres))
-    while counts.min() < LEAST:  # the smallest cluster is divided among the others
-        kept = torch.arange(len(centres)) != counts.argmin()
-        centres = centres[kept]
-        nearest = torch.cdist(rows, centres).argmin(1)
-        counts = torch.bincount(nearest, minlength=len(centres))
-    sums = torch.zeros_like(centres).index_add_(0, nearest, rows)
-    summary.centres[: len(centres)] = sums / counts.unsqueeze(1)
+    nearest = grouped(rows, k_means(sought, wanted, generator), LEAST)
+    counts = torch.bincount(nearest)
+    sums = torch.zeros(len(counts), rows.shape[1]).index_add_(0, nearest, rows)
+    summary.centres[: len(counts)] = sums / counts.unsqueeze(1)
     summary.counts[: len(counts)] = counts
     return summary
 
@@ -95,30 +89,6 @@ def image_weights(rows: Tensor, summary: Summary, weights: Tensor) -> Tensor:
     if bool((chosen == chosen[0]).all()):
         return torch.ones_like(chosen)
     return chosen * (len(chosen) / chosen.sum())
-
-
-def k_means(
-    rows: Tensor, k: int, generator: torch.Generator, weights: Tensor | None = None, steps: int = _STEPS
-) -> Tensor:
-    """Returns k centres (k, d) of rows (n, d), from the seeds of k-means++ (Arthur and Vassilvitskii 2007).
-
-    weights: how many images a row stands for, (n,).
-    """
-    weight = torch.ones(len(rows)) if weights is None else weights
-    chosen = torch.multinomial(weight, 1, generator=generator)
-    distance = (rows - rows[chosen]).square().sum(1)
-    for _ in range(k - 1):
-        odds = distance * weight
-        next_one = torch.multinomial(odds if odds.sum() > 0 else weight, 1, generator=generator)
-        chosen = torch.cat([chosen, next_one])
-        distance = torch.minimum(distance, (rows - rows[next_one]).square().sum(1))
-    centres = rows[chosen]
-    for _ in range(steps):
-        nearest = torch.cdist(rows, centres).argmin(1)
-        mass = torch.zeros(k).index_add_(0, nearest, weight)
-        sums = torch.zeros_like(centres).index_add_(0, nearest, rows * weight.unsqueeze(1))
-        centres = torch.where(mass.unsqueeze(1) > 0, sums / mass.clamp(min=1e-9).unsqueeze(1), centres)
-    return centres
 
 
 @cache

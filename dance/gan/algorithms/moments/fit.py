@@ -13,10 +13,10 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from dance.gan.algorithms.experts.summary import k_means
 from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.stages import MOST_PARTS, Sizes
 from dance.gan.algorithms.moments.sums import Means, Spreads
+from dance.gan.models.gaussians import k_means
 
 # Images of a class, in units of their noise, that make another part worthwhile.
 _IMAGES_OF_A_PART = 400
