@@ -69,6 +69,10 @@ Error __cudaLaunchKernel(const void* kernel, Size groups, Size threads, void** a
                          void*) {
   return launch(kernel, groups, threads, shared_nbytes, arguments);
 }
+Error cudaLaunchKernel(const void* function, Size groups, Size threads, void** arguments, std::size_t shared_nbytes,
+                       void*) {  // what nvcc 12 calls in place of the two above
+  return launch(function, groups, threads, shared_nbytes, arguments);
+}
 Error cudaLaunchKernelExC(const LaunchConfig* config, const void* function, void** arguments) {
   return launch(function, config->groups, config->threads, config->shared_nbytes, arguments);
 }

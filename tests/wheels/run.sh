@@ -2,7 +2,7 @@
 # Builds wheels that run on older Linux distributions too, tries each beside NumPy alone, and installs from the source archive.
 #   run.sh [KIND...]   cuda: into dist/; cpu, without CUDA: into dist/cpu/; sdist: the source archive. All three without arguments.
 # PYTHONS names the versions of Python (found or fetched by uv), ARCHITECTURES those of GPUs. Kernels are compiled once for all,
-# by nvcc 12.8: CUDACXX, an installed one, or that of conda-forge if there is a micromamba.
+# by the nvcc 12.8 that cmake/nvcc.sh finds.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
@@ -22,21 +22,10 @@ same_files() {
   diff <(git ls-files dance dance-stubs | sort) <(sort "$1") || { echo "the package lacks files (<) or has others (>)" >&2; exit 1; }
 }
 
-# The runtime of CUDA 12 works from driver 525 on, that of 13 from 580. 12.8 is the first that knows all of the architectures.
-find_nvcc() {
-  local own=$work/cuda-12.8 each
-  for each in "${CUDACXX:-nvcc}" /usr/local/cuda-12.8/bin/nvcc "$own/bin/nvcc"; do
-    if "$each" --version 2>/dev/null | grep -q 'release 12\.8'; then command -v "$each" && return; fi
-  done
-  command -v micromamba >/dev/null || { echo "wheels need nvcc 12.8: install it and set CUDACXX, or install micromamba" >&2; return 1; }
-  micromamba create --quiet --yes --prefix "$own" --channel conda-forge cuda-nvcc-impl=12.8 cuda-version=12.8 >&2
-  echo "$own/bin/nvcc"
-}
-
 # wheel KIND PYTHON: builds one wheel and tries it.
 wheel() {
   local kind=$1 python=$work/python-$2 out=$root/dist cuda=ON
-  if [ "$kind" = cpu ]; then out=$root/dist/cpu cuda=OFF; else CUDACXX=$(find_nvcc); export CUDACXX; fi
+  if [ "$kind" = cpu ]; then out=$root/dist/cpu cuda=OFF; else CUDACXX=$(cmake/nvcc.sh); export CUDACXX; fi
   uv venv --quiet --clear --no-project --python "$2" "$python"
   rm -rf "$work/new" "$work/$kind/CMakeCache.txt"
   PYTHONPATH=$work/tools "$python/bin/python" - "$work" "$kind" "$cuda" "${ARCHITECTURES:-all}" >"$work/$kind.log" 2>&1 <<'PYTHON' ||
