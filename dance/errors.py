@@ -62,6 +62,7 @@ PACKAGES = {
     "fsspec": ("fsspec", "patches"),
     "asyncssh": ("asyncssh", "sites"),
     "filelock": ("filelock", "gan"),
+    "huggingface_hub": ("huggingface-hub", "gan"),
     "transformers": ("transformers", "transformers"),
     "accelerate": ("accelerate", "accelerate"),
     "lightning": ("lightning", "lightning"),
