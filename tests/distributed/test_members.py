@@ -6,6 +6,8 @@ import os
 import socket
 import time
 from collections.abc import Callable
+from contextlib import closing, suppress
+from functools import partial
 from signal import SIGCONT, SIGKILL, SIGSTOP
 from typing import Any
 
@@ -14,6 +16,7 @@ import torch.distributed as dist
 from faults import nodes
 
 from dance.distributed.members import Members
+from dance.distributed.members.connection import listens
 from dance.errors import PeerError
 
 ALL = (0, 1, 2, 3)
@@ -115,3 +118,45 @@ def test_a_second_copy_of_a_node_is_refused_and_disturbs_nobody() -> None:
         assert "node 1 is running already" in run.next(2)[0]
         run.tell(None, 0, 1)
         assert run.next(0, 1) == [({}, ())] * 2
+
+
+def _hosts_or_comes_twice(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Node 0 has the store. Node 1 gives up while it moves to a new one, and then comes as a new member."""
+    connect = partial(dist.TCPStore, "127.0.0.1", hear(), is_master=node == 0, wait_for_workers=False)
+    store = connect()
+    if node == 1:
+        members = Members(store, node, (0, 1))
+    say("there")
+    hear()
+    while not members.is_cut_off():
+        time.sleep(0.01)
+    store = connect()
+
+    def is_moving() -> bool:
+        while not store.check(["dance/members"]):
+            pass
+        return True
+
+    with suppress(PeerError):
+        members.regroup(unless=is_moving)
+    members.close()
+    time.sleep(1.0)  # in which a thread that is left over would give signs of life
+    with closing(Members(store, node, (0, 1))) as again:
+        say(again.alive())
+
+
+def test_a_member_that_is_closed_while_it_moves_to_a_new_store_has_left() -> None:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    with nodes(_hosts_or_comes_twice, 0, 1) as run:
+        run.tell(port, 0, 1)
+        assert run.next(0, 1) == ["there"] * 2
+        run.signal(SIGKILL, 0)
+        while listens("127.0.0.1", port, 1.0):
+            time.sleep(0.01)
+        run.start(0)
+        run.tell(port, 0)
+        assert run.next(0) == ["there"]
+        run.tell("go on", 1)
+        assert run.next(1) == [(1,)]

@@ -108,6 +108,8 @@ class Members:
         self._group_timeout = group_timeout or dist.default_pg_timeout
         self._meeting = Meeting(store, timeout_s)
         self._lock = threading.Lock()
+        # The thread of `regroup` may outlive it, and must neither renew twice nor go on after `close`.
+        self._renewal, self._closed = threading.Lock(), False
         self._renewed = False  # this node comes from a store that is gone, with its model
         self._came_s = time.monotonic()  # to the present store
         self._present = Generation()
@@ -260,6 +262,8 @@ class Members:
     def close(self) -> None:
         """Leaves the run: others learn that this node has left."""
         atexit.unregister(self.close)
+        with self._renewal:
+            self._closed = True
         self.end_group()
         self._beats.close()
         if self._watch is not None:
@@ -342,9 +346,12 @@ class Members:
         while not attempt.over:
             asked_s = time.monotonic()
             try:
-                if self._meeting.is_gone:
-                    self._renew()
-                    tried = 0
+                with self._renewal:
+                    if self._closed:
+                        return
+                    if self._meeting.is_gone:
+                        self._renew()
+                        tried = 0
                 if self._beats.number in self._beats.replaced:
                     raise DanceError(f"members: another process has taken over node {self.node}; end one")
                 # Kept from group to group: torch asks for the name of whoever connects, which may take long.
@@ -489,6 +496,9 @@ class Members:
             self._renewed = False
             for each in self._peers():
                 each.was_reset = False
+        if self._closed:
+            self.close()
+            return None
         self._changed()  # what was heard meanwhile
         return Group(
             generation=now.number,
