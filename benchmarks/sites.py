@@ -4,7 +4,7 @@
 
 rate, delay: one message at 100 Mbit/s, without and with a round trip of 100 ms, beside plain gloo on an open
 network. faults: a killed site, a cut cable, reset connections and an idle firewall. restarts: of the hub.
-rounds: of local SGD at 10 Mbit/s, beside an open network. many: all-reduce over 32 sites.
+rounds: of local SGD at 10 Mbit/s, beside an open network. many: local SGD over 32 sites.
 """
 
 from __future__ import annotations
@@ -25,25 +25,26 @@ from typing import Any
 
 from benchmarks.testbed.namespaces import NatTestbed, Testbed, why_unavailable
 
-_PROGRAM = str(Path(__file__).with_name("sites_rank.py"))
-_ENDLESS = ["train", "10000", "1000000", "0.1"]
+PROGRAM = str(Path(__file__).with_name("sites_rank.py"))
+_ENDLESS = [PROGRAM, "train", "10000", "1000000", "0.1"]
 _HANGS_S = 900.0
 
 
 class Run:
-    """The machines of ``testbed`` with a process each: under `dance join` behind NAT, else plain."""
+    """The machines of ``testbed`` with a program: under `dance join` behind NAT, else plain."""
 
-    def __init__(self, testbed: Testbed, folder: Path, arguments: Sequence[str]) -> None:
+    def __init__(self, testbed: Testbed, folder: Path, arguments: Sequence[str], ranks: int) -> None:
         self.testbed, self.folder, self._arguments = testbed, folder, arguments
         self.names = ["hub", *(f"site-{node}" for node in range(1, testbed.num_nodes))]
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         if isinstance(testbed, NatTestbed):
             invite = ["invite", f"{testbed.address(0)}:{testbed.port}", *self.names[1:], "--out", str(folder)]
+            invite += ["--ranks", f"site-1={ranks}"]
             subprocess.run([sys.executable, "-m", "dance", *invite], check=True, stdout=subprocess.DEVNULL)
 
     def start(self, node: int) -> None:
         bed, variables = self.testbed, {"OMP_NUM_THREADS": "1"}
-        command = [sys.executable, _PROGRAM, *self._arguments]
+        command = [sys.executable, *self._arguments]
         if isinstance(bed, NatTestbed):
             command[1:1] = ["-m", "dance", "join", str(self.folder / f"{self.names[node]}.invitation")]
         else:
@@ -54,7 +55,7 @@ class Run:
             options: dict[str, Any] = {"env": os.environ | variables, "stdout": log, "stderr": log}
             # The scheduler shares the cores between sessions, and each rank has one.
             self.processes[node] = subprocess.Popen(
-                bed.command(node, command), start_new_session=True, **options
+                bed.command(node, command), cwd=self.folder, start_new_session=True, **options
             )
 
     def kill(self, node: int) -> None:
@@ -103,9 +104,10 @@ class Run:
 
 
 @contextmanager
-def running(testbed: Testbed, arguments: Sequence[str]) -> Iterator[Run]:
+def running(testbed: Testbed, arguments: Sequence[str], ranks: int = 1) -> Iterator[Run]:
+    """Yields a run of a script and its ``arguments``, in which the first site has ``ranks``."""
     with testbed, tempfile.TemporaryDirectory() as folder:
-        run = Run(testbed, Path(folder), arguments)
+        run = Run(testbed, Path(folder), arguments, ranks)
         try:
             for node in range(testbed.num_nodes):
                 run.start(node)
@@ -119,7 +121,7 @@ def rate(megabytes: int = 40, delay_s: float = 0.0) -> dict[str, float]:
     """Returns MB/s from a site to the hub and to another site, and their ratios to plain gloo's."""
     rates = []
     for kind in (Testbed, NatTestbed):
-        with running(kind(3, rate_mbps=100.0, delay_s=delay_s), ["send", str(megabytes)]) as run:
+        with running(kind(3, rate_mbps=100.0, delay_s=delay_s), [PROGRAM, "send", str(megabytes)]) as run:
             run.finish()
             rates.append([line["megabytes_per_s"] for line in run.told(1)])
     (plain_hub, plain_site), (hub, site) = rates
@@ -174,7 +176,7 @@ def restarts(count: int = 20) -> dict[str, float]:
     with running(NatTestbed(3, rate_mbps=100.0), _ENDLESS) as run:
         run.until_round((0, 1, 2), 0.0, rounds=3)
         for _ in range(count):
-            last = run.told(0)[-1]["round"]
+            last = run.told(1)[-1]["round"]
             run.kill(0)
             since_s = time.time()
             run.start(0)
@@ -190,7 +192,7 @@ def rounds(numel: int = 1_000_000) -> dict[str, float]:
     for name, hub_mbps in (("equal links", 10.0), ("fast hub", 100.0)):
         seconds = []
         for kind in (Testbed, NatTestbed):
-            with running(bed := kind(3, rate_mbps=10.0), ["train", str(numel), "6", "0"]) as run:
+            with running(bed := kind(3, rate_mbps=10.0), [PROGRAM, "train", str(numel), "6", "0"]) as run:
                 bed.set_rate_of(0, hub_mbps)
                 run.finish()
                 ends = [line["at_s"] for line in run.told(1)]
@@ -200,17 +202,23 @@ def rounds(numel: int = 1_000_000) -> dict[str, float]:
 
 
 def many(sites: int = 32) -> dict[str, float]:
-    """Returns the number of nodes that end five all-reduces with equal sums, and the seconds of one."""
-    with running(NatTestbed(sites + 1, rate_mbps=100.0), ["sum"]) as run:
+    """Returns the number of nodes that end five rounds with equal weights, and the seconds of one."""
+    with running(NatTestbed(sites + 1, rate_mbps=100.0), [PROGRAM, "train", "10000", "5", "0"]) as run:
         run.finish()
         assert run.agree()
-        first, *_, last = run.told(1)
-        return {"nodes": last["nodes"], "all-reduce, s": (last["at_s"] - first["at_s"]) / 4}
+        first, *_, last = run.told(0)
+        return {"nodes": last["nodes"], "round, s": (last["at_s"] - first["at_s"]) / 4}
 
 
 def unavailable() -> str | None:
     """Returns why this cannot run here, or None."""
-    return why_unavailable() or (None if shutil.which("nft") else "nft is missing; install nftables")
+    if reason := why_unavailable() or (None if shutil.which("nft") else "nft is missing; install nftables"):
+        return reason
+    try:
+        with NatTestbed(2, rate_mbps=10.0):
+            return None
+    except RuntimeError as error:  # a kernel without NAT, or a read-only /proc/sys
+        return str(error)
 
 
 if __name__ == "__main__":

@@ -1,9 +1,8 @@
-"""The programs of `benchmarks.sites`: `send MEGABYTES`, `sum`, or `train ELEMENTS ROUNDS PAUSE_S`."""
+"""The programs of `benchmarks.sites`: `send MEGABYTES` or `train ELEMENTS ROUNDS PAUSE_S`."""
 
 from __future__ import annotations
 
 import json
-import os
 import sys
 import time
 
@@ -38,18 +37,6 @@ def send(megabytes: float) -> None:
     dist.destroy_process_group()
 
 
-def add_up() -> None:
-    """Adds up random vectors five times, in int8, between members that send heartbeats."""
-    members = Members.from_env()
-    group = members.regroup(least=int(os.environ["WORLD_SIZE"]), timeout_s=600.0)
-    for number in range(5):
-        values = torch.rand(10_000)
-        dance.distributed.all_reduce(values, group=group.process_group, codec="int8")
-        tell(round=number, nodes=len(group.nodes), sum=values.double().sum().item())
-    group.process_group.barrier().wait()
-    members.close()
-
-
 def train(numel: int, rounds: int, pause_s: float) -> None:
     """Averages random changes of a model after every step, and tells of each round."""
     members, model = Members.from_env(), torch.nn.Linear(numel // 100, 100, bias=False)
@@ -65,7 +52,5 @@ def train(numel: int, rounds: int, pause_s: float) -> None:
 if __name__ == "__main__":
     if sys.argv[1] == "send":
         send(float(sys.argv[2]))
-    elif sys.argv[1] == "sum":
-        add_up()
     else:
         train(int(sys.argv[2]), int(sys.argv[3]), float(sys.argv[4]))

@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 import os
 import re
+from collections.abc import Sequence
 from contextlib import suppress
+from contextvars import ContextVar
 from ipaddress import IPv4Address
 from pathlib import Path
 from typing import Any
@@ -13,6 +15,7 @@ from typing import Any
 FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
 INVITATION = "DANCE_INVITATION"  # environment variable: the file of this site
 PLAN, SOCKET = "plan.json", "tunnel"
+FORMING: ContextVar[Sequence[int]] = ContextVar("forming")  # the ranks of the groups that this thread makes
 _NODES = re.compile(r"\b(?:[Nn]odes \[?\d+(?:, \d+)*\]?|[Nn]ode \d+\b)|(?<![/\w])node-\d+\b(?!/)")
 
 
@@ -22,8 +25,11 @@ def is_invited() -> bool:
 
 
 def address_of(network: int, rank: int) -> str:
-    """Returns the loopback address of a rank, which is the same on all machines."""
-    return str(IPv4Address(127 << 24 | ((network << 8) + 1 + rank) % (1 << 24)))
+    """Returns the loopback address of a rank, which is the same on all machines.
+
+    Addresses descend because gloo connects from the higher to the lower one: the hub calls all others.
+    """
+    return str(IPv4Address(127 << 24 | ((network << 8) + 254 - rank) % (1 << 24)))
 
 
 def named(text: str) -> str:

@@ -32,7 +32,7 @@ class ChocoGossip(HasRankState):
     To copy or pickle this object, do so together with the module.
 
     Without ``members``, three or more processes that met at a TCP address survive the loss of a minority,
-    but none can return. Under torchrun a lost rank ends the run.
+    but none can return. Under torchrun and `dance join` a lost rank ends the run.
 
     Args:
         parameters: A module, ``module.named_parameters()``, or a mapping of names to float32 tensors, with

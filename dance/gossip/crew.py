@@ -22,6 +22,7 @@ import torch.distributed as dist
 import torch.distributed.distributed_c10d as c10d
 from torch._C._distributed_c10d import PrefixStore, TCPStore
 
+from dance.base.site_names import is_invited
 from dance.codecs import Uncompressed
 from dance.codecs.coding import decode, encode, mix
 from dance.codecs.packet import Packet
@@ -281,7 +282,7 @@ def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[
     if not dist.is_initialized() or group not in (None, dist.group.WORLD) or dist.is_torchelastic_launched():
         return None
     rank, world = dist.get_rank(), dist.get_world_size()
-    if world < _LEAST or world != topology.num_nodes:
+    if world < _LEAST or world != topology.num_nodes or is_invited():  # sites cannot reach spare stores
         return None
     store = root = c10d._get_default_store()
     while isinstance(root, PrefixStore):

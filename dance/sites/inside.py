@@ -14,13 +14,15 @@ import socket
 import sys
 import threading
 from collections.abc import Sequence
+from contextlib import suppress
 from datetime import timedelta
 from pathlib import Path
 from typing import Any
 
+import torch
 import torch.distributed as dist
 
-from dance.base.site_names import FOLDER, SOCKET, address_of, named
+from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named
 from dance.distributed.members.interface import tcp_sockets
 from dance.errors import DanceError
 
@@ -45,13 +47,45 @@ def tunnel_gloo(network: int, own: int) -> None:
             tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
             _tell(tunnel, [own, port])
             store.set(f"port/{rank}", f"{own} {port}")
-            keys = [f"port/{other}" for other in range(size) if other != rank]
-            if keys:
-                store.wait(keys, options._timeout)
-            _tell(tunnel, [[*map(int, each.split())] for each in (store.multi_get(keys) if keys else ())])
+            store.wait(keys := [f"port/{other}" for other in range(size)], options._timeout)
+            ports = [[*map(int, each.split())] for each in store.multi_get(keys)]
+            ports[rank] = [own, port]
+            _tell(tunnel, ports[:rank] + ports[rank + 1 :])
+            earlier = _connections()
             plain(self, store, rank, size, options)
+        called = {peer for _, peer in _connections() - earlier}
+        is_direct = {(address_of(network, each), port) for each, port in ports if each > own} <= called
+        _check_ranks(self, [each for each, _ in ports], is_direct)
 
     gloo.__init__ = tunnelled
+
+
+def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
+    """Raises RuntimeError unless each later rank is the one of its invitation, whatever the store says.
+
+    The hub forwards the address of a rank to its authenticated site only. So a rank that was called at that
+    address (``is_direct``) is genuine, and the number that it sends shows in which place gloo has put it.
+    """
+    rank, is_default = group.rank(), not dist.is_initialized() and str(len(ranks)) == os.environ["WORLD_SIZE"]
+    expected = [*FORMING.get(range(len(ranks)) if is_default else ranks)]
+    heard = torch.full((len(ranks), 1), ranks[rank], dtype=torch.int64, device="cpu")
+    others = [other for other in range(len(ranks)) if other != rank]
+    works = [group.recv([heard[other]], other, 0) for other in others]
+    for work in works + [group.send([heard[rank]], other, 0) for other in others]:
+        work.wait()
+    if not (is_direct and heard.flatten().tolist() == ranks == expected and len({*ranks}) == len(ranks)):
+        raise RuntimeError(
+            f"a site has taken the rank of another: expected nodes {expected}, found nodes {ranks} or a "
+            "redirected connection; each process must use the RANK that dance gives it"
+        )
+
+
+def _connections() -> set[tuple[Any, Any]]:
+    found = set()
+    for each in tcp_sockets():
+        with suppress(OSError):  # a listener
+            found.add((each.getsockname(), each.getpeername()))
+    return found
 
 
 def _listening(address: str) -> set[int]:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import json
 import time
+from pathlib import Path
 
 import pytest
 
@@ -12,12 +14,25 @@ from benchmarks.testbed.namespaces import NatTestbed
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 
 
-def test_local_sgd_averages_at_the_hub_and_survives_a_site_and_the_hub() -> None:
+@pytest.fixture(scope="module", autouse=True)
+def _available() -> None:
     pytest.importorskip("asyncssh")
     if reason := sites.unavailable():
         pytest.skip(reason)
+
+
+def test_any_program_runs_with_a_site_of_two_ranks() -> None:
+    programs = str(Path(__file__).with_name("joined_programs.py"))
+    with sites.running(NatTestbed(3, rate_mbps=100.0), [programs, "0"], ranks=2) as run:
+        run.finish()
+        places = [json.loads((run.folder / f"{rank}.json").read_text()) for rank in range(4)]
+    assert places == [[0, 0, 1], [1, 0, 2], [1, 1, 2], [2, 0, 1]]
+
+
+def test_local_sgd_averages_at_the_hub_and_survives_a_site_and_the_hub() -> None:
     numel, everyone = 1_000_000, (0, 1, 2)
-    with sites.running(bed := NatTestbed(3, rate_mbps=100.0), ["train", str(numel), "100000", "0.1"]) as run:
+    program = [sites.PROGRAM, "train", str(numel), "100000", "0.1"]
+    with sites.running(bed := NatTestbed(3, rate_mbps=100.0), program) as run:
         run.until_round(everyone, 0.0)
         first, before = run.told(1)[-1]["round"], bed.counters(1)
         run.until_round(everyone, time.time(), rounds=12)
@@ -28,7 +43,7 @@ def test_local_sgd_averages_at_the_hub_and_survives_a_site_and_the_hub() -> None
         assert "node 2 (site-2) is lost" in run.log(0)
         run.start(2)
         run.until_round(everyone, time.time())
-        last = run.told(0)[-1]["round"]
+        last = run.told(1)[-1]["round"]  # the hub may be a round ahead, which dies with it
         run.kill(0)
         run.start(0)
         run.until_round(everyone, since_s := time.time())

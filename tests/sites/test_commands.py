@@ -21,22 +21,7 @@ from dance.cli import main
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
-DDP = """
-import json, os, sys, torch, dance
-torch.distributed.init_process_group("gloo")
-rank = torch.distributed.get_rank()
-pair = torch.distributed.new_group([0, 2])
-model = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(1, 1, bias=False))
-dance.ddp.attach(model, codec="fp16")
-model(torch.tensor([[float(rank)]])).sum().backward()
-total = torch.tensor(float(rank))
-if rank != 1:
-    torch.distributed.all_reduce(total, group=pair)
-places = [int(os.environ[name]) for name in ("GROUP_RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE")]
-json.dump([model.module.weight.grad.item(), total.item(), *places, *sys.argv[1:]], open(f"{rank}.json", "w"))
-torch.distributed.destroy_process_group()
-sys.exit(7 * (rank == 0))
-"""
+PROGRAMS = str(Path(__file__).with_name("joined_programs.py"))
 
 
 class Sites:
@@ -105,14 +90,13 @@ def sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Sites]:
     assert "Traceback" not in logs()
 
 
-def test_ddp_and_subgroups_with_a_site_of_two_ranks(sites: Sites) -> None:
-    Path("ddp.py").write_text(DDP)
+def test_any_program_runs_with_a_site_of_two_ranks(sites: Sites) -> None:
     main(["invite", sites.address, "a", "--ranks", "a=2"])
     for name in ("a", "hub"):
-        sites.start(name, "join", f"{name}.invitation", "ddp.py", "--help")
+        sites.start(name, "join", f"{name}.invitation", PROGRAMS, "7", "--help")
     assert sites.codes("a", "hub") == [0, 7], logs()
     found = [json.loads(Path(f"{rank}.json").read_text()) for rank in range(3)]
-    assert found == [[1, 2, 0, 0, 1, "--help"], [1, 1, 1, 0, 2, "--help"], [1, 2, 1, 1, 2, "--help"]]
+    assert found == [[0, 0, 1, "--help"], [1, 0, 2, "--help"], [1, 1, 2, "--help"]]
 
 
 def test_secure_sums_with_a_hub_that_has_images(sites: Sites) -> None:

@@ -1,0 +1,101 @@
+"""A program for `dance join` with three or more ranks: each training method in turn, against its oracle."""
+
+from __future__ import annotations
+
+import json
+import os
+import sys
+from datetime import timedelta
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+
+import dance
+from dance.base.site_names import FORMING
+from dance.distributed.hierarchy import hierarchy_of
+from dance.distributed.members import Members
+from dance.patches import Follower, Publisher
+
+RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
+MEAN = (WORLD - 1) / 2  # of the ranks
+
+
+def zeros() -> torch.nn.Linear:
+    model = torch.nn.Linear(1000, 100, bias=False)
+    torch.nn.init.zeros_(model.weight)
+    return model
+
+
+def ddp() -> None:
+    model = torch.nn.parallel.DistributedDataParallel(zeros())
+    dance.ddp.attach(model, codec="fp16")
+    model(torch.full((1, 1000), float(RANK))).sum().backward()
+    assert (model.module.weight.grad == MEAN).all()
+
+
+def subgroup() -> None:
+    pair, total = dist.new_group([0, 2]), torch.tensor(float(RANK))
+    if RANK in (0, 2):
+        dist.all_reduce(total, group=pair)
+        assert total == 2
+
+
+def two_levels() -> None:
+    levels = hierarchy_of(None, torch.device("cpu"))
+    assert levels is not None
+    assert len(levels.sites) == int(os.environ["GROUP_WORLD_SIZE"])
+    values = torch.full((100_000,), float(RANK))
+    dance.distributed.all_reduce(values, codec="fp16")
+    assert (values == WORLD * MEAN).all()
+
+
+def local_sgd(**options: object) -> None:
+    local = dance.local_sgd.LocalSGD(model := zeros(), every=1, codec="fp16", **options)  # type: ignore[arg-type]
+    model.weight.data += RANK
+    local.step()
+    assert torch.allclose(model.weight, torch.tensor(MEAN), rtol=2**-9)  # two roundings to fp16
+
+
+def gossip(**options: object) -> None:
+    ring = dance.topology.ring(WORLD)
+    choco = dance.ChocoGossip(model := zeros(), ring, "fp16", **options)  # type: ignore[arg-type]
+    model.weight.data += RANK
+    for _ in range(40):
+        choco.step()
+    assert torch.allclose(model.weight, torch.tensor(MEAN), atol=0.01)
+
+
+def patches() -> None:
+    model, world = zeros(), dist.group.WORLD
+    end = Follower(model, world) if RANK else Publisher(model, world)
+    for version in (1.0, 2.0):
+        if isinstance(end, Publisher):
+            model.weight.data[0] = version
+            end.publish()
+        else:
+            end.update()
+        assert model.weight.sum() == 1000 * version
+
+
+def places_of_others() -> None:
+    """Ranks 1 and 2 take each other's places in a group whose nodes are known, as those of `Members` are."""
+    store = dist.PrefixStore("swapped", dist.distributed_c10d._get_default_store())
+    before = FORMING.set(range(WORLD))
+    with pytest.raises(RuntimeError, match="taken the rank of another"):
+        dist.ProcessGroupGloo(store, {1: 2, 2: 1}.get(RANK, RANK), WORLD, timedelta(seconds=180))
+    FORMING.reset(before)
+
+
+dist.init_process_group("gloo")
+for program in (ddp, subgroup, two_levels, local_sgd, gossip, patches, places_of_others):
+    program()
+members = Members.from_env(timeout_s=180.0)
+local_sgd(members=members)
+dist.barrier()
+members.close()
+places = [int(os.environ[name]) for name in ("GROUP_RANK", "LOCAL_RANK", "LOCAL_WORLD_SIZE")]
+Path(f"{RANK}.json").write_text(json.dumps([*places, *sys.argv[2:]]))
+dist.destroy_process_group()
+sys.exit(0 if RANK else int(sys.argv[1]))
