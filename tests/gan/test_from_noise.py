@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 import torch
 from tiny_gan import BASE, SHAPE, parts
+from torch import nn
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.experts.hub import Mixture
@@ -59,19 +60,41 @@ def test_shares_of_choices_are_those_of_the_normal_distribution() -> None:
     assert counts[1] == counts[4] == 0
 
 
+@pytest.mark.parametrize("latent", [1, 8, 64])
 @pytest.mark.parametrize("traced", [False, True])
 @pytest.mark.filterwarnings(
     "ignore::DeprecationWarning", "ignore::FutureWarning", "ignore::torch.jit.TracerWarning"
 )
-def test_a_mixture_keeps_its_shares_under_truncation_and_tracing(traced: bool) -> None:
+def test_a_mixture_keeps_its_shares_under_truncation_and_tracing(traced: bool, latent: int) -> None:
     """Expert k returns k. A share of 4,000 draws is within 5 deviations, 0.04, of its probability."""
-    shares, experts = [0.1, 0.0, 0.5, 0.4], [torch.nn.Linear(64, 1).requires_grad_(False) for _ in range(4)]
+    shares, experts = [0.1, 0.0, 0.5, 0.4], [nn.Linear(latent, 1).requires_grad_(False) for _ in range(4)]
     for number, expert in enumerate(experts):
         expert.weight.zero_()
         expert.bias.fill_(number)
-    mixture = Mixture(experts, shares, 64)
-    mixture.choice.make_relative(64)
-    example, noise = torch.randn(2, 4000, 65, generator=torch.Generator().manual_seed(0))
+    mixture = Mixture(experts, shares, latent)
+    mixture.choice.make_relative(latent)
+    example, noise = torch.randn(2, 4000, latent + 1, generator=torch.Generator().manual_seed(0))
     module = torch.jit.trace(mixture, example) if traced else mixture
     assert torch.equal(module(noise / 2), mixture(noise))
     assert (module(noise).long().flatten().bincount() / 4000).tolist() == pytest.approx(shares, abs=0.04)
+    # An expert gets standard noise: of 400 draws or more the mean square is within 5 deviations of 1.
+    for number in (0, 2, 3):
+        own = noise[mixture(noise).flatten() == number, :latent]
+        assert float(own.square().mean()) == pytest.approx(1, abs=0.35)
+
+
+def test_truncated_noise_keeps_the_mean_of_each_expert() -> None:
+    """Without biases the images of a ReLU network shrink with its noise."""
+    experts = [
+        nn.Sequential(nn.ReLU(), nn.Linear(64, 1, bias=False), nn.Unflatten(1, (1, 1, 1))) for _ in "ab"
+    ]
+    for sign, expert in zip((-1, 1), experts, strict=True):
+        nn.init.constant_(expert[1].weight, sign / 64)
+    mixture, noise = (
+        Mixture(experts, [1, 1], 64),
+        torch.randn(1000, 65, generator=torch.Generator().manual_seed(0)),
+    )
+    plain = mixture(noise)
+    mixture.keep_means()
+    assert torch.equal(mixture(noise), plain)
+    assert float(mixture(noise / 2).abs().mean()) == pytest.approx(float(plain.abs().mean()), rel=0.05)

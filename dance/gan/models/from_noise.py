@@ -9,20 +9,22 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
+_MANY, _NARROW = 32, 101  # columns of noise, and turns of an angle
 
-def turned(noise: Tensor) -> Tensor:
+
+def turned(noise: Tensor, turns: int = 3) -> Tensor:
     """Returns numbers (n,), uniform in [0, 1), from the angle of the last two columns of normal noise.
 
-    Scaling keeps the angle. Three turns even out the corners of noise that was truncated column by column.
+    Scaling keeps the angle. Several turns even out the corners of noise that was truncated column by column.
     """
-    return (torch.atan2(noise[:, -1], noise[:, -2]) * (1.5 / math.pi) + 2).frac()
+    return (torch.atan2(noise[:, -1], noise[:, -2]) * (turns / math.tau) + turns).frac()
 
 
 class Choice(nn.Module):
     """A column of standard normal noise (n,) -> numbers (n,), int64, each as often as its share says."""
 
     bounds: Tensor
-    relative = False
+    relative = narrow = False
 
     def __init__(self, shares: Sequence[float]) -> None:
         super().__init__()
@@ -34,19 +36,23 @@ class Choice(nn.Module):
     def make_relative(self, latent: int) -> None:
         """Chooses by the column's ratio to the other `latent` ones, so that scaling noise keeps the choice.
 
-        The ratio has Student's t distribution. With few columns it would bias their norm, so nothing changes.
+        The ratio has Student's t distribution. With few columns it would bias their norm; then an angle
+        chooses, in sectors too narrow to tell anything about them.
         """
         from scipy.special import ndtr, stdtrit
 
-        if latent >= 32:
+        self.relative, self.narrow = True, latent < _MANY
+        if not self.narrow:
             finite = self.bounds.isfinite()  # others are those of shares of 0
             self.bounds[finite] = torch.from_numpy(
                 stdtrit(latent, ndtr(self.bounds[finite].double().numpy()))
             ).float()
-            self.relative = True
 
     def forward(self, column: Tensor, others: Tensor | None = None) -> Tensor:
-        if self.relative and others is not None:
+        if self.narrow and others is not None:
+            place = turned(torch.stack([others[:, -1], column], 1), _NARROW).clamp(1e-6, 1 - 1e-6)
+            column = torch.erfinv(2 * place - 1) * math.sqrt(2)
+        elif self.relative and others is not None:
             column = column / others.square().mean(1).sqrt().clamp(min=1e-20)
         return (column.unsqueeze(1) >= self.bounds).sum(1)
 

@@ -22,6 +22,7 @@ from torch import Tensor, nn
 
 from dance.errors import DanceError
 from dance.gan.algorithms.base import build_evaluated
+from dance.gan.algorithms.experts.hub import Mixture
 from dance.gan.config import RunConfig
 from dance.gan.models import Models
 from dance.gan.models.build import count_parameters
@@ -202,6 +203,8 @@ def load_generator(
         module = evaluated.module(raw=raw)
     if known.get(RELATIVE) and isinstance(choice := getattr(module, "choice", None), Choice):
         choice.make_relative(int(module.latent))  # type: ignore[arg-type]
+        if isinstance(module, Mixture) and (config.generator or config.model) == "mlp" and not choice.narrow:
+            module.keep_means()
     return TrainedGenerator(
         module,
         shape,

@@ -171,16 +171,30 @@ class Mixture(nn.Module):
     column of noise chooses the expert of an image.
     """
 
+    fading: Tensor | None
+
     def __init__(self, experts: Sequence[nn.Module], shares: Sequence[float], latent: int) -> None:
         super().__init__()
         self.experts = nn.ModuleList(experts).requires_grad_(False).eval()
         self.choice = Choice(shares)
         self.latent = latent
         self.noise_size = latent + 1
+        self.register_buffer("fading", None, persistent=False)
+
+    def keep_means(self) -> None:
+        """Lets truncated noise give images near each expert's mean; an mlp's would fade to a common grey."""
+        noise = torch.randn(BATCH, self.latent, generator=torch.Generator().manual_seed(0))
+        self.fading = torch.stack([(each(noise) - each(noise / 2)).mean(0) for each in self.experts])
 
     def forward(self, noise: Tensor) -> Tensor:
         own = noise[:, : self.latent]
-        return self.drawn(own, self.choice(noise[:, self.latent], own))
+        numbers = self.choice(noise[:, self.latent], own)
+        images = self.drawn(own, numbers)
+        if self.fading is None:
+            return images
+        # 1 for halved noise; 0 from 0.7 on, below which standard noise of 32 columns or more hardly falls.
+        weight = ((0.7 - own.square().mean(1).sqrt()) / 0.2).clamp(0, 2).view(-1, 1, 1, 1)
+        return (images + weight * self.fading[numbers]).clamp(-1, 1)
 
     def drawn(self, noise: Tensor, numbers: Tensor) -> Tensor:
         """Returns images of noise (n, latent), each by the expert with its number, (n,), int64."""
