@@ -268,7 +268,7 @@ def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0
     scratch = None
     if type(p.codec) is Lossless:
         if not add and weight == 1.0 and target[4] == p._dtype:
-            read_lossless(p, target[0])
+            read_lossless(p, target[0], kind)
             return kind.result(target[3]) if out is None else out
         p = expanded(p)
         address, num_bytes, _, _, _ = p._memory

@@ -17,7 +17,7 @@ _WORDS = ((4, 8), (2, 5), (2, 8))  # bytes and exponent bits, by dtype
 class Lossless(Codec):
     """``lossless``: every bit, NaN and infinity too; about 68 % of the bytes of bfloat16 weights.
 
-    It runs on the CPU. Feedback and sums treat values as ``none`` does.
+    On a GPU, encode and decode wait for their kernels. Feedback and sums treat values as ``none`` does.
     """
 
     name: ClassVar[str] = "lossless"

@@ -209,14 +209,15 @@ class Packet:
         if memory[2] < 0:
             if memory[0] % 4:  # the kernels read 4-byte words
                 memory = kind.payload(kind.copy(payload), "payload")
-            _native.payload_check(fields.raw, memory[0], memory[1])
+            readable = memory[0], memory[1]
         else:
             host = kind.to_host(payload)
-            _native.payload_check(fields.raw, _native.address(host), host.size)
+            readable = _native.address(host), host.size
+        _native.payload_check(fields.raw, *readable)
         packet = cls(codec, shape, fields.spec, kind, memory, fields.numel)
         packet._dtype = DTYPES.index(fields.dtype)
-        if isinstance(codec, Lossless) and memory[2] < 0:
-            lossless.check(fields.numel, packet._dtype, memory[0], memory[1])
+        if isinstance(codec, Lossless):
+            lossless.check(fields.numel, packet._dtype, *readable)
         packet.seed, packet.round, packet.sender = fields.seed, fields.round, fields.sender
         return packet
 

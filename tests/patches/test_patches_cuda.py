@@ -15,8 +15,10 @@ import simulated_gpu
 import torch
 from ptx import build
 
+import dance
+from dance.codecs import lossless_cuda
 from dance.codecs.lossless import CHUNK
-from dance.patches import WrongBaseError, apply, cuda, diff, digest
+from dance.patches import WrongBaseError, apply, diff, digest
 
 COMPARISON = "tests/emulated_cuda/patches.cpp"
 INCLUDES = ("-Itests/emulated_cuda", "-Icsrc", "-I.")
@@ -83,12 +85,24 @@ def on_a_gpu() -> None:
     assert digest(after) == digest(new)
     apply(after, diff({}, old))
     assert torch.equal(after["large"].cpu(), old["large"])
+    for x in (*old.values(), torch.tensor([torch.nan, -0.0, -torch.inf]).half()):
+        packet = dance.encode(x.cuda(), "lossless")
+        assert packet.payload.is_cuda
+        assert packet.to_bytes() == dance.encode(x, "lossless").to_bytes()
+        arrived = dance.Packet.from_parts(packet.header(), packet.payload.clone())
+        assert digest({"x": dance.decode(arrived)}) == digest({"x": x.flatten()})
+    x, residual = masters["large"].cuda(), torch.ones(5 * CHUNK + 7).cuda()
+    packets = [dance.encode_feedback(x, residual, "lossless"), dance.encode(x, "lossless")]
+    assert torch.equal(dance.decode(dance.reduce(packets, codec="lossless")), x + 1 + x)
+    x[3] = torch.inf
+    with pytest.raises(dance.NonFiniteError):
+        dance.encode_feedback(x, residual, "lossless")
 
 
 def on_a_simulated_gpu(library: Path) -> tuple[int, Any]:
     simulated_gpu.start(library)
-    cuda._CHUNKS = 2
-    with mock.patch.object(cuda, "_launches", wraps=cuda._launches) as launches:
+    lossless_cuda._CHUNKS = 2
+    with mock.patch.object(lossless_cuda, "_launches", wraps=lossless_cuda._launches) as launches:
         on_a_gpu()
     return launches.call_count, simulated_gpu.faults()
 

@@ -15,11 +15,13 @@ from dance.base.packing import pack, unpack
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
+from dance.distributed.model_tensors import digest
 from dance.distributed.waiters import Waiters
 from dance.errors import PeerError
 
 _TAG = 1
 _HEAD_NBYTES = 40
+_NAME_NBYTES = 4096  # more than a tensor's name and digest take
 _CHUNK_NBYTES = 1 << 18
 _CHUNK_TIMEOUT = timedelta(seconds=240)  # a link of 10 kbit/s is fast enough
 
@@ -48,6 +50,26 @@ def transfer(
     if receivers := [nodes.index(node) for node, donor in sorted(donors.items()) if donor == own]:
         send_state(group, receivers, state())
     return None
+
+
+def lacking(
+    group: Any, nodes: Sequence[int], donors: Mapping[int, int], own: Mapping[str, torch.Tensor]
+) -> dict[str, torch.Tensor | None]:
+    """Returns a donor's tensors with None for those that its receivers have, such as a frozen base model.
+
+    It is called like `transfer`, before it; `take_finite` keeps the tensors that arrive as None.
+    """
+    node = nodes[group.rank()]
+    receivers = [nodes.index(each) for each, donor in sorted(donors.items()) if donor == node]
+    if not own or not (receivers or node in donors):
+        return dict(own)
+    digests = {name: digest(each) for name, each in own.items()}
+    if node in donors:
+        send_state(group, [nodes.index(donors[node])], digests)
+        return dict(own)
+    theirs = [receive_state(group, rank, _NAME_NBYTES * (len(own) + 1)) for rank in receivers]
+    held = [each if isinstance(each, Mapping) else {} for each in theirs]
+    return {name: None if all(h.get(name) == digests[name] for h in held) else own[name] for name in own}
 
 
 def send_state(group: Any, ranks: Sequence[int], state: Any) -> None:
@@ -118,6 +140,7 @@ def take_finite(own: Mapping[str, torch.Tensor], arrived: Any) -> None:
     PeerError, with nothing changed, for other names or shapes.
     """
     given = arrived if isinstance(arrived, Mapping) else {}
+    own = {name: each for name, each in own.items() if given.get(name, each) is not None}
     for name, each in own.items():
         if not isinstance(given.get(name), torch.Tensor) or given[name].shape != each.shape:
             raise PeerError(f"a peer's state has no {name!r} of shape {tuple(each.shape)}")
