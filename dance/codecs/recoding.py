@@ -25,7 +25,7 @@ def write_lossless(packet: Packet, address: int) -> Packet:
 
 
 def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
-    """Decodes into an array of ``kind`` with the packet's dtype; on the CPU FrameError leaves it unchanged."""
+    """Decodes into an array of ``kind`` in the packet's dtype; on the CPU FrameError leaves it unchanged."""
     described, device = (packet.numel, packet._dtype, *_payload(packet, address)), packet._memory[2]
     if device == CPU:
         lossless.check(*described)

@@ -3,6 +3,7 @@
 Everything is enqueued in the current stream, on the caller's thread and without waiting. There are no headers
 and no checksums: all ranks know the sizes beforehand, and the kernels check indices. Receivers derive a
 packet's seed from its sender. The same code encodes CPU tensors, where the kernels are unusable.
+Only for ``lossless`` does the host wait: its sizes are sent first.
 """
 
 from __future__ import annotations
@@ -105,6 +106,10 @@ class DeviceCall:
         if self.rank == root:
             buffer.begin()
             self._encode(buffer, (0, numel), packet, "to all")
+        if not buffer.codec.fixed_size:
+            room = room[: self._sizes([packet.payload.numel()] * self.world)[root]]
+            packet = self._packet(buffer, buffer.codec, numel, room)
+        if self.rank == root:
             self._count((self.world - 1) * room.numel(), 0)
         else:
             self._count(0, room.numel())
@@ -127,9 +132,7 @@ class DeviceCall:
         """Sends the buffer to ``targets``; decodes what arrives from rank r into ``places[r]``."""
         buffer.begin()
         numel = buffer.values.numel()
-        one = self._room(buffer, (0, numel)) if targets else None
-        if one is not None:
-            self._encode(buffer, (0, numel), self._packet(buffer, buffer.codec, numel, one), "to all")
+        one = self._filled(buffer, (0, numel), "to all") if targets else None
         rooms = [one if rank in targets else None for rank in range(self.world)]
         taken = [places[rank].numel() if rank in places else 0 for rank in range(self.world)]
         for rank, packet in self._exchange(buffer, rooms, taken).items():
@@ -162,11 +165,14 @@ class DeviceCall:
     def _gather(self, buffer: EncodeBuffer, span: Span) -> list[Packet]:
         """Sends ``span`` to all ranks; returns the packets of all, in order of rank."""
         numel = span[1] - span[0]
-        room = self._room(buffer, span)
-        self._encode(buffer, span, self._packet(buffer, buffer.codec, numel, room), "to all")
+        room = self._filled(buffer, span, "to all")
+        sizes = [room.numel()] * self.world
+        if not buffer.codec.fixed_size:
+            sizes = self._sizes(sizes)
+            room = torch.cat([room, room.new_zeros(max(sizes) - room.numel())])
         packets = []
         for rank, payload in enumerate(self._all_gather(room)):
-            packet = self._packet(buffer, buffer.codec, numel, payload)
+            packet = self._packet(buffer, buffer.codec, numel, payload[: sizes[rank]])
             packet.seed = buffer.packet_seed("to all", 0, rank=rank)
             packets.append(packet)
         return packets
@@ -176,9 +182,7 @@ class DeviceCall:
         rooms: list[torch.Tensor | None] = [None] * self.world
         for rank, span in enumerate(given):
             if rank != self.rank and span[1] > span[0]:
-                room = rooms[rank] = self._room(buffer, span)
-                packet = self._packet(buffer, buffer.codec, span[1] - span[0], room)
-                self._encode(buffer, span, packet, "to", rank)
+                rooms[rank] = self._filled(buffer, span, "to", rank)
         packets = self._exchange(buffer, rooms, taken)
         for rank, packet in packets.items():
             packet.seed = buffer.packet_seed("to", self.rank, rank=rank)
@@ -199,6 +203,7 @@ class DeviceCall:
         """Sends ``rooms[r]`` to rank r; returns the received packets, of ``taken[r]`` elements."""
         to = [0 if room is None else room.numel() for room in rooms]
         of = [0 if rank == self.rank else self._nbytes(buffer, numel) for rank, numel in enumerate(taken)]
+        of = of if buffer.codec.fixed_size else self._sizes(to)
         none = torch.empty(0, dtype=torch.uint8, device=buffer.values.device)
         sends = torch.cat([none, *(room for room in rooms if room is not None)])
         received = none.new_empty(sum(of))
@@ -214,6 +219,20 @@ class DeviceCall:
     def _encode(self, buffer: EncodeBuffer, span: Span, packet: Packet, phase: str, at: int = 0) -> None:
         buffer.encode(span, packet, seed=buffer.packet_seed(phase, at))
         self._packets.append(packet)
+
+    def _filled(self, buffer: EncodeBuffer, span: Span, phase: str, at: int = 0) -> torch.Tensor:
+        """Returns the bytes to send for ``span``."""
+        room = self._room(buffer, span)
+        packet = self._packet(buffer, buffer.codec, span[1] - span[0], room)
+        self._encode(buffer, span, packet, phase, at)
+        return room if buffer.codec.fixed_size else room[: packet.payload.numel()]
+
+    def _sizes(self, to: Sequence[int]) -> list[int]:
+        """Tells rank r ``to[r]``, and waits for what each rank tells this one."""
+        told = torch.tensor(to, dtype=torch.int64, device=self.via)
+        self.move(partial(dist.all_to_all_single, group=self.group), sizes := torch.empty_like(told), told)
+        self._count(8 * (self.world - 1), 8 * (self.world - 1))
+        return sizes.tolist()
 
     def _all_gather(self, room: torch.Tensor) -> list[torch.Tensor]:
         gathered = room.new_empty(self.world * room.numel())
@@ -244,7 +263,7 @@ class DeviceCall:
             room = torch.empty(num_bytes, dtype=torch.uint8, device=device)
         payload = room[:num_bytes]
         ordinal = device.index if device.type == "cuda" else -1
-        memory = (payload.data_ptr(), num_bytes, ordinal, payload, 0)
+        memory = (payload.data_ptr(), payload.numel(), ordinal, payload, 0)
         packet = Packet(codec, (numel,), spec, kind_of(payload, "payload"), memory, numel)
         packet._dtype = buffer.dtype
         return packet

@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.codecs import Codec, _native
+from dance.codecs import Codec, Lossless, _native
 from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.exchange.waiting import lost
@@ -94,7 +94,7 @@ class GroupState:
         varying = next((each for each in codecs if not each.fixed_size), None)
         if self.over_host and (varying or not on_gpu):
             return _CPU, True
-        if varying:
+        if varying and not isinstance(varying, Lossless):
             raise ValueError(
                 f"{varying}: its size varies, and a group without gloo moves bytes of known size only; take "
                 "a codec of fixed size such as topk or bf16, or call "

@@ -30,7 +30,7 @@ from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.members import Members, OutlierError, outliers, size_of
 from dance.distributed.members.spares import Spares
 from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.recovery import Recovery, Roster, take_finite, transfer
+from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
 from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import AGREE_EVERY, GossipOptions
@@ -263,7 +263,8 @@ class Crew:
         if not others:
             return
         most = sum(each.nbytes + 4096 for each in others.values())
-        arrived = transfer(self.exchange.group, self.nodes, sources, lambda: others, most)
+        sent = lacking(self.exchange.group, self.nodes, sources, others)
+        arrived = transfer(self.exchange.group, self.nodes, sources, lambda: sent, most)
         if arrived is not None:
             take_finite(others, arrived)
 

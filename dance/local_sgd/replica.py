@@ -20,7 +20,7 @@ from dance.base.snapshot import rank_and_world, restored
 from dance.distributed.group import group_and_state
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import digest
-from dance.distributed.recovery import Recovery, Roster, take_finite, transfer
+from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd.learning import from_list
 from dance.local_sgd.message import Message
@@ -191,7 +191,9 @@ class LocalReplica:
         alike = {n for n, each in statuses.items() if newest and _model_of(each) == _model_of(newest)}
         alike = {*roster.current} & alike | {source}
         donors = {node: source for node in roster.nodes if node not in alike}
-        arrived = transfer(local._group, roster.nodes, donors, self._shared_state, self._most_nbytes())
+        model, route = local._model.tensors(), (local._group, roster.nodes, donors)
+        others = lacking(*route, model.frozen | model.buffers)
+        arrived = transfer(*route, lambda: self._shared_state(others), self._most_nbytes())
         if arrived is not None:
             was_sent = own in roster.current and newest is not None and newest["landed"] == local._landed + 1
             self._take(arrived, self._missed if was_sent else None)
@@ -206,12 +208,11 @@ class LocalReplica:
         if donors:  # no time limit begins while a model is still on its way
             local._group.barrier().wait()
 
-    def _shared_state(self) -> dict[str, Any]:
+    def _shared_state(self, others: Mapping[str, Any]) -> dict[str, Any]:
         """Returns what another node needs to go on from the last outer step."""
         local = self._local
         state = {name: value for name, value in restored(local.state_dict()).items() if name != "learning"}
-        model = local._model.tensors()
-        return {"local": {**state, "feedback": None}, "others": model.frozen | model.buffers}
+        return {"local": {**state, "feedback": None}, "others": others}
 
     def _most_nbytes(self) -> int:
         """Returns more than `_shared_state` takes, with an outer optimizer that has up to five vectors."""

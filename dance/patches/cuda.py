@@ -36,4 +36,6 @@ def encode(job: Job, device: Any) -> tuple[Any, list[int]]:
 def decode(job: Job, payload: Any, device: Any) -> list[list[int]] | None:
     """Returns what ``lossless_decode`` returns for a payload on the host."""
     data = sys.modules["torch"].from_numpy(np.pad(payload, (0, 8))).to(device)
-    return lossless_cuda.decode((*job[:6], data.data_ptr(), payload.size), kind_of(data, "payload"), device.index)
+    return lossless_cuda.decode(
+        (*job[:6], data.data_ptr(), payload.size), kind_of(data, "payload"), device.index
+    )

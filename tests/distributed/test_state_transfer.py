@@ -11,7 +11,7 @@ import torch.distributed as dist
 from processes import run_ranks
 
 import dance
-from dance.distributed.recovery import receive_state, send_state, take_finite, transfer
+from dance.distributed.recovery import lacking, receive_state, send_state, take_finite, transfer
 from dance.errors import PeerError
 from dance.local_sgd import LocalSGD
 
@@ -41,6 +41,12 @@ def _exchanges(rank: int) -> None:
     for part in (local, feedback):
         part.load_state_dict(part.full_state_dict())
     arrived = transfer(group, (4, 7), {7: 4}, lambda: {"w": LARGE, "round": 3, "odd": ODD}, 2_000_000)
+    own = {"base": LARGE, "mean": torch.tensor([rank, 1.0]), "count": torch.tensor(3), "none": ODD[:0]}
+    sent = lacking(group, (4, 7), {7: 4}, own)
+    if others := transfer(group, (4, 7), {7: 4}, lambda: sent, 2000):
+        take_finite(own, others)
+        assert [name for name, each in others.items() if each is not None] == ["mean"]
+        assert own["mean"].tolist() == [0.0, 1.0]
     assert looked_up == []
     if rank == 0:
         assert arrived is None

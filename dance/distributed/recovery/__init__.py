@@ -8,13 +8,14 @@ from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.distributed.recovery.recovery import AbortError, Recovery, Replica, Roster
-    from dance.distributed.recovery.transfer import receive_state, send_state, take_finite, transfer
+    from dance.distributed.recovery.transfer import lacking, receive_state, send_state, take_finite, transfer
 
 __all__ = [
     "AbortError",
     "Recovery",
     "Replica",
     "Roster",
+    "lacking",
     "receive_state",
     "send_state",
     "take_finite",
