@@ -2,14 +2,16 @@
 
 from __future__ import annotations
 
+import json
 import os
 import tempfile
 import time
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 from dance.patches.elements import View
-from dance.patches.layout import Layout, combined, describe, named, tied_names, views
+from dance.patches.layout import Batch, Layout, combined, describe, mesh_of, named, overlap, tied_names, views
 from dance.patches.patch import Patch, PatchError, WrongBaseError
 from dance.patches.stores import Store, Version, read_records, write_records
 from dance.patches.tensors import apply, digest
@@ -25,11 +27,12 @@ class Follower:
     """Updates a model's weights in place to the newest published version, without a copy of them.
 
     Weights that equal a stored version, such as the checkpoint that training began with, need only the
-    patches since then. Any others are overwritten by a full version.
+    patches since then. Any others are overwritten by a full version. With FSDP2 or other DTensors, all ranks
+    of the model create a follower and call `update` together; only the first one downloads.
 
     Args:
         weights: A module, or a mapping of names to torch or NumPy tensors, with the publisher's names, shapes
-            and dtypes. Any device; not sharded.
+            and dtypes. Any device, and any sharding.
         source: The publisher's folder, fsspec URL or process group.
         src: In a process group, the global rank of the publisher; with FSDP2, the lowest.
         storage_options: Arguments of the fsspec file system, such as credentials.
@@ -51,9 +54,7 @@ class Follower:
     def __init__(
         self, weights: Any, source: Any, *, src: int = 0, storage_options: Mapping[str, Any] | None = None
     ) -> None:
-        if any(hasattr(tensor, "device_mesh") for tensor in named(weights).values()):
-            raise ValueError("Follower: the weights are sharded (DTensor); follow with an unsharded model")
-        self._weights = weights
+        self._weights, self._mesh = weights, mesh_of(named(weights))
         self._held: Version | None = None
         self._layout: Layout | None = None
         self.bytes_received = 0
@@ -94,8 +95,8 @@ class Follower:
                 self._source.done()
             return True
         end_s, pause_s = time.monotonic() + timeout, _POLL_S[0]
-        while not (versions := self._source.versions()) or versions[-1] == self._held:
-            if (left_s := end_s - time.monotonic()) <= 0:
+        while not (versions := self._versions()) or versions[-1] == self._held:
+            if (left_s := self._agreed(lambda: end_s - time.monotonic())) <= 0:
                 return False
             time.sleep(min(pause_s, left_s))
             pause_s = min(1.3 * pause_s, _POLL_S[1])
@@ -104,34 +105,56 @@ class Follower:
                 self._catch_up(versions)
                 return True
             except OSError:  # noqa: PERF203 - try again if files were pruned meanwhile
-                oldest, versions = versions[0], self._source.versions()
+                oldest, versions = versions[0], self._versions()
                 if not versions or versions[0] == oldest:
                     raise
 
+    def _shared(self, read: Callable[[], Iterable[bytes]]) -> Iterable[bytes]:
+        if self._mesh is None:
+            return read()
+        from dance.patches.shards import shared
+
+        return shared(read, self._mesh)
+
+    def _agreed(self, read: Callable[[], Any]) -> Any:
+        """Returns the JSON value that ``read`` returns at the first rank, so that all take the same steps."""
+        return json.loads(b"".join(self._shared(lambda: [json.dumps(read()).encode()])))
+
+    def _versions(self) -> list[Version]:
+        return [Version(**each) for each in self._agreed(lambda: list(map(vars, self._source.versions())))]
+
     def _catch_up(self, versions: list[Version]) -> None:
         if self._layout is None or self._layout.name != versions[-1].layout:
-            self._layout = self._source.layout(versions[-1])
+            self._layout = Layout(**self._agreed(lambda: json.loads(self._source.layout(versions[-1]).text)))
         layout = self._layout
         tensors, untied = _matched(named(self._weights), layout)
-        parts = [[views(tensors, batch) for batch in part] for part in layout.parts]
+        copies = untied if self._mesh is None else untied + [(each, name) for name, each in tensors.items()]
 
-        def reached(version: Version) -> None:
-            for tensor, name in untied:
-                View(name, tensor).assign(View(name, tensors[name]))
-            self._held = version
+        def visit(batch: Batch, work: Callable[[dict[str, Any]], Any]) -> Any:
+            """Calls ``work`` with the memory of a batch, and then updates the tensors that copy it."""
+            if self._mesh is None:
+                pieces = views(tensors, batch)
+            else:
+                from dance.patches.shards import gathered
+
+                pieces = gathered(tensors, batch, self._mesh)
+            result = work(pieces)
+            for (name, box), piece in zip(batch, pieces.values(), strict=True):
+                for own, index in (overlap(each, box) for each, source in copies if source == name):
+                    View(name, own).assign(View(name, piece[index]))
+            return result
 
         def advance(steps: list[Version], first: str) -> None:
             for number, version in enumerate(steps):
-                self._load(version, "patch" if number else first, parts)
-                reached(version)
+                self._load(version, "patch" if number else first, layout.parts, visit)
 
         full = max(number for number, version in enumerate(versions) if version.full is not None)
         held = versions.index(self._held) if self._held in versions else -1
         if held < 0 or any(version.patch is None for version in versions[held + 1 :]):
-            own = layout.name, combined(digest(batch) for part in parts for batch in part)
+            own = layout.name, combined(visit(batch, digest) for part in layout.parts for batch in part)
             held = max((at for at, v in enumerate(versions) if (v.layout, v.digest) == own), default=-1)
             if held >= 0:
-                reached(versions[held])
+                self._held = versions[held]
         sizes = [version.patch for version in versions[held + 1 : full + 1]]
         if held >= 0 and None not in sizes and sum(filter(None, sizes)) <= (versions[full].full or 0):
             try:
@@ -143,7 +166,7 @@ class Follower:
                     raise
         return advance(versions[full:], "full")
 
-    def _load(self, version: Version, kind: str, parts: list[list[dict[str, Any]]]) -> None:
+    def _load(self, version: Version, kind: str, parts: list[list[Batch]], visit: Callable[..., Any]) -> None:
         """Applies the patch or the full form of a version; `_held` is None from the first write on."""
         batches = [batch for part in parts for batch in part]
         records = self._records(version, kind, len(parts), len(batches))
@@ -154,14 +177,15 @@ class Follower:
                 records = read_records(spool)
             for number, record in enumerate(records):
                 self._held = None
-                apply(batches[number], record)
+                visit(batches[number], partial(apply, patch=record))
+        self._held = version
 
     def _records(self, version: Version, kind: str, num_parts: int, num_batches: int) -> Iterator[bytes]:
         """Yields checked patches, one for each batch; raises at the end unless they make up the version."""
         results = []
         try:
             for part in range(num_parts):
-                for record in self._source.records(version, part, kind):
+                for record in self._shared(partial(self._source.records, version, part, kind)):
                     self.bytes_received += len(record)
                     results.append(Patch.from_bytes(record).result)
                     if len(results) <= num_batches:

@@ -41,15 +41,26 @@ def shard(tensor: Any) -> tuple[Any, Box]:
     return tensor.to_local(), [[at, at + size] for at, size in zip(chunk.offsets, chunk.sizes, strict=True)]
 
 
+def mesh_of(tensors: Mapping[str, Any]) -> Any:
+    """Returns the largest device mesh of the tensors; None if none is sharded."""
+    meshes = [tensor.device_mesh for tensor in tensors.values() if hasattr(tensor, "device_mesh")]
+    return max(meshes, key=lambda mesh: mesh.size(), default=None)
+
+
+def overlap(tensor: Any, box: Box) -> tuple[Any, tuple[Any, ...]]:
+    """Returns the memory that this rank holds of a box of a tensor, and its index in the box."""
+    local, held = shard(tensor)
+
+    def index(outer: Box, inner: Box) -> tuple[Any, ...]:
+        ends = ([max(0, end - at) for end in ends] for (at, _), ends in zip(outer, inner, strict=True))
+        return (*(slice(*each) for each in ends), ...)  # a view also of a tensor without dimensions
+
+    return (local.detach() if hasattr(local, "detach") else local)[index(held, box)], index(box, held)
+
+
 def views(tensors: Mapping[str, Any], batch: Batch) -> dict[str, Any]:
     """Returns the memory of a batch; the keys are short, since every patch repeats them."""
-    found = {}
-    for number, (name, box) in enumerate(batch):
-        local, held = shard(tensors[name])
-        slices = (slice(start - at, stop - at) for (start, stop), (at, _) in zip(box, held, strict=True))
-        index = (*slices, ...)  # a view also of a tensor without dimensions
-        found[str(number)] = (local.detach() if hasattr(local, "detach") else local)[index]
-    return found
+    return {str(number): overlap(tensors[name], box)[0] for number, (name, box) in enumerate(batch)}
 
 
 def describe(name: str, tensor: Any, dtype: Any = None) -> str:

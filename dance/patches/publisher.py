@@ -18,7 +18,7 @@ import numpy as np
 
 from dance.errors import DanceError, PeerError
 from dance.patches.elements import View
-from dance.patches.layout import Layout, combined, describe, named, shard, tied_names, views
+from dance.patches.layout import Layout, combined, describe, mesh_of, named, shard, tied_names, views
 from dance.patches.stores import Store, Version, index_text, read_records, write_records
 from dance.patches.tensors import diff, digest
 
@@ -70,8 +70,7 @@ class Publisher:
             raise ValueError(f"Publisher: dtype: expected one such as torch.bfloat16, got {dtype!r}")
         self._weights, self._dtype, self._full_every, self._keep = weights, dtype, full_every, keep
         tensors = named(weights)
-        meshes = [tensor.device_mesh for tensor in tensors.values() if hasattr(tensor, "device_mesh")]
-        self._mesh = max(meshes, key=lambda mesh: mesh.size(), default=None)
+        self._mesh = mesh_of(tensors)
         self._ranks = [0] if self._mesh is None else sorted(self._mesh.mesh.flatten().tolist())
         self._part = 0 if self._mesh is None else self._ranks.index(self._mesh.get_rank())
         self._survey = self._surveyed(tensors)

@@ -363,8 +363,6 @@ def _sharded(rank: int, folder: str) -> Any:
         for publisher in publishers:
             publisher.publish()
         seen.append(bits({k: v.full_tensor() if hasattr(v, "full_tensor") else v for k, v in own.items()}))
-    with pytest.raises(ValueError, match="sharded"):
-        Follower(net, folder)
     if rank == 1:
         own["more"] = torch.ones(1)
     with pytest.raises(ValueError if rank else DanceError, match="'more' was added"):
@@ -379,6 +377,53 @@ def test_fsdp2_ranks_publish_their_own_shards(tmp_path: Path) -> None:
     assert first[0] != first[2]
     assert 0.4 < sent_0 / received < 0.6
     assert 0.4 < sent_1 / received < 0.6
+
+
+def _sharded_followers(rank: int, folder: Path) -> None:
+    """Rank 0 publishes. Ranks 1 and 2 follow with one sharded model, and all three with replicas of one."""
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.fsdp import fully_shard
+    from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+
+    def whole(own: Weights) -> dict[str, bytes]:
+        return bits({k: v.full_tensor() if hasattr(v, "full_tensor") else v for k, v in own.items()})
+
+    layout.BATCH_NUMEL = 5000
+    net, pair, grid = model(0), DeviceMesh("cpu", [1, 2]), DeviceMesh("cpu", [[0], [1], [2]])
+    columns = {
+        name: distribute_tensor(each, grid, [Shard(each.ndim - 1) if each.ndim else Replicate(), Replicate()])
+        for name, each in model(1, tied=False).state_dict().items()
+    }
+    followers = [Follower(columns, folder if rank == 0 else folder / "only the first rank reads")]
+    assert not followers[0].update(timeout=0.05)
+    if rank == 0:
+        publishers = [Publisher(net, place, full_every=3) for place in (folder, dist.group.WORLD)]
+    else:
+        served = fully_shard(model(1), mesh=pair).eval()
+        followers.append(Follower(served, dist.group.WORLD))
+    for version in range(1, 5):
+        step(net)  # the same at all ranks
+        if rank == 0:
+            for publisher in publishers:
+                publisher.publish()
+        else:
+            assert followers[1].update()
+            with torch.no_grad():  # leaves the root's parameters gathered
+                assert torch.equal(served(torch.arange(8)), copy.deepcopy(net).eval()(torch.arange(8)))
+        if version != 3:
+            assert followers[0].update()
+            assert (followers[0].version, whole(columns)) == (version, bits(net))
+            continue
+        for path in folder.glob("00000003-*.patch") if rank == 0 else ():
+            path.write_bytes(path.read_bytes()[:-1])
+        with pytest.raises(PatchError, match="version 3"):
+            followers[0].update()
+        assert followers[0].version == 2
+
+
+@pytest.mark.processes
+def test_followers_are_sharded_in_their_own_way(tmp_path: Path) -> None:
+    run_ranks(_sharded_followers, 3, tmp_path)
 
 
 def _killed(rank: int, path: Path, results: Any) -> None:
