@@ -84,7 +84,7 @@ def rows() -> list[tuple[str, RunConfig, dict[str, tuple[str, int]]]]:
         ("ac-gan, ring, sign", replace(HUB, topology="ring"), ring),
         (
             "md-gan",
-            replace(BASE, algorithm="md-gan"),
+            replace(BASE, algorithm="md-gan", codec="none"),
             {
                 "image": ("R N P(2 b d)", ROUNDS * N * packet("none", 2 * shape_d)),
                 "feedback": ("R N P(b d)", ROUNDS * N * packet("none", shape_d)),
@@ -93,7 +93,7 @@ def rows() -> list[tuple[str, RunConfig, dict[str, tuple[str, int]]]]:
         ),
         (
             "fl-gan",
-            replace(BASE, algorithm="fl-gan"),
+            replace(BASE, algorithm="fl-gan", codec="none"),
             {
                 "model": ("R/E N P(w + theta)", sync * N * packet("none", w + theta)),
                 "average": ("R/E N P(w + theta)", sync * N * packet("none", w + theta)),
@@ -109,12 +109,12 @@ def rows() -> list[tuple[str, RunConfig, dict[str, tuple[str, int]]]]:
         ),
         (
             "gossip-gan A",
-            replace(BASE, algorithm="gossip-gan"),
+            replace(BASE, algorithm="gossip-gan", codec="none"),
             {"model": ("R/T N P(w + theta)", sync * N * packet("none", w + theta))},
         ),
         (
             "gossip-gan B",
-            replace(BASE, algorithm="gossip-gan", gossipgan=GossipganConfig(variant="b")),
+            replace(BASE, algorithm="gossip-gan", codec="none", gossipgan=GossipganConfig(variant="b")),
             {
                 "generator": ("R/T N P(w)", sync * N * packet("none", w)),
                 "discriminator": ("R/T N P(theta)", sync * N * packet("none", theta)),
@@ -161,7 +161,8 @@ def page() -> str:
 
 `python benchmarks/messages.py` trains each algorithm for R = 20 rounds with N = 8 D-Nodes, batches of b =
 16 images of d = 28 x 28 values, and the default networks and codecs. It fails if a formula differs from the
-bytes that were counted, 64-byte headers included.
+bytes that were counted, 64-byte headers included. Whole models of the baselines are counted uncompressed;
+their default, `lossless`, saves about a sixth.
 
 P(n) is the size of a packet of n values with the codec of the message; w and theta are the parameters of
 generator and discriminator; H, E and T are rounds between two exchanges, here 10 for models and 1 for

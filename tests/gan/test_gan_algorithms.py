@@ -285,7 +285,7 @@ def test_what_one_node_sends_to_several_is_rounded_independently() -> None:
 
 
 def test_bytes_of_md_gan_are_those_of_its_messages() -> None:
-    config = replace(TINY, algorithm="md-gan", d_nodes=3, mdgan=MdganConfig(image_codec="int8"))
+    config = replace(TINY, algorithm="md-gan", d_nodes=3, codecs={"image": "int8", "model": "none"})
     nodes = trained(config, rounds=9)
     assert isinstance(nodes, Mdgan)
     counts, batch = nodes.network.exchange.counts, 5 * 32
@@ -347,7 +347,7 @@ def test_bytes_of_fl_gan_are_those_of_its_messages() -> None:
     nodes = trained(config, rounds=9)
     assert isinstance(nodes, Flgan)
     assert nodes.period == 4
-    assert nodes.network.exchange.counts.of().sent_bytes == 2 * 2 * 3 * packet(
-        "none", len(nodes.average.reference)
-    )
+    sent = nodes.network.exchange.counts.of()
+    assert sent.raw_sent_bytes == 2 * 2 * 3 * packet("none", len(nodes.average.reference))
+    assert 0.75 < sent.sent_bytes / sent.raw_sent_bytes < 0.9  # lossless: only exponents shrink
     assert nodes.network.exchange.counts.kinds == ("average", "model")

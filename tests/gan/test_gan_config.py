@@ -161,7 +161,7 @@ def codecs_of(config: RunConfig) -> list[str]:
 
 
 def test_every_kind_of_message_has_a_codec() -> None:
-    """The defaults of version 0.1, in the order of KINDS."""
+    """The defaults, in the order of KINDS."""
     assert codecs_of(RunConfig()) == [
         "int4",
         "sign:block=image",
@@ -172,7 +172,9 @@ def test_every_kind_of_message_has_a_codec() -> None:
     ]
     for algorithm in ("md-gan", "fl-gan", "gossip-gan"):
         config = RunConfig(algorithm=algorithm)  # type: ignore[arg-type]
-        assert set(codecs_of(config)) == {"none"}
+        assert codecs_of(config) == [
+            "none" if k in ("image", "feedback") else "lossless" for k in KINDS[algorithm]
+        ]
         assert set(codecs_of(replace(config, codec="auto", codecs={"model": "int8"}))) == {"auto"}
     assert [RunConfig().codec_of("image", numel) for numel in (2, 3)] == ["int8", "int4"]
     assert RunConfig(codecs={"image": "int2"}).codec_of("image", 2) == "int2"

@@ -5,6 +5,7 @@
     python tests/support/frozen_runs.py bytes         writes tests/golden/runs.json, for a new algorithm
 
 Bytes are the same everywhere (tests/golden/runs.json); weights, losses and clocks only on one kind of CPU.
+So no run uses ``lossless``, whose bytes depend on the weights.
 """
 
 from __future__ import annotations
@@ -53,13 +54,19 @@ RUNS = {
     "generators gossip": replace(_DATA, topology="ring", acgan=AcganConfig(sync_period=3, g_sync="choco")),
     "generators averaged": replace(_DATA, acgan=AcganConfig(g_sync="gradient")),
     "generators averaged exactly": replace(_DATA, acgan=AcganConfig(g_sync="exact")),
-    "md-gan": replace(_BASE, algorithm="md-gan", batch_size=100, mdgan=MdganConfig(image_codec="int8")),
+    "md-gan": replace(
+        _BASE, algorithm="md-gan", batch_size=100, mdgan=MdganConfig(image_codec="int8", swap_codec="none")
+    ),
     "md-gan, auto": replace(_BASE, algorithm="md-gan", codec="auto"),
-    "fl-gan": replace(_BASE, algorithm="fl-gan", batch_size=100, flgan=FlganConfig(weights="fegan")),
+    "fl-gan": replace(
+        _BASE, algorithm="fl-gan", batch_size=100, codec="none", flgan=FlganConfig(weights="fegan")
+    ),
     "fl-gan, differences": replace(
         _BASE, algorithm="fl-gan", batch_size=100, codec="int4", flgan=FlganConfig(deltas=True)
     ),
-    "gossip-gan": replace(_BASE, algorithm="gossip-gan", gossipgan=GossipganConfig(variant="b", period=3)),
+    "gossip-gan": replace(
+        _BASE, algorithm="gossip-gan", gossipgan=GossipganConfig(variant="b", period=3, codec="none")
+    ),
     "experts": replace(_BASE, algorithm="experts", experts=ExpertsConfig(plan="kinds", distil=2)),
     "standalone": replace(_BASE, algorithm="standalone"),
 }

@@ -137,7 +137,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "md-gan": AlgorithmSpec(
         builder="mdgan:Mdgan",
         settings=("mdgan", "stack"),
-        codecs={"image": "none", "feedback": "none", "model": "none"},
+        codecs={"image": "none", "feedback": "none", "model": "lossless"},
         earlier_codecs={
             "image": "mdgan.image_codec",
             "feedback": "mdgan.feedback_codec",
@@ -150,7 +150,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "fl-gan": AlgorithmSpec(
         builder="flgan:Flgan",
         settings=("flgan",),
-        codecs={"model": "none", "average": "none"},
+        codecs={"model": "lossless", "average": "lossless"},
         earlier_codecs={"model": "flgan.up_codec", "average": "flgan.down_codec"},
         kinds=lambda config: ("delta", "step") if config.flgan.deltas else ("model", "average"),
         phases=lambda _: 2,
@@ -159,7 +159,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "gossip-gan": AlgorithmSpec(
         builder="gossipgan:Gossipgan",
         settings=("gossipgan",),
-        codecs={"model": "none"},
+        codecs={"model": "lossless"},
         earlier_codecs={"model": "gossipgan.codec"},
         kinds=lambda config: (
             ("model",) if config.gossipgan.variant == "a" else ("generator", "discriminator")
