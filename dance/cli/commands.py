@@ -15,7 +15,7 @@ from dance.base.launch import INTERRUPTED as _INTERRUPTED
 from dance.base.launch import interruptible
 from dance.base.site_names import named
 from dance.base.write_text import print_anything, visible
-from dance.cli import gans, measuring, patches, sites
+from dance.cli import evaluate, gans, measuring, patches, sites
 from dance.cli.parsing import joined, parse
 from dance.errors import DanceError, remedy
 
@@ -218,6 +218,7 @@ examples:
         "patch": patches.PatchConfig,
         "train": gans.TrainConfig,
         "sample": gans.SampleConfig,
+        "evaluate": evaluate.EvaluateConfig,
         "invite": sites.InviteConfig,
         "join": sites.JoinConfig,
         "by-hand": NoConfig,
@@ -262,6 +263,7 @@ COMMANDS = {
     "patch": Command(summary="restore a checkpoint from an older one and a patch", run=patches.patch),
     "train": Command(summary="train a GAN across nodes or sites", run=gans.train),
     "sample": Command(summary="generate images with a trained generator", run=gans.sample),
+    "evaluate": Command(summary="score generators by DINOv2, and test for copies", run=evaluate.evaluate),
     "invite": Command(summary="write invitations for a hub and sites behind NAT", run=sites.invite),
     "join": Command(summary="run a torch.distributed program with an invitation", run=sites.join),
     "by-hand": Command(summary="train offline, by exchanging files", run=_by_hand),

@@ -15,6 +15,7 @@ from dance.base.launch import INTERRUPTED
 from dance.base.site_names import is_invited
 from dance.base.site_names import named as with_sites
 from dance.base.write_text import in_shell, visible
+from dance.cli.evaluate import after_training
 from dance.cli.parsing import joined, parse
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.named_settings import config_file, named_in
@@ -28,6 +29,8 @@ class TrainConfig:
     invitation: str | None = None
     """File from `dance invite`: train across sites through the hub's one open port. The hub gives the
     settings; a site gives --data (docs/sites.md)."""
+    judge: bool = False
+    """At the end, score the generator by DINOv2 and test it for copies, as `dance evaluate` does."""
     run: RunConfig = field(default_factory=RunConfig)
 
 
@@ -57,14 +60,24 @@ examples:
     if default is not None:  # a flag changes the codecs that it names, and keeps the file's others
         config = replace(config, codecs={**default.run.codecs, **config.codecs})
     if parsed.invitation is not None:
+        if parsed.judge:
+            raise ValueError(
+                "--judge does not go with --invitation; run `dance evaluate` on the hub's folder"
+            )
         return _train_invited(Path(parsed.invitation), config, named)
     from dance.gan.output.progress import mute
     from dance.gan.runner.engine import run
 
+    if parsed.judge and os.environ.get("RANK", "0") == "0":  # rather than after hours of training
+        from dance.gan.metrics.judge import check_judge
+
+        check_judge()
     result = run(config, named=named, choose=True)
     mute()  # a terminal that was closed
     if result.summary:  # under torchrun only node 0 has it
         _print_end(result.summary, result.folder, result.interrupted)
+        if parsed.judge and not result.interrupted:
+            after_training(result.folder, config.device)
     elif result.interrupted and os.environ.get("LOCAL_RANK", "0") == "0":  # of every machine
         print(
             f"stopped after {result.rounds} rounds"

@@ -10,6 +10,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig
 
 if TYPE_CHECKING:
+    from dance.gan.output.judging import evaluate as evaluate
     from dance.gan.output.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.output.trained import load_generator as load_generator
     from dance.gan.runner.engine import Result as Result
@@ -24,10 +25,12 @@ __all__ = [
     "Result",
     "RunConfig",
     "TrainedGenerator",
+    "evaluate",
     "load_generator",
     "run",
 ]
 _LAZY = dict.fromkeys(("Result", "run"), "runner.engine")
+_LAZY |= {"evaluate": "output.judging"}
 _LAZY |= dict.fromkeys(("TrainedGenerator", "load_generator"), "output.trained")
 
 

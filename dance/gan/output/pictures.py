@@ -9,6 +9,7 @@ from functools import cache
 from itertools import cycle
 from typing import TYPE_CHECKING, Any
 
+from dance.base.write_text import visible
 from dance.data.images import short_name
 
 if TYPE_CHECKING:
@@ -53,6 +54,19 @@ def beside_png(
     for (text, sheet), left in zip(parts, (0, widths[0]), strict=False):
         page.paste(sheet, (left, _TITLE_PIXELS))
         ImageDraw.Draw(page).text((left + 4, 5), text, fill="black", font=font)
+    return png_of(page)
+
+
+def rows_png(rows: Mapping[str, torch.Tensor]) -> bytes:
+    """Returns the PNG of a row of images (n, c, h, w) under each title."""
+    from PIL import Image, ImageDraw
+
+    strips = {title: _sheet(images, len(images), ()) for title, images in rows.items()}
+    step = _TITLE_PIXELS + max(strip.height for strip in strips.values())
+    page = Image.new("RGB", (max(strip.width for strip in strips.values()), step * len(strips)), "white")
+    for k, (title, strip) in enumerate(strips.items()):
+        page.paste(strip, (0, k * step + _TITLE_PIXELS))
+        ImageDraw.Draw(page).text((4, k * step + 5), visible(title), fill="black", font=_font(14))
     return png_of(page)
 
 

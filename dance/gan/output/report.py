@@ -23,6 +23,7 @@ from dance.policy import CallLog as CallLog
 if TYPE_CHECKING:
     import torch
 
+EVALUATION = "evaluation.json"  # of `dance train --judge`
 # What a run writes, besides sent*.json.
 _FILES = (
     *(
@@ -34,6 +35,7 @@ _FILES = (
         "generator.safetensors",
     ),
     *("samples.png", "curves.png", "latest.png", "real.png", "interpolation.png", "pictures", "tensorboard"),
+    EVALUATION,
 )
 
 
@@ -62,6 +64,7 @@ class RunWriter:
                 kept = [line for line in self.lines() if line.get("round", 0) <= resume_round]
                 write_atomic(self._metrics, "".join(json.dumps(line) + "\n" for line in kept).encode())
                 self._last = kept[-1].get("round") if kept else None
+            (self.out / EVALUATION).unlink(missing_ok=True)  # of a generator that is about to change
             for path in self.out.glob("pictures/round-*.png"):
                 if resume_round is not None and path.stem > f"round-{resume_round:08d}":
                     path.unlink()

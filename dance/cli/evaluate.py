@@ -1,0 +1,84 @@
+"""The command `dance evaluate`, and the same evaluation at the end of `dance train --judge`."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from dance.base.write_text import print_rows, visible
+from dance.cli.parsing import parse
+
+if TYPE_CHECKING:
+    from dance.gan.output.judging import Judged
+
+
+@dataclass(frozen=True, kw_only=True)
+class EvaluateConfig:
+    runs: tuple[str, ...]
+    """Folders of runs or of checkpoints, exported generators (.pt2), or generated images (a folder, .npz)."""
+    data: str | None = None
+    """The training images, with held-out ones in DATA/test or DATA/val; None: those of the first run."""
+    count: int = 1000
+    """Most images of each set to compare. Figures compare only at equal count and side."""
+    side: int | None = None
+    """Pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own, from 56 to 224."""
+    seed: int = 0
+    """Seed of the generators' noise."""
+    network: str = "facebook/dinov2-small"
+    """A DINOv2: its name on huggingface.co, downloaded once, or its folder."""
+    device: str = "cpu"
+    """Device of DINOv2: cpu, cuda or auto."""
+    sheet: str | None = None
+    """Write unchosen images of each generator to this PNG file."""
+    json: bool = False
+    """Print JSON instead of a table."""
+
+
+def evaluate(arguments: list[str]) -> int:
+    description = """Score generators by DINOv2, a pretrained network that takes no part in training. KID is
+the distance from real images (lower is better); coverage and recall are shares of the real images that have
+similar generated ones (higher is better); copies is the share of generated images that repeat a training
+image, in pixels and in features (about 0.01 without copying). The row of real images is the best to expect.
+
+examples:
+  dance evaluate runs/first
+  dance evaluate runs/first runs/second --data photos --sheet both.png
+  dance evaluate generator.pt2 --data photos --json"""
+    config = parse(EvaluateConfig, "dance evaluate", description, arguments)
+    if config.sheet is not None and Path(config.sheet).suffix.lower() != ".png":
+        raise ValueError(f"--sheet: expected the name of a .png file, got {config.sheet!r}")
+    from dance.gan.output import judging
+    from dance.gan.output.report import write_file
+
+    options = {name: getattr(config, name) for name in ("count", "side", "seed", "network", "device")}
+    judged = judging.evaluate(config.runs, config.data, **options)
+    if config.json:
+        print(json.dumps(judged.to_json(), indent=2))
+    else:
+        _print_table(judged)
+    if config.sheet is not None:
+        write_file(Path(config.sheet), judged.sheet())
+    return 0
+
+
+def after_training(folder: Path, device: str) -> None:
+    """Prints the evaluation of a finished run, and keeps it in the run's folder unless the run is private."""
+    from dance.gan.output import judging
+    from dance.gan.output.report import EVALUATION, write_file
+
+    print()
+    judged = judging.evaluate(folder, device=device)
+    _print_table(judged)
+    if not judged.private:
+        write_file(folder / EVALUATION, (json.dumps(judged.to_json(), indent=2) + "\n").encode())
+
+
+def _print_table(judged: Judged) -> None:
+    title = "{network} at {side} pixels, against {count:,} real images of {data}"
+    print(visible(title.format(**judged.settings)))
+    rows = [("real images", judged.real), *judged.rows.items()]
+    print_rows(("", *judged.real.COLUMNS), ([name, *row.cells()] for name, row in rows))
+    for note in judged.notes:
+        print(visible(f"note: {note}"))

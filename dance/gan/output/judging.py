@@ -1,0 +1,210 @@
+"""`evaluate`: runs, exported generators and sets of images, scored by DINOv2 beside real images."""
+
+from __future__ import annotations
+
+import json
+import warnings
+from collections.abc import Mapping, Sequence
+from dataclasses import asdict, dataclass, field
+from pathlib import Path
+from typing import Any
+
+import torch
+from torch import Tensor
+
+from dance.data import Fit, ImageData, load
+from dance.data.folder_layout import test_folder
+from dance.data.images import shape_text
+from dance.data.reading import reading
+from dance.data.sources import BUILT_IN, names
+from dance.errors import DanceError
+from dance.gan.config import RunConfig
+from dance.gan.config.process import check_device
+from dance.gan.metrics.judge import Judge, Judgement
+from dance.gan.models.pretrained import DINOV2
+from dance.gan.models.torch_defaults import plain_torch
+from dance.gan.nodes.parts import FOLDERS, is_private
+from dance.gan.output import checkpoint
+from dance.gan.output.pictures import are_points, rows_png
+from dance.gan.output.trained import ABOUT, PROGRAM, TrainedGenerator, load_generator
+
+Source = str | Path | TrainedGenerator | Tensor
+_SHOWN = 16  # images of each row in the sheet
+
+
+@dataclass(frozen=True, kw_only=True)
+class Judged:
+    """The outcome of `evaluate`.
+
+    Attributes:
+        rows: The scores of each source, by its name.
+        real: Those of real images: the best to expect.
+        notes: What limits the figures.
+        settings: The data, network, count, side and seed; figures compare only where these are equal.
+        private: Whether a source is a private run, whose guarantee does not cover these figures.
+        images: Unchosen images of each source.
+    """
+
+    rows: Mapping[str, Judgement]
+    real: Judgement
+    notes: tuple[str, ...]
+    settings: Mapping[str, Any]
+    private: bool
+    images: Mapping[str, Tensor] = field(repr=False, compare=False)
+
+    def to_json(self) -> dict[str, Any]:
+        """Returns the figures, settings and notes as JSON values."""
+        rows = {name: asdict(row) for name, row in self.rows.items()}
+        return {**self.settings, "real": asdict(self.real), "rows": rows, "notes": list(self.notes)}
+
+    def sheet(self) -> bytes:
+        """Returns a PNG with a row of unchosen images for each source. It shows no real image."""
+        return rows_png({f"{name}: KID {row.kid:.2f}": self.images[name] for name, row in self.rows.items()})
+
+
+@plain_torch()
+def evaluate(
+    sources: Source | Sequence[Source] | Mapping[str, Source],
+    data: str | Path | ImageData | None = None,
+    *,
+    count: int = 1000,
+    side: int | None = None,
+    seed: int = 0,
+    network: str | Path = DINOV2,
+    device: str = "cpu",
+) -> Judged:
+    """Scores generators by KID, coverage and recall in DINOv2's features, and tests them for copies.
+
+    Args:
+        sources: One or several, also by name, of: the folder of a run or of a checkpoint, an exported
+            generator.pt2, a folder or array file of generated images, a `TrainedGenerator`, or images
+            (n, c, h, w) in [-1, 1].
+        data: The training images, with held-out ones as their test split; None: those of the first run.
+            Files are resized to the generator's images.
+        count: The most images of each set to compare.
+        side: The pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own.
+        seed: The seed of the generators' noise.
+        network: A DINOv2, by its name on huggingface.co or as a folder.
+        device: Where it computes: cpu, cuda or auto.
+
+    Returns:
+        The scores of each source and of real images.
+
+    Raises:
+        ValueError: The data is not named or too small, or the sources' images differ in shape.
+        DanceError: A source or the data cannot be read, or the network is unavailable.
+
+    Example::
+
+        judged = evaluate(["runs/first", "runs/second"], "photos")
+        print(judged.rows["runs/first"].kid, judged.real.kid)
+    """
+    check_device(device)
+    if device == "auto":
+        device = "cuda" if torch.cuda.is_available() else "cpu"
+    if not isinstance(sources, Mapping):
+        listed = [sources] if isinstance(sources, (str, Path, TrainedGenerator, Tensor)) else sources
+        sources = {str(x) if isinstance(x, (str, Path)) else f"source {k}": x for k, x in enumerate(listed)}
+    opened = {name: _opened(source) for name, source in sources.items()}
+    configs = [config for _, config in opened.values() if config is not None]
+    first = _first_alike({name: source for name, (source, _) in opened.items()})
+    if data is None:
+        if not configs:
+            raise ValueError("only the folder of a run names its real images; add --data FOLDER")
+        data = configs[0].data
+        if data not in names() and not Path(data).exists():
+            raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
+    train, held_out = _real(data, first, configs[0] if configs else RunConfig())
+    judge = Judge(train, held_out, count=count, side=side, network=network, device=device)
+    rows, shown, notes = {}, {}, list(judge.notes)
+    for name, (source, _) in opened.items():
+        images = source if isinstance(source, Tensor) else source.sample(judge.num_images, seed=seed)
+        try:
+            rows[name] = judge.evaluate(images)
+        except ValueError as error:
+            raise type(error)(f"{name}: {error}") from error
+        shown[name] = images[torch.randperm(len(images), generator=torch.Generator().manual_seed(0))[:_SHOWN]]
+        if rows[name].num_images < judge.count:
+            notes.append(f"{name} has only {len(images)} images, which changes its coverage and recall")
+    if private := any(map(is_private, configs)):
+        notes.append("these figures come from real images, and the privacy guarantee does not cover them")
+    settings = {"data": data.name if isinstance(data, ImageData) else str(data), "network": str(network)}
+    return Judged(
+        rows=rows,
+        real=judge.evaluate_real(),
+        notes=tuple(notes),
+        settings={**settings, "count": judge.count, "side": judge.side, "seed": seed},
+        private=private,
+        images=shown,
+    )
+
+
+def _opened(source: Source) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
+    """Returns a generator or images, and the settings of a run."""
+    if isinstance(source, (TrainedGenerator, Tensor)):
+        return source, None
+    path = Path(source).expanduser()
+    if not path.exists():
+        raise DanceError(f"{path} does not exist; give a run's folder, a {PROGRAM}, or generated images")
+    if path.is_dir() and (newest := checkpoint.latest(path, 0)) is not None:
+        return load_generator(path), checkpoint.config_of(newest, checkpoint.load(newest, 0))
+    program = path / PROGRAM if path.is_dir() else path.with_suffix(".pt2")
+    if program.is_file() and (path.is_dir() or path.suffix in (".pt2", ".safetensors")):
+        return _exported(program), None
+    if (path / "config.json").exists() or (path / "checkpoints").exists():
+        return load_generator(path), None  # which says why the run has no generator
+    return load(path).images, None
+
+
+def _exported(file: Path) -> TrainedGenerator:
+    extra = {ABOUT: ""}
+    with reading(file, "export it again with `dance sample RUN --out FILE.pt2`"), warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # of torch, about its own parts
+        module: Any = torch.export.load(file, extra_files=extra).module()
+        about = json.loads(extra[ABOUT])
+    module.noise_size = about["noise_size"]
+    span = about["value_range"] and tuple(about["value_range"])
+    return TrainedGenerator(module, about["image_shape"], class_names=about["class_names"], value_range=span)
+
+
+def _shape(source: TrainedGenerator | Tensor) -> tuple[int, ...]:
+    return tuple(source.shape[1:] if isinstance(source, Tensor) else source.image_shape)
+
+
+def _first_alike(sources: Mapping[str, TrainedGenerator | Tensor]) -> TrainedGenerator | Tensor:
+    """Returns the first source. Raises ValueError unless all give images of one shape."""
+    if not sources:
+        raise ValueError("nothing to evaluate; give the folder of a run")
+    first_name, first = next(iter(sources.items()))
+    for name, source in sources.items():
+        if len(_shape(source)) != 3 or are_points(_shape(source)):
+            raise ValueError(f"{name}: expected images (channels, height, width), got {_shape(source)}")
+        if _shape(source) != _shape(first):
+            raise ValueError(
+                f"{name} has images of {shape_text(_shape(source))}, {first_name} of "
+                f"{shape_text(_shape(first))}; their figures do not compare, so evaluate them one at a time"
+            )
+    return first
+
+
+def _real(
+    data: str | Path | ImageData, source: TrainedGenerator | Tensor, config: RunConfig
+) -> tuple[Tensor | None, Tensor | None]:
+    """Returns the training and the held-out images, converted as the run did; None: there are none here."""
+    if isinstance(data, ImageData):
+        return data.images, data.test_images
+    (channels, height, width), root = _shape(source), Path(data).expanduser()
+    fit = Fit(
+        size=height if height == width else None,
+        channels=channels,
+        value_range=config.image_range or getattr(source, "value_range", None),
+        pad=config.image_fit == "pad",
+    )
+    if str(data) not in names() and root.is_dir():
+        nodes, test = sorted(path for path in root.glob("node-*") if path.is_dir()), test_folder(root)
+        is_hub = config.partition == FOLDERS and [path for path in root.iterdir() if path.is_dir()] == [test]
+        if nodes or is_hub:
+            train = torch.cat([load(node, fit).images for node in nodes]) if nodes else None
+            return train, None if test is None else load(test, fit).images
+    found = load(data, None if str(data) in BUILT_IN else fit)
+    return found.images, found.test_images

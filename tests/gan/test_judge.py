@@ -1,0 +1,184 @@
+"""`dance evaluate`: its figures against other implementations, its tests for copies, and its sources."""
+
+from __future__ import annotations
+
+import json
+import shutil
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tiny_dino
+import torch
+import torch.nn.functional as F  # noqa: N812
+from PIL import Image
+from sklearn.neighbors import NearestNeighbors
+from torch import Tensor
+from torchmetrics.image.kid import poly_mmd
+
+from dance.cli import main
+from dance.errors import DanceError, NonFiniteError, UnavailableError
+from dance.gan import evaluate, load_generator
+from dance.gan.metrics.judge import Judge, compared
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("dino", "one_thread")]
+
+
+@pytest.fixture(scope="module")
+def dino(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Any]:
+    pytest.importorskip("transformers")
+    folder = tmp_path_factory.mktemp("networks")
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DANCE_PRETRAINED", str(folder))
+        patch.setenv("DANCE_CACHE", str(folder / "cache"))
+        yield tiny_dino.write(folder)
+
+
+def photos(count: int, seed: int, shape: tuple[int, int, int] = (3, 32, 32)) -> Tensor:
+    """Returns smooth random images of 8 bits."""
+    coarse = torch.rand(count, shape[0], 8, 8, generator=torch.Generator().manual_seed(seed))
+    return (F.interpolate(coarse, shape[1:], mode="bilinear") * 255).round() / 127.5 - 1
+
+
+def save(images: Tensor, folder: Path) -> None:
+    folder.mkdir(parents=True)
+    for k, image in enumerate(((images + 1) * 127.5).round().byte().permute(0, 2, 3, 1).numpy()):
+        Image.fromarray(image).save(folder / f"{k}.png")
+
+
+def oracle(real: np.ndarray, generated: np.ndarray) -> dict[str, float]:
+    """KID by torchmetrics; coverage and recall by scikit-learn, as their papers define them."""
+    scale = (real - real.mean(0)).std(ddof=1)
+    real, generated = ((each - real.mean(0)) / scale for each in (real, generated))
+    around_real, around = (NearestNeighbors().fit(each) for each in (real, generated))
+    nearest = around.kneighbors(real, 1)[0][:, 0]
+    radii = around.kneighbors(n_neighbors=3)[0][:, -1]
+    return {
+        "kid": float(poly_mmd(torch.tensor(real), torch.tensor(generated))),
+        "coverage": np.mean(nearest <= around_real.kneighbors(n_neighbors=5)[0][:, -1]),
+        "recall": np.mean([(np.linalg.norm(generated - row, axis=1) <= radii).any() for row in real]),
+    }
+
+
+@pytest.mark.parametrize(("count", "shift", "spread"), [(11, 0, 1), (64, 0.5, 1), (203, 0, 0.6)])
+def test_the_figures_of_features_are_the_oracles(count: int, shift: float, spread: float) -> None:
+    real, other = np.random.default_rng(count).normal(size=(2, count, 6))
+    real, generated = 3 * real + 7, 3 * (spread * other + shift) + 7
+    found = compared(torch.tensor(real), torch.tensor(generated))
+    assert np.isfinite(found.pop("kid_error"))
+    assert found == pytest.approx(oracle(real, generated), abs=1e-9)
+
+
+@pytest.mark.parametrize("shape", [(3, 70, 70), (1, 56, 56)])
+def test_the_figures_of_images_are_the_oracles(shape: tuple[int, int, int], dino: Any) -> None:
+    held_out, generated = photos(30, 1, shape), (photos(30, 2, shape) + 0.4).clamp(max=1)
+    mean, deviation = torch.tensor([[0.485, 0.456, 0.406], [0.229, 0.224, 0.225]]).view(2, 3, 1, 1)
+    with torch.no_grad():
+        rows = [dino(((x + 1) / 2 - mean) / deviation).pooler_output.double() for x in (held_out, generated)]
+    for _ in range(2):  # the second time from the cache
+        found = Judge(photos(30, 0, shape), held_out, side=shape[1]).evaluate(generated)
+        for name, value in oracle(*(each.numpy() for each in rows)).items():
+            assert getattr(found, name) == pytest.approx(value, rel=1e-3)
+
+
+def test_kid_is_unbiased_for_sets_of_unequal_size_and_its_error_is_not_too_small() -> None:
+    random = torch.Generator().manual_seed(0)
+    found = [compared(*(torch.randn(n, 8, generator=random) for n in (200, 50))) for _ in range(100)]
+    kids, errors = (np.array([each[name] for each in found]) for name in ("kid", "kid_error"))
+    assert abs(kids.mean()) < 4 * kids.std() / 10
+    assert errors.mean() > kids.std()
+
+
+COPIES: dict[str, Callable[[Tensor], Tensor]] = {
+    "exact": lambda x: x,
+    "mirrored": lambda x: x.flip(3),
+    "shifted": lambda x: x.roll((4, -1), (2, 3)),
+    "mirrored, shifted and noisy": lambda x: (
+        x.flip(3).roll((-2, 3), (2, 3)) + 0.05 * photos(len(x), 9).sign()
+    ),
+}
+
+
+@pytest.mark.parametrize("held_out", [0, 3, 120])
+def test_copies_are_found_and_new_images_and_fog_are_none(held_out: int) -> None:
+    train = photos(60, 0)
+    judge = Judge(train, photos(held_out, 1) if held_out else None)
+    found = {name: judge.evaluate(change(train)) for name, change in COPIES.items()}
+    assert {name: row.copies for name, row in found.items()} == dict.fromkeys(COPIES, 1.0)
+    assert found["exact"].feature_copies == found["mirrored"].feature_copies == 1.0
+    assert judge.evaluate(torch.cat([train[:50], photos(150, 2) * 0.1])).copies == 0.25
+    # A new image passes the 1 % quantile of 60 with a chance of 2.6 %, which itself varies by 2 %.
+    for row in (judge.evaluate(photos(200, 3)), judge.evaluate_real()):
+        assert row.copies < 0.1
+        assert row.feature_copies < 0.5  # among 16 random features, near neighbours arise by chance
+    assert any("rewards a generator that copies" in note for note in judge.notes) == (held_out < 10)
+    assert any("rough" in note for note in judge.notes) == (held_out < 100)
+
+
+def test_duplicates_among_real_images_hide_no_copies() -> None:
+    train = photos(20, 0)
+    assert Judge(train.repeat(12, 1, 1, 1), photos(20, 1)).evaluate(train).copies == 1
+    leaking = Judge(train, torch.cat([train, photos(80, 1)]))
+    assert leaking.evaluate(COPIES["mirrored, shifted and noisy"](train)).copies == 1
+    assert leaking.evaluate_real().copies == 0.21  # and the first of the 80 others
+
+
+def test_results_do_not_depend_on_dtype_autocast_or_the_global_seed() -> None:
+    judge, images = Judge(photos(20, 0), photos(20, 1)), photos(20, 2)
+    expected, state = judge.evaluate(images), torch.get_rng_state()
+    with torch.autocast("cpu"), torch.inference_mode():
+        assert Judge(photos(20, 0).double(), photos(20, 1).double()).evaluate(images.double()) == expected
+    assert torch.equal(state, torch.get_rng_state())
+
+
+def test_refusals(tmp_path: Path) -> None:
+    train = photos(20, 0)
+    (tmp_path / "config.json").write_text("{}")
+    (tmp_path / "model.safetensors").write_text("cut short")
+    refusals: list[tuple[type[Exception], str, Callable[[], object]]] = [
+        (ValueError, "12 training images and 3 held out are too few", lambda: Judge(train[:12], train[:3])),
+        (ValueError, "multiple of 14", lambda: Judge(train, side=64)),
+        (ValueError, "32 x 32 colour", lambda: Judge(train).evaluate(train[:, :1])),
+        (ValueError, "all alike", lambda: Judge(train * 0).evaluate(train)),
+        (NonFiniteError, "NaN", lambda: Judge(train).evaluate(train / 0)),
+        (UnavailableError, "damaged", lambda: Judge(train, network=tmp_path).evaluate(train)),
+        (ValueError, "add --data", lambda: evaluate(train)),
+        (ValueError, "one at a time", lambda: evaluate([train, train[:, :1]], "digits")),
+        (DanceError, "does not exist", lambda: evaluate(tmp_path / "typo")),
+        (DanceError, "saved no round yet", lambda: evaluate(tmp_path)),
+    ]
+    for kind, words, call in refusals:
+        with pytest.raises(kind, match=words):
+            call()
+
+
+@pytest.mark.parametrize("layout", ["split", "nodes"])
+def test_a_run_its_export_and_its_samples_have_the_same_figures(
+    layout: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    parts = ("train/a", "train/b") if layout == "split" else ("node-1", "node-2")
+    for seed, name in enumerate((*parts, "test/a" if layout == "split" else "test")):
+        save(photos(20, seed, (3, 20, 30)), Path("photos", name))
+    flags = "--conditional" if layout == "split" else "--partition folders"
+    flags += " --algorithm md-gan --model mlp --simulate --d-nodes 2 --rounds 2 --evaluate-images 20"
+    assert main(f"train --data photos --image-size 8 --image-channels 1 {flags} --out a --judge".split()) == 0
+    assert "against 20 real images of photos" in capsys.readouterr().out
+    kept = json.loads(Path("a/evaluation.json").read_text())
+    assert main(["sample", "a", "-n", "500", "--out", "a.npz"]) == 0
+    capsys.readouterr()
+    sources = ["a", "a/generator.pt2", "a/checkpoints/round-00000002", "a.npz"]
+    assert main(["evaluate", *sources, "--json", "--sheet", "sheet.png"]) == 0
+    printed = json.loads(capsys.readouterr().out)
+    assert printed["rows"] == dict.fromkeys(sources, kept["rows"]["a"])
+    assert printed["real"] == kept["real"]
+    assert evaluate(load_generator("a"), "photos").rows["source 0"].kid == kept["rows"]["a"]["kid"]
+    assert Image.open("sheet.png").height > 4 * 56
+    if layout == "nodes":  # as at a hub, which has only the test images
+        for name in parts:
+            shutil.rmtree(Path("photos", name))
+        judged = evaluate("a")
+        assert judged.real.copies is judged.rows["a"].copies is None
+        assert any("copies are not measured" in note for note in judged.notes)
