@@ -12,6 +12,7 @@ from functools import partial
 
 from torch._C._distributed_c10d import Store
 
+from dance.base.site_names import is_invited
 from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, own_address
 from dance.distributed.members.connection import Meeting
@@ -198,7 +199,8 @@ class Beats:
     def _guard(self) -> None:
         """Notices that the store does not answer, and opens another connection.
 
-        After an interruption TCP repeats itself later and later, and a connection may be dead for good.
+        After an interruption TCP repeats itself later and later, and a connection may be dead for good. In a
+        tunnel all connections share one fate, and more of them would only slow down a busy hub.
         """
         next_s = self._timeout_s / _TRIES
         while not self._closed:
@@ -209,7 +211,7 @@ class Beats:
                 self._sign_meanwhile()
             if self._silent_s <= self._interval_s:
                 next_s = self._timeout_s / _TRIES
-            elif self._silent_s >= next_s:
+            elif self._silent_s >= next_s and not is_invited():
                 next_s += min(max(self._timeout_s / _TRIES, self._silent_s / 2.0), self._timeout_s)
                 self._talker = self._start(self._talk)
             if self.unanswered():

@@ -17,7 +17,7 @@ from typing import Any
 import torch.distributed as dist
 from torch._C._distributed_c10d import PrefixStore, Store
 
-from dance.base.site_names import is_invited, withdrawn
+from dance.base.site_names import FORMING, is_invited, withdrawn
 from dance.distributed.members import generation, groups
 from dance.distributed.members.beats import Beats, Process, read_ready, write_ready
 from dance.distributed.members.connection import Meeting, Notes
@@ -460,6 +460,7 @@ class Members:
             if (process := beats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the connection that is made now tells whether it lives
         choose_interface(each.address for each in beats.processes.values() if each.node in now.starts)
+        FORMING.set(now.nodes)
         try:
             watch = Watch(
                 PrefixStore(f"watch/{now.number}", store),
