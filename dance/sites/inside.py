@@ -60,6 +60,18 @@ def tunnel_gloo(network: int, own: int) -> None:
     gloo.__init__ = tunnelled
 
 
+def meet_at_hub() -> None:
+    """Makes all ranks meet at the hub's store, also if the program names an address of its own."""
+    rendezvous: Any = sys.modules["torch.distributed.rendezvous"]
+    plain, place = rendezvous._create_c10d_store, (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+
+    def at_hub(host: str, port: int, rank: int, size: int, *more: Any, **named: Any) -> Any:
+        is_whole = str(size) == os.environ["WORLD_SIZE"]
+        return plain(*(place if is_whole else (host, port)), rank, size, *more, **named)
+
+    rendezvous._create_c10d_store = at_hub
+
+
 def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
     """Raises RuntimeError unless each later rank is the one of its invitation, whatever the store says.
 
@@ -106,6 +118,7 @@ def _name_sites(record: logging.LogRecord) -> bool:
 
 def main(network: str, program: Sequence[str]) -> None:
     tunnel_gloo(int(network), int(os.environ["RANK"]))
+    meet_at_hub()
     for name in ("members", "recovery", "elastic", "gossip", "gan"):
         logging.getLogger(f"dance.{name}").addFilter(_name_sites)
     signal.signal(signal.SIGINT, signal.default_int_handler)

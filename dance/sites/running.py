@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import asyncio
 import os
+import resource
 import subprocess
 import tempfile
 import threading
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
 
@@ -46,6 +47,8 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
     invitation = invitations.read(path)
     if warning := invitations.protect(path):
         say(f"warning: {warning}")
+    with suppress(OSError, ValueError):  # each group has a socket for each peer
+        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
     with tempfile.TemporaryDirectory(prefix="dance-") as name:
         common = invitation, job, Path(name)
         end = Hub(*common, path) if invitation.is_hub else Site(*common, wait_s)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import resource
 import sys
 from datetime import timedelta
 from pathlib import Path
@@ -88,7 +89,8 @@ def places_of_others() -> None:
     FORMING.reset(before)
 
 
-dist.init_process_group("gloo")
+assert len({*resource.getrlimit(resource.RLIMIT_NOFILE)}) == 1
+dist.init_process_group("gloo", "tcp://unused.invalid:1", rank=RANK, world_size=WORLD)  # the hub replaces it
 for program in (ddp, subgroup, two_levels, local_sgd, gossip, patches, places_of_others):
     program()
 members = Members.from_env(timeout_s=180.0)

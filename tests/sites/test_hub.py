@@ -119,6 +119,22 @@ async def test_all_bytes_reach_a_slow_reader_although_the_sender_leaves() -> Non
 
 
 @in_loop
+async def test_connections_that_end_while_their_channels_open_leave_nothing_behind() -> None:
+    async with started() as (_, hub, a, b):
+        ended: list[bytes] = []
+
+        async def read(reader: Any, writer: Any) -> None:
+            ended.append(await reader.read())
+            writer.close()
+
+        port, _kept = await offer(b, 2, read)
+        for _ in range(10):
+            (await through(a, 2, port))[1].transport.abort()
+        await until(lambda: len(ended) == 10 and not (hub.pipes or a.pipes or b.pipes))
+        assert ended == [b""] * 10
+
+
+@in_loop
 async def test_a_site_gets_no_shell_no_files_and_no_other_port() -> None:
     visits = []
     async with (

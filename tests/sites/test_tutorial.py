@@ -1,4 +1,7 @@
-"""The commands of docs/tutorial.md, with fewer rounds, on three machines with NAT, as a user without root."""
+"""The commands of docs/tutorial.md on three machines with NAT, as a user without root.
+
+With DANCE_TUTORIAL_WHOLE=1 all of them run as written; else only the default, with fewer rounds.
+"""
 
 from __future__ import annotations
 
@@ -24,6 +27,7 @@ pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 ROOT = Path(__file__).parents[2]
 BLOCKS = re.findall(r"```sh\n(.*?)```", (ROOT / "docs" / "tutorial.md").read_text(), re.DOTALL)
 MACHINES = ("hub", "clinic-a", "clinic-b")
+WHOLE = "DANCE_TUTORIAL_WHOLE" in os.environ
 USER = 54321  # without a name, as in many containers
 
 
@@ -89,6 +93,9 @@ def machines() -> Iterator[Machines]:
         if found.start("hub", "python -c 'import asyncssh, dance'").wait():
             pytest.skip("other users cannot read this installation")
         found.finish(found.start("hub", block("digits_as_png")))
+        if WHOLE:
+            found.finish(found.start("hub", block("runs/rehearsal")))
+            assert (root / "hub" / "runs" / "rehearsal" / "latest.png").is_file()
         found.finish(found.start("hub", block("dance invite")))
         for number, name in enumerate(MACHINES[1:], start=1):
             found.give(name, f"{name}.invitation")
@@ -98,11 +105,13 @@ def machines() -> Iterator[Machines]:
 
 @pytest.mark.parametrize(
     ("at_hub", "everywhere", "algorithm"),
-    [("", "", "experts"), ("--algorithm ac-gan", "", "ac-gan"), ("", "--epsilon 8", "moments")],
+    [("", "", "experts"), ("--algorithm ac-gan", "", "ac-gan"), ("", "--epsilon 8", "moments")][
+        : 3 if WHOLE else 1
+    ],
 )
 def test_the_tutorial(machines: Machines, at_hub: str, everywhere: str, algorithm: str) -> None:
     lines = dict(re.findall(r"# (.*)\n(.*)", block("--invitation")))
-    lines["hub"] = f"{lines['hub']} {at_hub}".replace("2000", "210")
+    lines["hub"] = f"{lines['hub']} {at_hub}".replace("2000", "2000" if WHOLE else "210")
     machines.finish(*(machines.start(name, f"{lines[name]} {everywhere}") for name in reversed(MACHINES)))
     shutil.rmtree(samples := machines.root / "hub" / "samples", ignore_errors=True)
     machines.finish(machines.start("hub", block("dance sample")))
