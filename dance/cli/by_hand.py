@@ -9,7 +9,7 @@ from typing import Any, Literal
 
 from dance.base.launch import INTERRUPTED
 from dance.base.write_text import file_name, in_shell, visible
-from dance.cli.parsing import joined, parse
+from dance.cli.parsing import joined, named_by, parse
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import BY_HAND
 
@@ -65,7 +65,8 @@ example:
     config = parse(PlanConfig, "dance by-hand plan", description, joined(arguments, ("--codecs",)))
     from dance.gan import by_hand
 
-    for name, path in by_hand.plan(config.files, config.run.out or "plans", config.run).items():
+    plans = by_hand.plan(config.files, config.run.out or "plans", config.run, named=named_by(arguments))
+    for name, path in plans.items():
         print(f"{_written(path)}: send it to {visible(name)}")
     return 0
 

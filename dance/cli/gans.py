@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import difflib
 import os
-import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from itertools import zip_longest
@@ -16,7 +15,7 @@ from dance.base.site_names import is_invited
 from dance.base.site_names import named as with_sites
 from dance.base.write_text import in_shell, visible
 from dance.cli.evaluate import after_training
-from dance.cli.parsing import joined, parse
+from dance.cli.parsing import joined, named_by, parse
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.named_settings import config_file, named_in
 
@@ -49,8 +48,7 @@ examples:
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
     arguments = joined(arguments, ("--codecs", "--lose"))
-    flags = [word.partition("=")[0] for word in arguments if word.startswith("--")]
-    default, named = None, {re.sub(r"\bno_", "", flag[2:].replace("-", "_")) for flag in flags}
+    default, named = None, named_by(arguments)
     if (file := _value_of("--config", arguments)) is not None:
         path = Path(file).expanduser()
         default = TrainConfig(config=file, run=config_file(path))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping, Sequence
 from dataclasses import is_dataclass
 from typing import Annotated, Any, get_type_hints
@@ -65,6 +66,12 @@ def _mapping_rule(info: Any) -> Any:
         is_instance=lambda value: isinstance(value, Mapping),
         str_from_instance=lambda value: [f"{name}={text}" for name, text in value.items()],
     )
+
+
+def named_by(arguments: Sequence[str]) -> set[str]:
+    """Returns the settings whose flags are among the arguments."""
+    flags = [word.partition("=")[0] for word in arguments if word.startswith("--")]
+    return {re.sub(r"\bno_", "", flag[2:].replace("-", "_")) for flag in flags}
 
 
 def joined(arguments: list[str], flags: Sequence[str]) -> list[str]:

@@ -6,6 +6,7 @@ import logging
 import math
 import pkgutil
 from abc import ABC, abstractmethod
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import Any, Literal, Protocol
@@ -13,10 +14,14 @@ from typing import Any, Literal, Protocol
 from torch import Tensor, nn
 
 from dance.distributed.exchange import Exchange
-from dance.gan.config import RunConfig
+from dance.gan.config import PAINTER, RunConfig
 from dance.gan.config.process import node_device
-from dance.gan.nodes.network import HUB, Network
+from dance.gan.models.build import net_shape
+from dance.gan.models.gaussians import CODECS
+from dance.gan.models.painter import Fit, layout
+from dance.gan.nodes.network import HUB, Edge, Network
 from dance.gan.nodes.node import Batches, DNode, GNode, build_discriminator, build_generator, prefixed, under
+from dance.gan.nodes.painting import CriticNode
 from dance.gan.nodes.parts import NodeData
 
 # An evaluation during the run, a stop on request, or the end of all rounds.
@@ -78,6 +83,32 @@ class Algorithm(ABC):
     @abstractmethod
     def round(self, round_index: int) -> None:
         """Trains one round; all nodes of the run call it together."""
+
+    def begins(self, round_index: int) -> bool:
+        """Returns whether `introduce` must come before a round: the first, of painters that nodes share."""
+        spec, painted = self.config.spec, self.config.model == PAINTER
+        return round_index == 0 and painted and not spec.own_models and "model" not in spec.ignores
+
+    def introduce(self, nodes: Collection[int]) -> None:
+        """Sends the sketches of these D-Nodes to the G-Nodes, or to node 0. All nodes call it together."""
+        network = self.network
+        edges = [(d, g) for d in network.d_ids for g in network.g_ids or [HUB] if d in nodes and d != g]
+        for (source, target), fitted in self._sketches(edges).items():
+            self.generators[target].fits[source] = fitted
+
+    def _sketches(self, edges: Sequence[Edge], round_index: int = 0) -> dict[Edge, Fit]:
+        """Sends each source's Gaussians along the edges, and returns those that arrived here."""
+        own, arrived = {}, defaultdict[Edge, dict[str, Tensor]](dict)
+        for edge in edges:
+            if isinstance(d := self.discriminators.get(edge[0]), CriticNode):
+                with self.network.computing(edge[0]):
+                    own[edge] = d.fitted
+        for name, shape in layout(net_shape(self.config, self.shape)).shapes.items() if edges else ():
+            outgoing = {edge: fitted[name] for edge, fitted in own.items()}
+            found = self.network.transfer(name, outgoing, edges, shape, round_index, codec=CODECS[name])
+            for edge, tensor in found.items():
+                arrived[edge][name] = tensor
+        return {**arrived}
 
     @property
     def waits_first(self) -> bool:
@@ -155,6 +186,8 @@ class Algorithm(ABC):
                 self.network.forget(node)
         for average in self.averages.values():
             average.admit(nodes)
+        if self.begins(0):
+            self.introduce(nodes)
 
     def _warn_if_untrained(self, period: int, remedies: str = "") -> None:
         """Warns, at the server, where a run ends before its first exchange, after `period` rounds."""

@@ -93,7 +93,8 @@ class Flgan(Algorithm):
             self._serve(self.average.w, self.period)
 
     def talks(self, round_index: int) -> bool:
-        return (round_index + 1) % self.period == 0 or (round_index == 0 and self.num_classes > 0)
+        first = self.begins(round_index) or (round_index == 0 and self.num_classes > 0)
+        return first or (round_index + 1) % self.period == 0
 
     def _participants(self, period: int) -> list[int]:
         """Returns the workers that train in a period, without those that are lost."""

@@ -54,7 +54,7 @@ class Gossipgan(Algorithm):
             self._gossip(round_index)
 
     def talks(self, round_index: int) -> bool:
-        return (round_index + 1) % self.period == 0
+        return (round_index + 1) % self.period == 0 or self.begins(round_index)
 
     def _gossip(self, round_index: int) -> None:
         """Sends each worker's model to a random peer, which averages both."""

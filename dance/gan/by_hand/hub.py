@@ -5,7 +5,7 @@ from __future__ import annotations
 import hashlib
 import json
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, fields, replace
 from pathlib import Path
 from typing import Any
@@ -27,11 +27,22 @@ from dance.gan.by_hand.container import File, read, write
 from dance.gan.by_hand.node import summary_in
 from dance.gan.by_hand.private import KIND as PRIVATE
 from dance.gan.by_hand.private import merged
-from dance.gan.by_hand.terms import IMAGES, NodePlan, check, images_of, name_of, plan_in, range_of, shape_of
-from dance.gan.config import RunConfig
+from dance.gan.by_hand.terms import (
+    IMAGES,
+    NodePlan,
+    check,
+    images_of,
+    name_of,
+    plan_in,
+    range_of,
+    shape_of,
+    sketches_in,
+)
+from dance.gan.config import PAINTER, RunConfig
 from dance.gan.config.settings import BY_HAND, refusal
 from dance.gan.metrics import Evaluation
 from dance.gan.models.build import count_parameters, doubt, generator
+from dance.gan.models.gaussians import LEAST
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import fit_of
@@ -40,13 +51,17 @@ from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say
 from dance.gan.output.rows import file_row, line
 from dance.gan.output.trained import RELATIVE, export_run
-from dance.gan.runner.resolving import with_rates
+from dance.gan.runner.resolving import with_painter, with_rates
 from dance.gan.runner.stopping import Stop
 
 
 @plain_torch()
 def plan(
-    summaries: Iterable[str | Path], out: str | Path, config: RunConfig | None = None
+    summaries: Iterable[str | Path],
+    out: str | Path,
+    config: RunConfig | None = None,
+    *,
+    named: Collection[str] = (),
 ) -> dict[str, Path]:
     """Writes a plan for each node. The same summaries and settings give the same files, in any order.
 
@@ -54,6 +69,7 @@ def plan(
         summaries: The files of two or more nodes.
         out: The folder to write into.
         config: The settings of the run; only those that a plan can hold.
+        named: As for `dance.gan.run`: settings that the painter's own defaults do not replace.
 
     Returns:
         The files by the names of their nodes.
@@ -76,10 +92,15 @@ def plan(
         )
     shape, span = alike(files)
     config = _planned_config(config or RunConfig(), len(files))
+    config = with_painter(config, named)
     check(config, shape)
     if warning := doubt(config, shape):
         say(warning)
     sizes = [file.value("images", int, 1) for file in files]
+    if config.model == PAINTER and min(sizes) < LEAST:
+        raise ValueError(
+            f"--model painter: a node has {min(sizes)} images, and needs {LEAST}; plan without it"
+        )
     if min(sizes) < config.batch_size:
         name = visible(names[sizes.index(min(sizes))])
         raise ValueError(
@@ -298,7 +319,8 @@ def _experts(given: Mapping[str, File], newest: File) -> tuple[Hub, float]:
     numel = count_parameters(generator, config, first.shape)
     share = max(0.0, 1.0 - sum(terms.share for terms, _ in came)) if len(came) < count else 0.0
     changes = {terms.number: content(file.packet(0, first.codec, (numel,))) for terms, file in came}
-    hub = Hub(config, first.shape)
+    hub = Hub(with_painter(config, (*BY_HAND, "experts.batches")), first.shape)
+    hub.fits = {terms.number: sketches_in(file, first) for terms, file in came}
     hub.shares = [share / max(1, count - len(came))] * count
     for terms, _ in came:
         hub.shares[terms.number - 1] = terms.share

@@ -39,6 +39,7 @@ from dance.gan.config.process import check_device
 from dance.gan.config.settings import ExpertsConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.build import doubt
+from dance.gan.models.gaussians import CODECS
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
 from dance.gan.nodes.parts import RunData, fit_of
@@ -179,7 +180,8 @@ def train(
                 change = expert.change(terms.codec)
             packet = encoded(change, terms.codec, own.seed, result.rounds, terms.number, f"{EXPERT}.{HUB}")
             about = terms.about() | {each: file.about.get(each) for each in IMAGES}
-            write(out, "generator", {**about, RELATIVE: True}, [packet])
+            sketches = [dance.encode(each, CODECS[name]) for name, each in expert.fitted.items()]
+            write(out, "generator", {**about, RELATIVE: True}, [packet, *sketches])
     return result
 
 

@@ -15,7 +15,7 @@ from dance.gan.algorithms.experts.summary import LEAST, thumbnail_shape
 from dance.gan.by_hand.container import File, read, writable
 from dance.gan.by_hand.node import summary_in, weights_in
 from dance.gan.by_hand.private import drawn
-from dance.gan.by_hand.terms import NodePlan, name_of, plan_in, shape_of
+from dance.gan.by_hand.terms import NodePlan, name_of, plan_in, shape_of, sketches_in
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.models.torch_defaults import plain_torch, rng
@@ -100,11 +100,12 @@ def _generator(file: File, terms: NodePlan) -> tuple[list[str], Tensor]:
     node = build_generator(terms.config, terms.shape, 0)
     change = content(file.packet(0, terms.codec, (len(node.net.theta),)))
     node.net.theta.add_(change)
+    node.fits = {0: sketches_in(file, terms)}
     noise = torch.randn(
         _DRAWN, terms.config.latent, generator=rng(terms.config.seed, 0, 0, "noise", "sample")
     )
     with torch.no_grad():
-        images: Tensor = node.net.module(noise)
+        images: Tensor = node.network()(noise)
     return [f"  weights   {len(change):,} in {terms.codec}"], images
 
 

@@ -12,11 +12,13 @@ from dance.codecs import Codec
 from dance.data import ImageData
 from dance.data.images import shape_text
 from dance.gan.by_hand.container import File
-from dance.gan.config import MODELS, RunConfig
+from dance.gan.config import MODELS, PAINTER, RunConfig
 from dance.gan.config.settings import BY_HAND
 from dance.gan.config.validation import validate
-from dance.gan.models.build import count_parameters, discriminator, generator
-from dance.gan.nodes.network import codec_named
+from dance.gan.models.build import count_parameters, discriminator, generator, net_shape
+from dance.gan.models.gaussians import CODECS
+from dance.gan.models.painter import Fit, layout
+from dance.gan.nodes.network import codec_named, content
 
 # Those that bring images of a folder to one shape. A node's summary has them, and its plan brings them back.
 IMAGES = ("image_size", "image_fit", "image_channels", "image_range")
@@ -94,6 +96,17 @@ def plan_in(file: File) -> NodePlan:
         value_range=range_of(file, "range"),
         config=config,
     )
+
+
+def sketches_in(file: File, terms: NodePlan) -> Fit:
+    """Returns the Gaussians that follow a painter's weights in its file; none for other networks."""
+    if terms.config.model != PAINTER:
+        return {}
+    shapes = enumerate(layout(net_shape(terms.config, terms.shape)).shapes.items(), start=1)
+    found = {name: content(file.packet(number, CODECS[name], shape)) for number, (name, shape) in shapes}
+    if found["clusters"].min() < 0 or not found["clusters"][:, 0].any():
+        raise file.wrong("its sketches count no images")
+    return found
 
 
 def check(config: RunConfig, shape: Sequence[int]) -> None:

@@ -31,7 +31,8 @@ Change = Literal["colour", "shift", "cutout"]
 ALGORITHMS = get_args(Algorithm)
 LOSSES = get_args(Loss)
 CONVOLUTIONAL = ("dcgan", "sngan")
-MODELS = ("mlp", *CONVOLUTIONAL)
+PAINTER = "painter"
+MODELS = ("mlp", *CONVOLUTIONAL)  # whose generators and discriminators can be combined
 
 # The headings of `dance train --help`, by the first field of RunConfig that stands below each. The flags that
 # most runs need come before them, and those for experiments after them.
@@ -126,9 +127,10 @@ class RunConfig:
     """With epsilon: declare the test images (DATA/test or val) public, to evaluate on them and show them."""
 
     model: str = "mlp"
-    """Networks of G and D: mlp, dcgan (from 8 x 8 pixels) or sngan (residual, made for 32 x 32)."""
+    """Networks of G and D: mlp, dcgan (from 8 x 8 pixels), sngan (residual, made for 32 x 32) or painter (28
+    to 128 pixels; it needs a pretrained ResNet-18). `dance train` takes painter for colour photographs."""
     generator: str | None = None
-    """Another generator: one of those models, or a custom function as module:function (docs/tutorial.md)."""
+    """Another generator: mlp, dcgan, sngan, or a custom function as module:function (docs/tutorial.md)."""
     discriminator: str | None = None
     """Another discriminator, likewise."""
     d_norm: Norm | None = None

@@ -44,12 +44,20 @@ class AlgorithmSpec:
     """Whether a budget of bytes limits its rounds."""
     pooled: bool = False
     """Whether one node has all images."""
+    shares_batches: bool = False
+    """Whether one batch of generated images goes to several D-Nodes."""
     own_models: bool = False
     """Whether every node has a model that no peer can replace."""
     resizable: Callable[[Any], bool] = lambda _: False
     """Whether a run can be resumed with another number of D-Nodes."""
     private: bool = False
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
+
+    def refused(self, config: Any) -> Mapping[str, str]:
+        """Returns `refuses` for a config: a painter's sketches say which classes its node has."""
+        return {
+            k: text for k, text in self.refuses.items() if (k, config.model) != ("conditional", "painter")
+        }
 
     @property
     def group(self) -> str | None:
@@ -90,7 +98,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         settings=("experts",),
         refuses={
             "conditional": "experts train without labels, as a node may lack some classes; drop it, or use "
-            "ac-gan",
+            "ac-gan or --model painter",
             "grow_rounds": "experts do not send how far they have grown; use standalone",
             "mixture": "experts are several generators already; drop it",
         },
@@ -145,6 +153,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         },
         kinds=lambda _: ("image", "feedback", "model"),
         phases=lambda _: 3,
+        shares_batches=True,
         resizable=lambda _: True,
     ),
     "fl-gan": AlgorithmSpec(

@@ -9,8 +9,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from dance.gan.config import RunConfig
-from dance.gan.models import dcgan, growing, mlp, sngan
+from dance.gan.config import PAINTER, RunConfig
+from dance.gan.models import dcgan, growing, mlp, painter, sngan
 from dance.gan.models.custom import factory_named
 from dance.gan.models.flat import FlatModule
 from dance.gan.models.layers import NetShape
@@ -35,6 +35,8 @@ def net_shape(config: RunConfig, image_shape: Sequence[int]) -> NetShape:
 def generator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     """Returns a generator with fresh weights. Raises ValueError where the model cannot make such images."""
     shape, text = net_shape(config, image_shape), config.generator or config.model
+    if text == PAINTER:
+        return painter.Generator(shape)
     if text not in _MODELS:
         return factory_named(text)(shape)
     if text == "mlp":
@@ -68,6 +70,8 @@ def discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
 
 def _discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     shape, text = net_shape(config, image_shape), config.discriminator or config.model
+    if text == PAINTER:
+        return painter.Discriminator(shape)
     if text not in _MODELS:
         return factory_named(text)(shape)
     norm = config.d_norm or ("spectral" if text == "sngan" else "none")
@@ -120,12 +124,15 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
         return None
     return (
         f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
-        "colours; --model dcgan or sngan suits them"
+        f"colours; --model {'painter' if painter.suits(image_shape) else 'dcgan or sngan'} suits them"
     )
 
 
 def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
     """Tries both networks once. Raises ValueError that names what does not fit, and the remedy."""
+    if config.model == PAINTER:
+        count_parameters(generator, config, image_shape)
+        return
     shape = net_shape(config, image_shape)
     logits = loss_named(config.loss).discriminators + (shape.generators > 1)
     for text, make, given, wanted in (

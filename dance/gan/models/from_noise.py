@@ -20,6 +20,20 @@ def turned(noise: Tensor, turns: int = 3) -> Tensor:
     return (torch.atan2(noise[:, -1], noise[:, -2]) * (turns / math.tau) + turns).frac()
 
 
+def by_expert(experts: nn.ModuleList, numbers: Tensor, *given: Tensor) -> Tensor:
+    """Returns the images of inputs (n, ...), each by the expert with its number, (n,), int64."""
+    # In a graph, shapes may not follow from values: all experts make all images.
+    if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined,no-untyped-call]
+        drawn = torch.stack([expert(*given) for expert in experts])
+        return drawn[numbers, torch.arange(numbers.shape[0], device=numbers.device)]
+    order = numbers.argsort(stable=True)
+    counts = torch.bincount(numbers, minlength=len(experts)).tolist()
+    parts = zip(experts, *(each[order].split(counts) for each in given), strict=True)
+    # Convolutions take no empty batch.
+    images = torch.cat([expert(*part) for expert, *part in parts if len(part[0]) or not len(numbers)])
+    return images[order.argsort()]
+
+
 class Choice(nn.Module):
     """A column of standard normal noise (n,) -> numbers (n,), int64, each as often as its share says."""
 

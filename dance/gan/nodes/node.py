@@ -8,15 +8,17 @@ travel. They reveal nothing about any node's data: their shares are those of the
 from __future__ import annotations
 
 import math
+import pkgutil
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field, replace
+from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
-from dance.gan.config import RunConfig
+from dance.gan.config import PAINTER, RunConfig
 from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import d_learning_rate, g_learning_rate, seeded_discriminator, seeded_generator
@@ -24,6 +26,7 @@ from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.growing import grow
 from dance.gan.models.losses import Discriminate, gradient_penalty, loss_named, r1_penalty, told_apart
 from dance.gan.models.manual_backward import manual_discriminator, manual_generator
+from dance.gan.models.painter import Fit
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.augment import augmented, mirrored
 from dance.gan.nodes.optimizers import Ema, Optimizer, Rates, decayed, make_optimizer
@@ -52,21 +55,24 @@ class Batches:
     def per_epoch(self) -> int:
         return len(self.images) // self.size
 
+    @property
+    def data(self) -> NodeData:
+        return self.images if isinstance(self.images, NodeData) else NodeData(images=self.images)
+
     def batch(self, step: int) -> Tensor:
         """Returns batch number `step` since the run began; equal for equal seeds in any order of calls."""
-        return self._there("images")[self._chosen(step)]
+        return self._there("images")[self.chosen(step)]
 
     def labels(self, step: int) -> Tensor:
-        return self._there("labels")[self._chosen(step)]
+        return self._there("labels")[self.chosen(step)]
 
     def _there(self, name: str) -> Tensor:
         """Returns the images, or their labels, on the device."""
         if name not in self._placed:
-            data = self.images if isinstance(self.images, NodeData) else NodeData(images=self.images)
-            self._placed[name] = getattr(data, name).to(self.device)
+            self._placed[name] = getattr(self.data, name).to(self.device)
         return self._placed[name]
 
-    def _chosen(self, step: int) -> Tensor:
+    def chosen(self, step: int) -> Tensor:
         epoch, place = divmod(step, self.per_epoch)
         if epoch not in self._order:
             generator = rng(self.seed, epoch, self.node, "epoch", "data")
@@ -114,12 +120,15 @@ class _Node:
 
 
 class GNode(_Node):
-    """One generator, its optimizer and its moving average."""
+    """One generator, its optimizer and its moving average. fits: the sketches of a painter, by node."""
+
+    at_once = 1000  # images that are sampled together
 
     def __init__(self, node: int, net: FlatModule, optimizer: Optimizer, config: RunConfig) -> None:
         super().__init__(node, net, optimizer, config)
         self.ema = Ema(net.theta, config.ema)
         self.batch_size = config.batch_size
+        self.fits: dict[int, Fit] = {}
         self._keys: list[int] = []
         self._output: Tensor | None = None
         self._manual = manual_generator(net)
@@ -132,6 +141,10 @@ class GNode(_Node):
         network = self._manual or self.net.module
         self._output = network(noise, *self._labels(len(noise), self.batch_size))
         return dict(zip(keys, torch.split(self._output.detach(), self.batch_size), strict=True))
+
+    def generate_for(self, d: DNode, round_index: int) -> Tensor:
+        """Returns a batch of images for a discriminator in the same place."""
+        return self.generate(round_index, [d.node])[d.node]
 
     def step_from_feedback(self, feedback: Mapping[int, Tensor], num_images: int) -> None:
         """Takes one step along each key's gradient of the loss at its images; `num_images` in all."""
@@ -166,12 +179,16 @@ class GNode(_Node):
         if shares := self.config.drawn_shares:
             given.append(shown_labels(num_images, len(shares)).to(self.device))
         with self._evaluated(raw=raw), torch.no_grad():
-            parts = zip(*(torch.split(each, 1000) for each in given), strict=True)
-            return torch.cat([self.net.module(*part) for part in parts]).cpu()
+            network, parts = self.network(), zip(*(each.split(self.at_once) for each in given), strict=True)
+            return torch.cat([network(*part) for part in parts]).cpu()
+
+    def network(self) -> nn.Module:
+        """Returns the module that maps noise, and labels if there are any, to images."""
+        return self.net.module
 
     def module(self, *, raw: bool = False) -> FromNoise:
         with self._evaluated(raw=raw):
-            return FromNoise(self.net.module, self.config.latent, self.config.drawn_shares).cpu()
+            return FromNoise(self.network(), self.config.latent, self.config.drawn_shares).cpu()
 
     @contextmanager
     def _evaluated(self, *, raw: bool) -> Iterator[None]:
@@ -321,7 +338,13 @@ def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) ->
     seed = derive_seed(config.seed, 0, 0, "w", "init")
     net = seeded_generator(seed, config, image_shape, node_device(config))
     rates = Rates(learning_rate=g_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
-    return GNode(node, net, make_optimizer(config.g_optimizer, net.sizes, rates, net.theta.device), config)
+    kind: type[GNode] = _painting("PainterNode") if config.model == PAINTER else GNode
+    return kind(node, net, make_optimizer(config.g_optimizer, net.sizes, rates, net.theta.device), config)
+
+
+def _painting(name: str) -> Any:
+    """Returns a subclass of this module's nodes."""
+    return pkgutil.resolve_name(f"{__package__}.painting:{name}")
 
 
 def discriminator_net(
@@ -334,7 +357,8 @@ def discriminator_net(
 def build_discriminator(config: RunConfig, optimizer: str, batches: Batches) -> DNode:
     batches = replace(batches, device=node_device(config))
     net = discriminator_net(config, tuple(batches.images.shape[1:]), batches.device)
-    return DNode(batches.node, net, discriminator_optimizer(config, optimizer, net), batches, config)
+    kind: type[DNode] = _painting("CriticNode") if config.model == PAINTER else DNode
+    return kind(batches.node, net, discriminator_optimizer(config, optimizer, net), batches, config)
 
 
 def discriminator_optimizer(config: RunConfig, optimizer: str, net: FlatModule) -> Optimizer:
@@ -349,6 +373,16 @@ def prefixed(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def under(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
+
+
+def fits_state(fits: Mapping[int, Fit]) -> dict[str, Tensor]:
+    """Returns the Gaussians of several nodes as entries of a state; `fits_in` finds them there."""
+    return {f"sketch.{node}.{name}": each for node, fitted in fits.items() for name, each in fitted.items()}
+
+
+def fits_in(state: Mapping[str, Tensor]) -> dict[int, Fit]:
+    nodes = sorted({int(name.partition(".")[0]) for name in under("sketch.", state)})
+    return {node: under(f"sketch.{node}.", state) for node in nodes}
 
 
 def drawn_labels(config: RunConfig, round_index: int, batch: int, num_images: int | None = None) -> Tensor:

@@ -32,13 +32,15 @@ from dance.data import ImageData, from_dataset
 from dance.distributed.exchange import Exchange, ProcessGroupExchange, SimulatedExchange
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms.base import build as build
-from dance.gan.config import RunConfig, under_torchrun
+from dance.gan.config import PAINTER, RunConfig, under_torchrun
 from dance.gan.config.process import silent
 from dance.gan.config.simulation import parse_computing
 from dance.gan.config.validation import validate
 from dance.gan.models import Models
 from dance.gan.models.build import check_models
 from dance.gan.models.custom import is_here_only, registered
+from dance.gan.models.gaussians import LEAST
+from dance.gan.models.pretrained import resnet18
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
 from dance.gan.output import checkpoint
@@ -48,7 +50,7 @@ from dance.gan.output.trained import PROGRAM
 from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
-from dance.gan.runner.resolving import Resolution, resolve
+from dance.gan.runner.resolving import Resolution, for_images, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop
@@ -151,11 +153,14 @@ def _train(
         if config.tensorboard and os.environ.get("RANK", "0") == "0":
             check_tensorboard()
         if apart:
+            config = _with_networks(config, resolution, None)
             with Stop(apart=True) as stop:
                 return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
             found = run_data(config, given)
+            if min(map(len, found.parts)) >= LEAST:
+                config = _with_networks(config, resolution, found.parts[0].shape[1:])
             config = _checked(config, found)
             if config.simulate or config.num_nodes == 1:
                 count = config.num_nodes
@@ -173,12 +178,27 @@ def _train(
             return _in_processes(config, files, name, on_evaluation)
 
 
+def _with_networks(config: RunConfig, resolution: Resolution, shape: Sequence[int] | None) -> RunConfig:
+    if resolution.named is not None:
+        config, reason = for_images(config, resolution.named, shape)
+        if reason and os.environ.get("LOCAL_RANK", "0") == "0":
+            say(reason)
+    return config
+
+
 def _checked(config: RunConfig, data: RunData) -> RunConfig:
     """Returns the config with its data's classes. Raises ValueError where data and networks do not fit."""
     config = with_classes(config, data)
     channels, height, width = data.parts[0].shape[1:]
     check_models(config, (channels, height, width))
     check_limits(config, data)
+    if config.model == PAINTER and "model" not in config.spec.ignores:
+        if (least := min(map(len, data.parts))) < LEAST:
+            raise ValueError(
+                f"--model painter: a node has {least} images, and needs {LEAST}; use fewer --d-nodes"
+            )
+        if int(os.environ.get("RANK", config.num_nodes)) >= config.num_nodes - config.d_nodes:  # no G-Node
+            resnet18()
     return config
 
 

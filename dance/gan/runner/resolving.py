@@ -2,18 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+from dance.errors import UnavailableError
 from dance.gan.algorithms.moments.terms import check_private, settled
-from dance.gan.config import AUTO, CONVOLUTIONAL, RunConfig
+from dance.gan.config import AUTO, CONVOLUTIONAL, PAINTER, RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.config.specs import SPECS, Algorithm, AlgorithmSpec
+from dance.gan.config.validation import against_painter
+from dance.gan.models import painter
+from dance.gan.models.pretrained import resnet18
 from dance.gan.runner.resuming import begun, restarted, resumed
 
 DEFAULT = next(iter(SPECS))
 _SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}
+# Settings by which a user asks for other networks than the painter's.
+_NOT_PAINTED = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
 _BUDGETS = ("megabytes", "evaluate_megabytes")
 
 
@@ -28,9 +34,10 @@ _NEEDS: Mapping[str, tuple[Callable[[RunConfig], object], str]] = {
     "mixture_weight": (lambda c: c.mixture > 1, "--mixture"),
     "gradient_penalty": (lambda c: c.loss == "wgan-gp", "--loss wgan-gp"),
     "round_ms": (lambda c: "auto" in (c.codec_of(kind) for kind in c.spec.kinds(c)), "--codec auto"),
-    "channels": (lambda c: _networks(c) - {"mlp"}, "--model dcgan or sngan"),
-    "g_widths": (lambda c: (c.generator or c.model) not in CONVOLUTIONAL, "--model mlp"),
-    "d_widths": (lambda c: (c.discriminator or c.model) not in CONVOLUTIONAL, "--model mlp"),
+    "channels": (lambda c: _networks(c) - {"mlp", PAINTER}, "--model dcgan or sngan"),
+    "g_widths": (lambda c: (c.generator or c.model) not in (*CONVOLUTIONAL, PAINTER), "--model mlp"),
+    "d_widths": (lambda c: (c.discriminator or c.model) not in (*CONVOLUTIONAL, PAINTER), "--model mlp"),
+    **dict.fromkeys(("r1", "r1_every"), (lambda c: c.model != PAINTER, "--model mlp, dcgan or sngan")),
 }
 
 
@@ -45,6 +52,8 @@ class Resolution:
     """A sentence for each setting that has no effect."""
     auto: bool = False
     """Whether the run resumes what it finds, which may be nothing."""
+    named: Collection[str] | None = None
+    """The explicit settings, where `for_images` is still to choose the networks; else None."""
 
 
 def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = False) -> Resolution:
@@ -71,7 +80,44 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
     if found.resume is not None:
         return Resolution(config=settled(resumed(found, named)), auto=auto)
     found = settled(found)
-    return Resolution(config=found, reason=reason, warnings=tuple(_without_effect(found)), auto=auto)
+    warnings = tuple(_without_effect(found))
+    found, explicit = with_painter(found, named), named if choose else None
+    return Resolution(config=found, reason=reason, warnings=warnings, auto=auto, named=explicit)
+
+
+def for_images(
+    config: RunConfig, named: Collection[str], shape: Sequence[int] | None = None
+) -> tuple[RunConfig, str]:
+    """Returns the config of a new run of the command line with the networks for its images, and why.
+
+    shape: (channels, height, width); None: what the settings say, as separate machines agree before reading.
+    """
+    given, size = {*named, *_changed(config)}, config.image_size or 0
+    mirror = config.mirror or ("mirror" not in given and (shape or [config.image_channels])[0] == 3)
+    shape = shape or (config.image_channels or 3, size, size)
+    other = given & _NOT_PAINTED or "model" in config.spec.ignores or against_painter(config)
+    if other or shape[0] != 3 or not painter.suits(shape):
+        return config, ""
+    try:
+        resnet18()
+    except UnavailableError as error:
+        text = f"model: dcgan, because painter, the default for photographs, lacks its network: {error}"
+        return with_rates(replace(config, model="dcgan")), text
+    if "experts.previews" not in named:
+        config = replace(config, experts=replace(config.experts, previews=False))
+    text = f"model: painter{' with --mirror' * mirror}, the default for photographs"
+    return with_painter(replace(config, model=PAINTER, mirror=mirror), named), text
+
+
+def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
+    """Returns the config of a new run of the painter with its own defaults, where it names no others."""
+    if config.model != PAINTER:
+        return config
+    given = {*named, *_changed(config)}
+    own: dict[str, Any] = {name: value for name, value in painter.SETTINGS.items() if name not in given}
+    if "experts.batches" not in given and config.spec.own_models:
+        own["experts"] = replace(config.experts, batches=1)
+    return replace(config, **own)
 
 
 def with_rates(config: RunConfig) -> RunConfig:
@@ -95,7 +141,8 @@ def _chosen(config: RunConfig, named: Collection[str]) -> tuple[RunConfig, str]:
     if chosen != DEFAULT:
         flags = ", ".join(dict.fromkeys([*misfits[DEFAULT], *misfits[fallback]]))
         return config, f"algorithm: {chosen}, because {DEFAULT}, the default, does not fit {flags}"
-    if "experts.previews" not in named:  # so that there are pictures and figures during training
+    # So that there are pictures and figures during training. A painter is sent once.
+    if "experts.previews" not in named and config.model != PAINTER:
         config = replace(config, experts=replace(config.experts, previews=True))
     return config, f"algorithm: {chosen}, the default"
 
@@ -105,7 +152,7 @@ def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> 
     changed = _changed(config)
     foreign = {name for each in SPECS.values() if not each.private for name in each.settings}
     foreign -= {*spec.settings}
-    unsuited = {*spec.refuses, *(() if spec.sends_while_training else _BUDGETS)}
+    unsuited = {*spec.refused(config), *(() if spec.sends_while_training else _BUDGETS)}
     names = [name for name in sorted({*named, *changed}) if name.partition(".")[0] in foreign]
     found = [_flag(name) for name in (*names, *(name for name in changed if name in unsuited))]
     found += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]

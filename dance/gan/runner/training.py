@@ -172,6 +172,8 @@ class Training(LocalNodes):
         if self._survival is not None:
             self._survival.begin_round()
         try:
+            if self.algorithm.begins(self.done):
+                self.algorithm.introduce(self.algorithm.network.d_ids)
             self.algorithm.round(self.done)
         except NonFiniteError:  # of a codec or a gossip, whose message is about packets
             self.check_finite(self.done + 1, otherwise="messages between nodes")

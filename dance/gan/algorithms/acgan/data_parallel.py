@@ -71,9 +71,9 @@ class DataParallel(Algorithm):
 
     def round(self, round_index: int) -> None:
         fakes = {}
-        for node in self.discriminators:
+        for node, d in self.discriminators.items():
             with self.network.computing(node, share=GENERATE):
-                fakes[node] = self.generators[node].generate(round_index, [node])[node]
+                fakes[node] = self.generators[node].generate_for(d, round_index)
         self.team.update(round_index, fakes)
         exchanges = self.exchanges(round_index)
         if self.delta is None or not exchanges:
@@ -100,7 +100,7 @@ class DataParallel(Algorithm):
             self.delta.give(self.generators, self.discriminators, nodes)
 
     def talks(self, round_index: int) -> bool:
-        return self.delta is None or self.exchanges(round_index)
+        return self.delta is None or self.exchanges(round_index) or self.begins(round_index)
 
     def exchanges(self, round_index: int) -> bool:
         """Returns whether models, or their gossip, travel at the end of this round."""

@@ -17,15 +17,16 @@ from dance.codecs.packet import derive_seed
 from dance.errors import DanceError
 from dance.gan.algorithms.experts.plan import planned
 from dance.gan.algorithms.experts.summary import Summary
-from dance.gan.config import RunConfig
+from dance.gan.config import PAINTER, RunConfig
 from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
-from dance.gan.models.build import g_learning_rate, seeded_generator
-from dance.gan.models.from_noise import Choice, FromNoise
+from dance.gan.models.build import g_learning_rate, net_shape, seeded_generator
+from dance.gan.models.from_noise import Choice, FromNoise, by_expert
 from dance.gan.models.manual_backward import manual_generator
+from dance.gan.models.painter import Fit, Sketched
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.node import build_generator
+from dance.gan.nodes.node import build_generator, fits_in, fits_state, shown_labels
 from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
 
 BATCH = 128
@@ -45,7 +46,9 @@ class Hub:
         self.config, self.shape = config, shape
         self.sizes = sizes or [1] * config.d_nodes
         self.shares = [size / sum(self.sizes) for size in self.sizes]
-        self.first = build_generator(config, shape, HUB).net.theta.cpu()
+        g = build_generator(config, shape, HUB)
+        self.first, self._at_once = g.net.theta.cpu(), g.at_once
+        self.fits: dict[int, Fit] = {}  # the sketches of painters
         self.received: dict[int, Tensor] = {}
         self.shown: dict[int, Tensor] = {}
         self.student: FlatModule | None = None
@@ -75,6 +78,9 @@ class Hub:
         return True
 
     def _mixture(self) -> Mixture:
+        return Mixture(self._nets(), [self.shares[node - 1] for node in self.shown], self.config.latent)
+
+    def _nets(self) -> list[nn.Module]:
         if not self.shown:
             raise DanceError(
                 "experts: node 0 has no generators before the end of a run; finish it with "
@@ -85,7 +91,7 @@ class Hub:
             net = seeded_generator(0, self.config, self.shape)
             net.theta.copy_(theta)
             nets.append(net.module)
-        return Mixture(nets, [self.shares[node - 1] for node in self.shown], self.config.latent)
+        return nets
 
     @property
     def has_raw(self) -> bool:
@@ -93,9 +99,13 @@ class Hub:
 
     def module(self, *, raw: bool = False) -> nn.Module:
         """Returns the distilled generator; the mixture if there is none, or if `raw`."""
+        config, shares = self.config, [self.shares[node - 1] for node in self.shown]
+        if config.model == PAINTER:
+            fits = [self.fits[node] for node in self.shown]
+            painters = Sketched(net_shape(config, self.shape), self._nets(), fits, shares)
+            return FromNoise(painters, config.latent, config.drawn_shares)
         if self.student is None or raw:
             return self._mixture()
-        shares = [self.shares[node - 1] for node in self.shown]
         return FromNoise(self.student.module, self.config.latent, shares).cpu()
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
@@ -103,12 +113,14 @@ class Hub:
         config, device = self.config, node_device(self.config)
         noise = torch.randn(num_images, config.latent, generator=rng(config.seed, 0, HUB, "noise", "sample"))
         module = self.module(raw=raw).to(device)
-        given = torch.cat([noise, even_column(num_images).unsqueeze(1)], 1).to(device)
+        given = [torch.cat([noise, even_column(num_images).unsqueeze(1)], 1)[:, : module.noise_size]]
+        given += [shown_labels(num_images, config.num_classes)] if config.conditional else []
         with torch.no_grad():
-            return torch.cat([module(part) for part in torch.split(given, 1000)]).cpu()
+            parts = zip(*(each.to(device).split(self._at_once) for each in given), strict=True)
+            return torch.cat([module(*part) for part in parts]).cpu()
 
     def state_dict(self) -> dict[str, Tensor]:
-        state = {"shares": torch.tensor(self.shares, dtype=torch.float64)}
+        state = {"shares": torch.tensor(self.shares, dtype=torch.float64), **fits_state(self.fits)}
         if self.received:
             state["received"] = torch.stack([*self.received.values()])
             if len(self.received) < len(self.sizes):
@@ -120,6 +132,7 @@ class Hub:
         saved, count = state["shares"].tolist(), len(self.shares)
         part = 1.0 if len(saved) == count else sum(self.shares[: len(saved)]) / sum(saved[:count])
         self.shares[: len(saved)] = [part * share for share in saved[:count]]
+        self.fits = fits_in(state)
         if "received" in state:
             nodes = state.get("received.nodes", torch.arange(len(saved)) + 1).tolist()
             received = zip(nodes, state["received"].clone(), strict=True)
@@ -198,16 +211,7 @@ class Mixture(nn.Module):
 
     def drawn(self, noise: Tensor, numbers: Tensor) -> Tensor:
         """Returns images of noise (n, latent), each by the expert with its number, (n,), int64."""
-        # In a graph, shapes may not follow from values: all experts make all images.
-        if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined,no-untyped-call]
-            drawn = torch.stack([expert(noise) for expert in self.experts])
-            return drawn[numbers, torch.arange(noise.shape[0], device=noise.device)]
-        order = numbers.argsort(stable=True)
-        counts = torch.bincount(numbers, minlength=len(self.experts)).tolist()
-        parts = zip(self.experts, torch.split(noise[order], counts), strict=True)
-        # Convolutions take no empty batch.
-        images: Tensor = torch.cat([expert(part) for expert, part in parts if len(part) or not len(noise)])
-        return images[order.argsort()]
+        return by_expert(self.experts, numbers, noise)
 
 
 def even_column(num_images: int) -> Tensor:

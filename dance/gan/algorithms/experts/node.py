@@ -27,8 +27,10 @@ from dance.gan.algorithms.experts.summary import (
 )
 from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
+from dance.gan.models.painter import Fit
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import Batches, build_discriminator, build_generator
+from dance.gan.nodes.painting import CriticNode
 from dance.gan.nodes.parts import NodeData
 
 _IMAGES = 500
@@ -64,6 +66,11 @@ class Expert:
     @cached_property
     def summary(self) -> Summary:
         return summarise(self._rows, CLUSTERS, SUMMARY_SEED)
+
+    @property
+    def fitted(self) -> Fit:
+        """The Gaussians that a painter needs beside its weights; empty for other networks."""
+        return self.d.fitted if isinstance(self.d, CriticNode) else {}
 
     def follow(self, weights: Tensor) -> None:
         """Samples each cluster as often as the plan's weights say."""

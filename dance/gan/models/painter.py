@@ -1,0 +1,181 @@
+"""The networks of `--model painter`: Gaussians draw a sketch, and a small convolutional network paints it.
+
+Its discriminator is a small head on each feature map of a frozen ResNet-18 (Sauer et al. 2021, Projected
+GANs). `dance.gan.nodes.painting` trains them.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from itertools import pairwise
+
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
+from torch import Tensor, nn
+
+from dance.gan.models.from_noise import by_expert
+from dance.gan.models.gaussians import Gaussians, Layout
+from dance.gan.models.layers import NetShape, one_hot
+
+Fit = Mapping[str, Tensor]  # the Gaussians of one node, as `gaussians.fit` returns them
+
+# The settings of a new run, in place of the defaults of `RunConfig`.
+SETTINGS = {
+    "batch_size": 8,
+    "loss": "hinge",
+    "d_optimizer": "adam",
+    "beta2": 0.99,
+    "ema": 0.998,
+    "d_learning_rate": 2e-3,
+    "g_learning_rate": 2e-3,
+    "evaluate_images": 1000,
+}
+SIDES = range(28, 129)  # pixels, of height and width
+THUMBNAIL = 16  # pixels on a side of the image that the first head sees
+_SKETCH_NUMEL, _SKETCH_NBYTES, _RANK = 1024, 90_000, 12
+_WIDTHS = (124, 92, 60, 32)  # at a sixteenth of the image's side, an eighth, ...
+_FIRST_NOISE = 16  # channels
+_FEATURES = (64, 128, 256)  # of ResNet-18; a node without a discriminator needs no weights to know them
+_HEAD = 64
+_PROJECTION_SEED = 0x5EED
+
+
+def suits(image_shape: Sequence[int]) -> bool:
+    return image_shape[0] in (1, 3) and all(side in SIDES for side in image_shape[1:])
+
+
+def layout(shape: NetShape) -> Layout:
+    """Returns the size of one node's sketches: images are halved until they have few enough values."""
+    channels, height, width = shape.image
+    while channels * height * width > _SKETCH_NUMEL:
+        height, width = -(-height // 2), -(-width // 2)
+    found = Layout.within((channels, height, width), _SKETCH_NBYTES, _RANK)
+    return Layout(shape=found.shape, clusters=max(found.clusters, shape.classes), rank=found.rank)
+
+
+def resized(images: Tensor, size: Sequence[int]) -> Tensor:
+    """Returns images (n, c, h, w) at another (height, width), without aliasing."""
+    smaller = size[0] < images.shape[2]
+    resampled: Tensor = F.interpolate(images, tuple(size), mode="area" if smaller else "bilinear")
+    return resampled
+
+
+def _last(maps: Tensor) -> Tensor:
+    """Returns maps with their channels last in memory, where convolutions are fastest."""
+    return maps.contiguous(memory_format=torch.channels_last)
+
+
+class Generator(nn.Module):
+    """Noise (n, latent), sketches (n, c, y, x), perhaps labels (n,) -> images (n, c, h, w), unclipped.
+
+    The sketch and a channel of noise enter at every size. All noise is a fixed projection of the given one.
+    """
+
+    projection: Tensor
+
+    def __init__(self, shape: NetShape) -> None:
+        super().__init__()
+        channels, height, width = shape.image
+        if not suits(shape.image):
+            raise ValueError(
+                f"model painter: takes grey or colour images of {SIDES[0]} to {SIDES[-1]} pixels a side, "
+                f"got {width} x {height} with {channels} channels; add --image-size 64, or use --model dcgan"
+            )
+        self.shape = shape
+        self.sizes = [(-(-height // 2**k), -(-width // 2**k)) for k in range(len(_WIDTHS), 0, -1)]
+        self.numels = [math.prod(size) * (1 if k else _FIRST_NOISE) for k, size in enumerate(self.sizes)]
+        random = torch.Generator().manual_seed(_PROJECTION_SEED)
+        projection = F.normalize(torch.randn(shape.latent, sum(self.numels), generator=random), dim=0)
+        self.register_buffer("projection", projection, persistent=False)
+        inputs = [16 * channels + _FIRST_NOISE + shape.classes, *(each + channels + 1 for each in _WIDTHS)]
+        self.layers = nn.ModuleList(
+            nn.Sequential(nn.Conv2d(before, after, 3, padding=1), nn.GroupNorm(4, after), nn.LeakyReLU(0.2))
+            for before, after in zip(inputs, _WIDTHS, strict=False)
+        )
+        self.last = nn.Conv2d(_WIDTHS[-1], 4 * channels, 3, padding=1)
+        with torch.no_grad():  # the four pixels of a cell begin alike, and close to the sketch
+            self.last.weight.copy_(0.3 * self.last.weight[:channels].repeat_interleave(4, 0))
+            self.last.get_parameter("bias").zero_()
+
+    def forward(self, noise: Tensor, sketches: Tensor, labels: Tensor | None = None) -> Tensor:
+        (first, *grains), (rows, columns) = (noise @ self.projection).split(self.numels, 1), self.sizes[0]
+        given = [F.pixel_unshuffle(resized(sketches, (4 * rows, 4 * columns)), 4)]
+        given.append(0.5 * first.unflatten(1, (_FIRST_NOISE, rows, columns)))
+        if labels is not None:
+            given.append(one_hot(labels, self.shape.classes)[:, :, None, None].expand(-1, -1, rows, columns))
+        maps = self.layers[0](_last(torch.cat(given, 1)))
+        for number, (size, grain) in enumerate(zip(self.sizes[1:], grains, strict=True), 1):
+            hint = torch.cat([2 * resized(sketches, size), grain.unflatten(1, (1, *size))], 1)
+            maps = self.layers[number](torch.cat([resized(maps, size), _last(hint)], 1))
+        # Means of 2 x 2 pixels have no chequerboard pattern.
+        detail = F.avg_pool2d(F.pad(F.pixel_shuffle(self.last(maps), 2), (0, 1, 0, 1), "replicate"), 2, 1)
+        _, height, width = self.shape.image
+        return (detail[:, :, :height, :width] + resized(sketches, (height, width))).contiguous()
+
+
+class Sketched(nn.Module):
+    """Noise (n, latent), labels (n,) if conditional -> images (n, c, h, w) in [-1, 1].
+
+    fits: the Gaussians of nodes. painters: one for all of these, or one for each. shares: of the nodes among
+    the images; none given: by their numbers of images.
+    """
+
+    def __init__(
+        self,
+        shape: NetShape,
+        painters: Sequence[nn.Module],
+        fits: Sequence[Fit],
+        shares: Sequence[float] = (),
+    ) -> None:
+        super().__init__()
+        fits = [*fits]
+        for number, share in enumerate(shares):
+            counts, labels = fits[number]["clusters"].T
+            fits[number] = {
+                **fits[number],
+                "clusters": torch.stack([counts * share / counts.sum(), labels], 1),
+            }
+        self.gaussians, self.painters = Gaussians(layout(shape), fits, shape.classes), nn.ModuleList(painters)
+
+    def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
+        clusters = self.gaussians.choose(noise, labels)
+        given = noise, self.gaussians.draw(noise, clusters), *([] if labels is None else [labels])
+        numbers = self.gaussians.owners[clusters].clamp(max=len(self.painters) - 1)
+        return by_expert(self.painters, numbers, *given).clamp(-1, 1)
+
+
+class _Spectral(nn.Conv2d):
+    """A convolution over its largest singular value, found by squaring the weight's small Gram matrix."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        matrix = self.weight.flatten(1)
+        with torch.no_grad():
+            power = matrix @ matrix.mT
+            for _ in range(5):
+                power = power / power.trace().clamp_min(1e-20)
+                power = power @ power
+            direction = F.normalize(power.sum(1), dim=0)
+        weight = self.weight / (direction @ matrix).norm().clamp_min(1e-12)
+        return F.conv2d(input, weight, self.bias, self.stride, self.padding)
+
+
+class Discriminator(nn.Module):
+    """A thumbnail and ResNet's maps, labels (n,) if conditional -> of each, logits of places, (n, places)."""
+
+    def __init__(self, shape: NetShape) -> None:
+        super().__init__()
+        self.classes = shape.classes
+        self.heads = nn.ModuleList()
+        for number, widths in enumerate([(shape.image[0], 32, 32), *((each, _HEAD) for each in _FEATURES)]):
+            kernel, layers = (4, 2, 1) if number < 2 else (3, 1, 1), nn.Sequential()  # large maps are halved
+            for pair in pairwise(widths):
+                layers.extend([_Spectral(*pair, *kernel), nn.LeakyReLU(0.2)])
+            self.heads.append(layers.append(_Spectral(widths[-1], 1 + shape.classes, 1)))
+
+    def forward(self, maps: Sequence[Tensor], labels: Tensor | None = None) -> list[Tensor]:
+        found = [head(each).flatten(2) for head, each in zip(self.heads, maps, strict=True)]
+        if labels is None:
+            return [each[:, 0] for each in found]
+        own = one_hot(labels, self.classes).unsqueeze(2)  # a projection discriminator
+        return [each[:, 0] + (each[:, 1:] * own).sum(1) for each in found]

@@ -1,0 +1,197 @@
+"""`--model painter` in a few steps over a ResNet of random weights: every algorithm, resume, files, export."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterator
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import numpy as np
+import pytest
+import tiny_resnet
+import torch
+from PIL import Image
+
+from dance.errors import UnavailableError
+from dance.gan import RunConfig, by_hand, load_generator, run
+from dance.gan.config import AcganConfig, ExpertsConfig
+from dance.gan.config.validation import validate
+from dance.gan.models import NetShape, painter
+from dance.gan.models.build import check_models
+from dance.gan.nodes.node import Batches, build_discriminator
+from dance.gan.runner.engine import train
+from dance.gan.runner.resolving import for_images, resolve
+
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+PAINTER = RunConfig(model="painter", algorithm="experts", d_nodes=2, rounds=2, batch_size=2, simulate=True)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def backbone(tmp_path_factory: pytest.TempPathFactory) -> Iterator[None]:
+    folder = tmp_path_factory.mktemp("networks")
+    tiny_resnet.write(folder, width=64)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setenv("DANCE_PRETRAINED", str(folder))
+        yield
+
+
+@pytest.fixture(scope="module")
+def photos(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """Node 1 has 12 red images and node 2 has 36 blue ones; both have a folder for either class."""
+    root, random = tmp_path_factory.mktemp("photos"), np.random.default_rng(0)
+    for node, name, colour, count in (1, "red", (200, 20, 20), 12), (2, "blue", (20, 20, 200), 36):
+        for each in "red", "blue":
+            (root / f"node-{node}" / each).mkdir(parents=True)
+        for number in range(count):
+            pixels = (colour + random.integers(-20, 20, (28, 30, 3))).astype(np.uint8)
+            Image.fromarray(pixels).save(root / f"node-{node}" / name / f"{number}.png")
+    return root
+
+
+def on(photos: Path, out: Path, **settings: Any) -> RunConfig:
+    return replace(PAINTER, data=str(photos), partition="folders", out=str(out), **settings)
+
+
+def are_red(images: torch.Tensor) -> torch.Tensor:
+    return images[:, 0].mean((1, 2)) > images[:, 2].mean((1, 2))
+
+
+def has_both_nodes(folder: Path) -> bool:
+    """A quarter of 100 images is red, within 3.5 standard deviations."""
+    return 10 <= int(are_red(load_generator(folder).sample(100)).sum()) <= 40
+
+
+EVERY = AcganConfig(sync_period=1)
+RUNS: dict[str, dict[str, Any]] = {
+    "experts": {"mirror": True},
+    "standalone": {"algorithm": "standalone", "augment": ("colour",), "local_steps": 2},
+    "data parallel": {"algorithm": "ac-gan", "layout": "data-parallel", "acgan": EVERY},
+    "model parallel": {"algorithm": "ac-gan", "layout": "model-parallel", "conditional": True},
+    "md-gan": {"algorithm": "md-gan", "conditional": True},
+    "fl-gan": {"algorithm": "fl-gan"},
+    "gossip-gan": {"algorithm": "gossip-gan"},
+    "a node that comes late": {"algorithm": "ac-gan", "layout": "model-parallel", "lose": ("1@0-1",)},
+}
+
+
+@pytest.mark.parametrize("name", RUNS)
+def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
+    name: str, photos: Path, tmp_path: Path
+) -> None:
+    whole = on(photos, tmp_path / "whole", checkpoint_every=1, **RUNS[name])
+    train(whole)
+    assert has_both_nodes(whole.folder)
+    first = str(whole.folder / "checkpoints" / "round-00000001")
+    train(RunConfig(resume=first, out=str(tmp_path / "resumed"), simulate=True), named=["resume"])
+    noise = torch.randn(4, load_generator(whole.folder).noise_size)
+    assert torch.equal(load_generator(tmp_path / "resumed")(noise), load_generator(whole.folder)(noise))
+
+
+@pytest.mark.slow
+def test_labelled_experts_draw_the_class_that_is_asked_for_and_are_exported(
+    photos: Path, tmp_path: Path
+) -> None:
+    result = run(on(photos, tmp_path, conditional=True))
+    generator = load_generator(tmp_path)
+    assert generator.class_names == ("blue", "red")
+    noise, labels = torch.randn(6, generator.noise_size), torch.tensor([0, 1, 1, 0, 1, 0])
+    images = generator(noise, labels)
+    assert images.shape == (6, 3, 28, 30)
+    assert are_red(images).tolist() == labels.bool().tolist()
+    torch.testing.assert_close(torch.export.load(tmp_path / "generator.pt2").module()(noise, labels), images)
+    assert result.bytes_sent <= 2 * 250_000
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
+    settings = RUNS["model parallel"]
+    for name, simulate in ("real", False), ("simulated", True):
+        train(on(photos, tmp_path / name, simulate=simulate, **settings))
+    assert torch.equal(*(load_generator(tmp_path / name).sample(4) for name in ("real", "simulated")))
+
+
+@pytest.mark.slow
+def test_painters_travel_as_files(photos: Path, tmp_path: Path) -> None:
+    names = ["node-1", "node-2"]
+    summaries = [by_hand.summary(photos / name, name, tmp_path / f"{name}.summary") for name in names]
+    plans = by_hand.plan(summaries, tmp_path, RunConfig(model="painter", rounds=1))
+    files = [tmp_path / f"{name}.generator" for name in names]
+    for name, file in zip(names, files, strict=True):
+        by_hand.train(plans[name], photos / name, file)
+        assert file.stat().st_size <= 250_000
+    assert "loss hinge" in by_hand.show(files[0])
+    assert has_both_nodes(by_hand.join(files, tmp_path / "joined").folder)
+
+
+@pytest.mark.parametrize("image", [(1, 28, 28), (3, 33, 47), (1, 128, 29), (3, 128, 128)])
+def test_any_size_is_painted_and_judged(image: tuple[int, int, int]) -> None:
+    shape, images = NetShape(latent=64, image=image), torch.rand(10, *image)
+    d = build_discriminator(PAINTER, "adam", Batches(images=images, size=1, seed=0, node=1))
+    net = painter.Sketched(shape, [painter.Generator(shape)], [d.fitted])  # type: ignore[attr-defined]
+    painted = net(torch.randn(1, 64)).detach()
+    assert painted.shape == (1, *image)
+    d.local_update(0, painted)
+    once = d.feedback(painted)  # from the pass that the step has made
+    assert once.abs().amax() > 0
+    d._passed = None  # type: ignore[attr-defined]
+    assert torch.equal(once, d.feedback(painted))
+
+
+def test_a_head_is_divided_by_its_largest_singular_value() -> None:
+    layer = painter._Spectral(24, 8, 1, bias=False)
+    matrix = layer(torch.eye(24).view(24, 24, 1, 1)).flatten(1)
+    assert torch.linalg.matrix_norm(matrix, 2).item() == pytest.approx(1, abs=0.05)
+
+
+@pytest.mark.parametrize(
+    ("settings", "shape", "model"),
+    [
+        ({}, (3, 64, 48), "painter"),
+        ({"algorithm": "md-gan"}, (3, 28, 28), "painter"),
+        ({"image_size": 64}, None, "painter"),
+        ({"image_size": 64, "image_channels": 1}, None, "mlp"),
+        ({}, None, "mlp"),
+        ({}, (3, 16, 16), "mlp"),
+        ({}, (3, 256, 256), "mlp"),
+        ({"model": "mlp"}, (3, 64, 64), "mlp"),
+        ({"mixture": 2}, (3, 64, 64), "mlp"),
+        ({"algorithm": "moments"}, (3, 64, 64), "mlp"),
+    ],
+)
+def test_the_default_for_photographs(
+    settings: dict[str, Any], shape: tuple[int, ...] | None, model: str
+) -> None:
+    config, reason = for_images(RunConfig(**settings), settings, shape)
+    assert (config.model, config.loss == "hinge", bool(reason)) == (model, *[model == "painter"] * 2)
+
+
+def test_named_settings_are_kept_even_at_their_defaults() -> None:
+    config, _ = for_images(RunConfig(beta2=0.9), ["batch_size", "mirror"], (3, 64, 64))
+    assert (config.batch_size, config.beta2, config.mirror) == (16, 0.9, False)
+    assert resolve(RunConfig(model="painter")).config.batch_size == painter.SETTINGS["batch_size"]
+
+
+def test_without_the_backbone_the_default_says_so_and_a_named_painter_is_refused(
+    photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    (tmp_path / "resnet18.a1_in1k").mkdir()
+    monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
+    monkeypatch.setattr("dance.gan.runner.engine.export_run", lambda *_: None)  # it takes seconds
+    with pytest.raises(UnavailableError, match="lacks model"):
+        run(on(photos, tmp_path / "named"))
+    run(on(photos, tmp_path / "chosen", model="mlp"), choose=True)
+    assert "model: dcgan, because painter" in capsys.readouterr().err
+    assert json.loads((tmp_path / "chosen" / "config.json").read_text())["model"] == "dcgan"
+
+
+def test_what_the_painter_cannot_do_is_refused() -> None:
+    others: list[dict[str, Any]] = [{"loss": "wgan-gp"}, {"experts": ExpertsConfig(distil=9)}, {"latent": 8}]
+    for settings in others:
+        with pytest.raises(ValueError, match=r"painter does not support it.*--model dcgan"):
+            validate(replace(PAINTER, **settings))
+    for side in 27, 129:
+        with pytest.raises(ValueError, match=r"28 to 128 pixels.*--image-size 64"):
+            check_models(PAINTER, (3, 64, side))
