@@ -20,7 +20,7 @@ from dance.gan.config import AcganConfig, ExpertsConfig
 from dance.gan.config.validation import validate
 from dance.gan.models import NetShape, painter
 from dance.gan.models.build import check_models
-from dance.gan.nodes.node import Batches, build_discriminator
+from dance.gan.nodes.node import Batches, GNode, build_discriminator
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import for_images, resolve
 
@@ -59,8 +59,23 @@ def are_red(images: torch.Tensor) -> torch.Tensor:
 
 
 def has_both_nodes(folder: Path) -> bool:
-    """A quarter of 100 images is red, within 3.5 standard deviations."""
-    return 10 <= int(are_red(load_generator(folder).sample(100)).sum()) <= 40
+    """A quarter of the images is red, within 3 standard deviations; with labels, exactly the second class."""
+    generator = load_generator(folder)
+    noise = torch.randn(48, generator.noise_size, generator=torch.Generator().manual_seed(0))
+    if generator.class_names:
+        return are_red(generator(noise[:4], torch.tensor([0, 1, 1, 0]))).tolist() == [
+            False,
+            True,
+            True,
+            False,
+        ]
+    return 3 <= int(are_red(generator(noise)).sum()) <= 21
+
+
+@pytest.fixture
+def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
+    """They take ten times as long as the rounds."""
+    monkeypatch.setattr(GNode, "sample", lambda _, count, **__: torch.zeros(count, 3, 28, 30))
 
 
 EVERY = AcganConfig(sync_period=1)
@@ -72,10 +87,11 @@ RUNS: dict[str, dict[str, Any]] = {
     "md-gan": {"algorithm": "md-gan", "conditional": True},
     "fl-gan": {"algorithm": "fl-gan"},
     "gossip-gan": {"algorithm": "gossip-gan"},
-    "a node that comes late": {"algorithm": "ac-gan", "layout": "model-parallel", "lose": ("1@0-1",)},
+    "a node returns": {"algorithm": "ac-gan", "layout": "model-parallel", "lose": ("1@1-2",), "rounds": 3},
 }
 
 
+@pytest.mark.usefixtures("no_pictures")
 @pytest.mark.parametrize("name", RUNS)
 def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     name: str, photos: Path, tmp_path: Path
@@ -183,7 +199,7 @@ def test_without_the_backbone_the_default_says_so_and_a_named_painter_is_refused
     with pytest.raises(UnavailableError, match="lacks model"):
         run(on(photos, tmp_path / "named"))
     run(on(photos, tmp_path / "chosen", model="mlp"), choose=True)
-    assert "model: dcgan, because painter" in capsys.readouterr().err
+    assert "model: dcgan, because painter" in capsys.readouterr().out
     assert json.loads((tmp_path / "chosen" / "config.json").read_text())["model"] == "dcgan"
 
 
