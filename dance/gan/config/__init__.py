@@ -163,8 +163,8 @@ class RunConfig:
     d_optimizer: Optimizer | None = None
     """Optimizer of the discriminators. None: block-adam, which shares its second moment between nodes, for
     standalone and for ac-gan unless it averages gradients (acgan.aggregation); else adam."""
-    g_optimizer: Optimizer = "adam"
-    """Optimizer of the generators."""
+    g_optimizer: Literal["block-adam", "adam", "sgd", "muon"] = "adam"
+    """Optimizer of the generators; muon orthogonalises the steps of large weights, and is the painter's."""
     d_learning_rate: float | None = None
     """Learning rate of the discriminators; None: 1e-3 for mlp and for new dcgan experts, else 2e-4."""
     g_learning_rate: float | None = None

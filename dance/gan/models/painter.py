@@ -6,6 +6,7 @@ GANs). `dance.gan.nodes.painting` trains them.
 
 from __future__ import annotations
 
+import copy
 import math
 from collections.abc import Mapping, Sequence
 from itertools import pairwise
@@ -25,6 +26,7 @@ SETTINGS = {
     "batch_size": 8,
     "loss": "hinge",
     "d_optimizer": "adam",
+    "g_optimizer": "muon",
     "beta2": 0.99,
     "ema": 0.998,
     "d_learning_rate": 2e-3,
@@ -38,6 +40,7 @@ _WIDTHS = (124, 92, 60, 32)  # at a sixteenth of the image's side, an eighth, ..
 _FIRST_NOISE = 16  # channels
 _FEATURES = (64, 128, 256)  # of ResNet-18; a node without a discriminator needs no weights to know them
 _HEAD = 64
+_MEASURED = 96  # paintings whose statistics stand in for those of a batch
 _PROJECTION_SEED = 0x5EED
 
 
@@ -89,10 +92,11 @@ class Generator(nn.Module):
         projection = F.normalize(torch.randn(shape.latent, sum(self.numels), generator=random), dim=0)
         self.register_buffer("projection", projection, persistent=False)
         inputs = [16 * channels + _FIRST_NOISE + shape.classes, *(each + channels + 1 for each in _WIDTHS)]
-        self.layers = nn.ModuleList(
-            nn.Sequential(nn.Conv2d(before, after, 3, padding=1), nn.GroupNorm(4, after), nn.LeakyReLU(0.2))
-            for before, after in zip(inputs, _WIDTHS, strict=False)
-        )
+        self.layers = nn.ModuleList()
+        for before, after in zip(inputs, _WIDTHS, strict=False):
+            norm = nn.BatchNorm2d(after, track_running_stats=False)  # `Sketched` measures them
+            conv = nn.Conv2d(before, after, 3, padding=1, bias=False)
+            self.layers.append(nn.Sequential(conv, norm, nn.LeakyReLU(0.2, inplace=True)))
         self.last = nn.Conv2d(_WIDTHS[-1], 4 * channels, 3, padding=1)
         with torch.no_grad():  # the four pixels of a cell begin alike, and close to the sketch
             self.last.weight.copy_(0.3 * self.last.weight[:channels].repeat_interleave(4, 0))
@@ -107,9 +111,11 @@ class Generator(nn.Module):
         maps = self.layers[0](_last(torch.cat(given, 1)))
         for number, (size, grain) in enumerate(zip(self.sizes[1:], grains, strict=True), 1):
             hint = torch.cat([2 * resized(sketches, size), grain.unflatten(1, (1, *size))], 1)
-            maps = self.layers[number](torch.cat([resized(maps, size), _last(hint)], 1))
+            maps = self.layers[number](torch.cat([resized(maps, size), _last(hint.to(maps.dtype))], 1))
         # Means of 2 x 2 pixels have no chequerboard pattern.
-        detail = F.avg_pool2d(F.pad(F.pixel_shuffle(self.last(maps), 2), (0, 1, 0, 1), "replicate"), 2, 1)
+        detail = F.avg_pool2d(
+            F.pad(F.pixel_shuffle(self.last(maps).float(), 2), (0, 1, 0, 1), "replicate"), 2, 1
+        )
         _, height, width = self.shape.image
         return (detail[:, :, :height, :width] + resized(sketches, (height, width))).contiguous()
 
@@ -136,7 +142,9 @@ class Sketched(nn.Module):
                 **fits[number],
                 "clusters": torch.stack([counts * share / counts.sum(), labels], 1),
             }
-        self.gaussians, self.painters = Gaussians(layout(shape), fits, shape.classes), nn.ModuleList(painters)
+        self.gaussians = Gaussians(layout(shape), fits, shape.classes)
+        groups = [[each] for each in fits] if len(painters) > 1 else [fits]
+        self.painters = nn.ModuleList(_settled(shape, *pair) for pair in zip(painters, groups, strict=True))
 
     def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
         clusters = self.gaussians.choose(noise, labels)
@@ -145,18 +153,34 @@ class Sketched(nn.Module):
         return by_expert(self.painters, numbers, *given).clamp(-1, 1)
 
 
+@torch.no_grad()
+def _settled(shape: NetShape, painter: nn.Module, fits: Sequence[Fit]) -> nn.Module:
+    """Returns a copy on the CPU whose BatchNorm has the statistics of its paintings of these sketches.
+
+    They follow from the weights, so that nodes need not send, average or save them.
+    """
+    painter, gaussians = copy.deepcopy(painter).cpu(), Gaussians(layout(shape), fits)
+    for norm in (each for each in painter.modules() if isinstance(each, nn.BatchNorm2d)):
+        norm.track_running_stats, norm.momentum = True, 1.0
+        norm.running_mean, norm.running_var = torch.zeros(norm.num_features), torch.ones(norm.num_features)
+        norm.num_batches_tracked = torch.tensor(0)
+    noise = torch.randn(_MEASURED, shape.latent, generator=torch.Generator().manual_seed(0))
+    clusters = gaussians.choose(noise)
+    labels = gaussians.labels[clusters] if shape.classes else None
+    painter.train()(noise, gaussians.draw(noise, clusters), labels)
+    return painter.eval()
+
+
 class _Spectral(nn.Conv2d):
     """A convolution over its largest singular value, found by squaring the weight's small Gram matrix."""
 
     def forward(self, input: Tensor) -> Tensor:
         matrix = self.weight.flatten(1)
-        with torch.no_grad():
-            power = matrix @ matrix.mT
+        with torch.autocast("cpu", enabled=False):
+            power = matrix.detach() @ matrix.detach().mT
             for _ in range(5):
-                power = power / power.trace().clamp_min(1e-20)
-                power = power @ power
-            direction = F.normalize(power.sum(1), dim=0)
-        weight = self.weight / (direction @ matrix).norm().clamp_min(1e-12)
+                power = torch.matrix_power(power / power.trace().clamp_min(1e-20), 2)
+            weight = self.weight / (F.normalize(power.sum(1), dim=0) @ matrix).norm().clamp_min(1e-12)
         return F.conv2d(input, weight, self.bias, self.stride, self.padding)
 
 
@@ -174,7 +198,7 @@ class Discriminator(nn.Module):
             self.heads.append(layers.append(_Spectral(widths[-1], 1 + shape.classes, 1)))
 
     def forward(self, maps: Sequence[Tensor], labels: Tensor | None = None) -> list[Tensor]:
-        found = [head(each).flatten(2) for head, each in zip(self.heads, maps, strict=True)]
+        found = [head(each).float().flatten(2) for head, each in zip(self.heads, maps, strict=True)]
         if labels is None:
             return [each[:, 0] for each in found]
         own = one_hot(labels, self.classes).unsqueeze(2)  # a projection discriminator

@@ -29,7 +29,7 @@ from dance.gan.models.manual_backward import manual_discriminator, manual_genera
 from dance.gan.models.painter import Fit
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.augment import augmented, mirrored
-from dance.gan.nodes.optimizers import Ema, Optimizer, Rates, decayed, make_optimizer
+from dance.gan.nodes.optimizers import Ema, Muon, Optimizer, Rates, decayed, make_optimizer
 from dance.gan.nodes.parts import NodeData
 
 
@@ -339,6 +339,9 @@ def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) ->
     net = seeded_generator(seed, config, image_shape, node_device(config))
     rates = Rates(learning_rate=g_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
     kind: type[GNode] = _painting("PainterNode") if config.model == PAINTER else GNode
+    if config.g_optimizer == "muon":
+        shapes = [each.shape for each in net.parts(net.theta).values()]
+        return kind(node, net, Muon(shapes, rates, net.theta.device), config)
     return kind(node, net, make_optimizer(config.g_optimizer, net.sizes, rates, net.theta.device), config)
 
 

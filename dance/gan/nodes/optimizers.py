@@ -150,6 +150,35 @@ class Adam(Optimizer):
         )
 
 
+class Muon(Adam):
+    """Muon (Jordan et al. 2024) for weights of at least 32 x 32, as (outputs, the rest); Adam for all others.
+
+    Such a weight moves along its orthogonalised Nesterov momentum, by ten times the learning rate.
+    """
+
+    def __init__(
+        self, shapes: Sequence[torch.Size], rates: Rates, device: torch.device | None = None
+    ) -> None:
+        self.shapes, self.sizes = shapes, [shape.numel() for shape in shapes]
+        super().__init__(sum(self.sizes), rates, device)
+        self.momentum = self._tensors["momentum"] = torch.zeros_like(self.m)
+
+    def step(self, theta: Tensor, gradient: Tensor, scale: float = 1.0) -> None:
+        rest = gradient.clone()
+        parts = (each.split(self.sizes) for each in (theta, rest, self.momentum))
+        for shape, weight, slope, momentum in zip(self.shapes, *parts, strict=True):
+            if len(shape) < 2 or min(shape[0], len(weight) // shape[0]) < 32:
+                continue
+            x = slope.add(momentum.mul_(0.5).add_(slope), alpha=0.5).view(shape[0], -1)
+            x /= x.norm() + 1e-12
+            for _ in range(4):  # Newton-Schulz iterations bring all singular values near 1
+                gram = x @ x.T
+                x = torch.addmm(x, torch.addmm(gram, gram, gram, beta=-4.775, alpha=2.0315), x, beta=3.4445)
+            weight.sub_(x.view(-1), alpha=10 * scale * self.rates.learning_rate)
+            slope.zero_()
+        super().step(theta, rest, scale)
+
+
 class Sgd(Optimizer):
     """Gradient descent with momentum beta1 (0: plain)."""
 

@@ -34,7 +34,12 @@ _OUTSIDE = 10.0  # weight of what lies outside of [-1, 1]
 _SEEN = 64  # pixels, to which the shorter side of smaller images is enlarged for ResNet
 _MEASURED = 64  # images by which features are standardised
 _KEPT_NBYTES = 1 << 28  # of a node's real features, which are kept if all of them fit
+_BFLOAT16: bool = getattr(torch.cpu, "_is_avx512_bf16_supported", bool)()  # elsewhere it is slower
 _OWN = -1  # in place of a node's id: the D-Node in the same place
+
+
+def _mixed_precision() -> torch.autocast:
+    return torch.autocast("cpu", torch.bfloat16, enabled=_BFLOAT16)
 
 
 def _labels_of(config: RunConfig, fitted: Fit | None, round_index: int, batch: int) -> list[Tensor]:
@@ -72,16 +77,20 @@ class PainterNode(GNode):
         return self._paint(round_index, {key: None if shared else self.fits[key] for key in keys})
 
     def _paint(self, round_index: int, fits: Mapping[int, Fit | None]) -> dict[int, Tensor]:
-        batches = []
+        """Paints each batch by itself, so that BatchNorm has the statistics of one node's sketches."""
+        sketches, images = [], []
         for key, fitted in fits.items():
             noise = self._noise(round_index, key, self.batch_size)
             labels = _labels_of(self.config, fitted, round_index, self.batch_size)
             gaussians = Gaussians(layout(self._shape), [fitted] if fitted else self._all, self._shape.classes)
-            batches.append((noise, gaussians(noise.cpu(), *labels), *labels))
-        noise, self._drawn, *labels = (torch.cat(each).to(self.device) for each in zip(*batches, strict=True))
+            sketches.append(gaussians(noise.cpu(), *labels).to(self.device))
+            with _mixed_precision():
+                images.append(
+                    self.net.module(noise, sketches[-1], *(each.to(self.device) for each in labels))
+                )
         self._round, self._keys = round_index, list(fits)
-        self._output = images = self.net.module(noise, self._drawn, *labels)
-        return dict(zip(fits, images.detach().split(self.batch_size), strict=True))
+        self._output, self._drawn = torch.cat(images), torch.cat(sketches)
+        return dict(zip(fits, self._output.detach().split(self.batch_size), strict=True))
 
     def differentiate(self, feedback: Mapping[int, Tensor], num_images: int) -> None:
         """Adds the painter's own losses to those of the discriminators."""
@@ -93,7 +102,8 @@ class PainterNode(GNode):
         self.net.backward((images * slopes).sum() / num_images + own)
 
     def network(self) -> nn.Module:
-        return Sketched(self._shape, [self.net.module], self._all).to(self.device)
+        count = 1 if self.config.spec.shares_batches else len(self.fits)
+        return Sketched(self._shape, [self.net.module] * count, self._all).to(self.device)
 
     def state_dict(self) -> dict[str, Tensor]:
         return super().state_dict() | fits_state(self.fits)
@@ -135,14 +145,16 @@ class CriticNode(DNode):
         labels = [torch.cat([self.batches.labels(number), each]) for each in self._labels(len(fakes))]
         both = [torch.cat([real, fake.detach()]) for real, fake in zip(reals, drawn, strict=True)]
         count = self.batches.size
-        logits = self.net.module(both, *labels)
+        with _mixed_precision():
+            logits = self.net.module(both, *labels)
         loss = torch.stack([self.loss.real(each[:count]) + self.loss.fake(each[count:]) for each in logits])
         self.d_loss = loss.mean().item()
         self.net.backward(loss.sum())
 
     def feedback(self, images: Tensor) -> Tensor:
         (points, drawn), self._passed = self._features_of(images), None
-        logits = self.net.module(drawn, *self._labels(len(images)))
+        with _mixed_precision():
+            logits = self.net.module(drawn, *self._labels(len(images)))
         loss = torch.stack([self.loss.generator(each) / each.shape[1] for each in logits])
         self.g_loss = loss.mean().item() / len(images)
         return torch.autograd.grad(loss.sum(), points)[0].contiguous()
@@ -220,9 +232,9 @@ class CriticNode(DNode):
             images = (0.3 * torch.stack([resized(each, images.shape[2:]) for each in octaves]).sum(0)).tanh()
         found = []
         for maps in _maps(images.to(self.device)):
-            deviation, mean = torch.std_mean(maps, (0, 2, 3), keepdim=True)
-            scale = 1 / (deviation + 0.1 * maps.std() + 1e-3)
-            found.append((-mean * scale, scale))
+            deviation, mean = torch.std_mean(maps.float(), (0, 2, 3), keepdim=True)
+            scale = 1 / (deviation + 0.1 * maps.float().std() + 1e-3)
+            found.append(((-mean * scale).to(maps.dtype), scale.to(maps.dtype)))
         return found
 
 
@@ -231,4 +243,5 @@ def _maps(images: Tensor) -> list[Tensor]:
     thumbnails = resized(images, (THUMBNAIL, THUMBNAIL)).contiguous(memory_format=torch.channels_last)
     if (side := min(images.shape[2:])) < _SEEN:
         images = resized(images, [math.ceil(each * _SEEN / side) for each in images.shape[2:]])
-    return [thumbnails, *resnet18()(images)]
+    dtype = torch.bfloat16 if _BFLOAT16 and images.is_cpu else torch.float32
+    return [thumbnails.to(dtype), *resnet18()(images.to(dtype))]
