@@ -1,4 +1,4 @@
-"""`--model painter` in a few steps over a ResNet of random weights: every algorithm, resume, files, export."""
+"""`--model painter` in a few steps over a random ResNet: every algorithm, resume, files and export."""
 
 from __future__ import annotations
 
