@@ -39,7 +39,8 @@ _OWN = -1  # in place of a node's id: the D-Node in the same place
 
 
 def _mixed_precision() -> torch.autocast:
-    return torch.autocast("cpu", torch.bfloat16, enabled=_BFLOAT16)
+    # Within the run's own autocast block, a cache would keep the first round's weights.
+    return torch.autocast("cpu", torch.bfloat16, enabled=_BFLOAT16, cache_enabled=False)
 
 
 def _labels_of(config: RunConfig, fitted: Fit | None, round_index: int, batch: int) -> list[Tensor]:

@@ -12,7 +12,7 @@ from typing import Any
 from dance.base.files import write_atomic
 from dance.base.read_text import read_json
 from dance.errors import DanceError
-from dance.gan.config import AUTO, MODELS, RunConfig
+from dance.gan.config import AUTO, MODELS, PAINTER, RunConfig
 from dance.gan.config.named_settings import flat, kinds_by_name, value_of
 from dance.gan.config.settings import refusal
 from dance.sites.invitation import HUB, Invitation
@@ -54,7 +54,7 @@ class HubJob(Job):
 
     def __init__(self, config: RunConfig, named: Collection[str], invitation: Invitation) -> None:
         from dance.gan.config.validation import validate
-        from dance.gan.runner.resolving import resolve
+        from dance.gan.runner.resolving import for_images, resolve
 
         root, named = Path(config.data), {*named} - {"d_nodes"}
         own = "data" in named and _has_images(root)
@@ -75,7 +75,10 @@ class HubJob(Job):
                 resolution, self.earlier, self.resumes = found, earlier, True
         elif config.resume not in (None, AUTO):
             raise refusal("resume", f"{folder} has no {_RECORD}; give the folder of a run with invitations")
-        self._config = config = replace(resolution.config, out=str(resolution.config.folder))
+        config, why = resolution.config, ""
+        if resolution.named is not None:
+            config, why = for_images(config, resolution.named)
+        self._config = config = replace(config, out=str(config.folder))
         validate(config)
         self._hubs = config.num_nodes - config.d_nodes
         self._own = self.earlier.count(HUB) or self._hubs + own
@@ -83,8 +86,8 @@ class HubJob(Job):
             text = "trains on one machine" if config.spec.pooled else "has no hub, so node 0 needs --data"
             raise refusal("algorithm", f"{config.algorithm} {text}")
         self.grows, self.restarts = config.spec.resizable(config), 0 if config.spec.private else _RESTARTS
-        if resolution.reason:
-            say(resolution.reason)
+        for text in filter(None, (resolution.reason, why)):
+            say(text)
 
     def num_ranks(self, name: str, invited: int) -> int:
         return self._own if name == HUB else 1
@@ -145,7 +148,7 @@ class SiteJob(Job):
                 continue
             if name in self._named and value != own.get(name) and name not in ("epsilon", "delta"):
                 raise refusal(name, f"the hub's run has {value}, not {own.get(name)}; drop it to accept that")
-            if name in _NETWORKS and value not in (None, *MODELS, own[name]):
+            if name in _NETWORKS and value not in (None, *MODELS, PAINTER, own[name]):
                 text = f"the hub's run uses the code {value}; if you have it and trust it, add this flag"
                 raise refusal(name, text)
             group, _, last = name.rpartition(".")
