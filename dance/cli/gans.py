@@ -108,6 +108,7 @@ def _value_of(flag: str, arguments: Sequence[str]) -> str | None:
 
 
 def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> None:
+    from dance.gan.output.collapse import remedy
     from dance.gan.output.progress import megabytes
 
     state = "stopped" if interrupted else "done"
@@ -118,6 +119,12 @@ def _print_end(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> N
         print(f"  score     {summary['score']:.2f} ({_fid_text(summary)}{classes})")
     elif summary.get("fid") is not None:
         print(f"  quality   {_fid_text(summary)}")
+    if "fid_doubt" in summary:
+        print(f"  caution   do not trust this FID: {summary['fid_doubt']}")
+        print(visible(f"            `dance evaluate {in_shell(folder)}` judges by a pretrained network"))
+    if "collapsed" in summary:
+        print(f"  collapsed {summary['collapsed']}")
+        print(visible(f"            {remedy(folder)}"))
     if summary.get("accuracy") is not None:
         print(
             f"  accuracy  {summary['accuracy']:.1%} of a classifier trained on generated images "

@@ -17,13 +17,15 @@ from torch import Tensor, nn
 
 from dance.data import ImageData
 from dance.errors import NonFiniteError
-from dance.gan.metrics.network import BATCH, cached_network, features_of, reproducible
+from dance.gan.metrics.network import BATCH, cached_network, features_of, is_colour, reproducible
 from dance.gan.models.torch_defaults import plain_torch
 
 _DRAWN_SHARE = 0.02  # the least share of the images that a drawn class, or mode, has
 _NEAR = 4.0  # the largest distance of a point from its mode, in deviations
 # KID is a mean over random subsets (Binkowski et al. 2018, section 4), of all images where there are fewer.
 _KID_SUBSET, _KID_SUBSETS = 1000, 20
+_FEW = 500  # images, of which the covariance of 64 features is mostly noise
+_FEW_PHOTOGRAPHS = 5000  # from which a classifier learns little more than colours
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -165,6 +167,21 @@ class Evaluator:
             frechet.update(self._real[order[:half]], real=True)
             frechet.update(self._real[order[half:]], real=False)
             return max(0.0, float(frechet.compute()))
+
+    def doubt(self, evaluation: Evaluation) -> str | None:
+        """Returns why the FID of an evaluation cannot be trusted; None if no reason is known."""
+        data, fewest = self._data, min(evaluation.num_images, self.num_real)
+        if data.centres is not None:
+            return None
+        if self.accuracy is None:
+            return "without labels its network is an autoencoder, which cannot tell blots from objects"
+        assert data.labels is not None
+        if is_colour(data) and len(data.images) < _FEW_PHOTOGRAPHS:
+            return f"its network learned from only {len(data.images):,} photographs, mostly their colours"
+        guessed = int(data.labels.bincount().max()) / len(data.labels)
+        if self.accuracy - guessed < (1 - guessed) / 3:
+            return f"its network tells the classes apart badly ({self.accuracy:.0%}; guessing: {guessed:.0%})"
+        return f"it compares only {fewest} images" if fewest < _FEW else None
 
     def labelled(self, images: Tensor) -> Tensor | None:
         """Returns the classes that the classifier sees in images, (n,); None for data without labels."""

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
     import torch
 
 _FORMAT = 1
+GENERATOR_ONLY = "generator_only"  # in `meta`: it has no state to train on from
 STORE = CheckpointStore("round", "node", 3)
 nodes_of = STORE.ranks
 
@@ -155,7 +156,8 @@ def newest_readable(
     for found in reversed(complete := rounds(path, node_id) or [find(path, node_id)]):
         try:
             for node in nodes_of(found) if node_id is None else [node_id]:
-                load(found, node)
+                if load(found, node).meta.get(GENERATOR_ONLY):
+                    raise DanceError(f"resume: {path} holds only a generator; give the folder of its run")
             break
         except DanceError as error:
             if found == complete[0]:

@@ -12,7 +12,7 @@ from torch import Tensor, nn
 
 from dance.base.files import plain, write_atomic
 from dance.data import ImageData
-from dance.errors import NonFiniteError
+from dance.errors import DanceError, NonFiniteError
 from dance.gan.algorithms.base import Evaluated
 from dance.gan.config import RunConfig
 from dance.gan.metrics import Evaluation, Evaluator, usefulness
@@ -21,6 +21,7 @@ from dance.gan.metrics.usefulness import MOST_IMAGES, membership
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.node import shown_labels
 from dance.gan.nodes.parts import FOLDERS
+from dance.gan.output import collapse
 from dance.gan.output.following import Board, OnEvaluation
 from dance.gan.output.pictures import are_points, beside_png, column_names, columns_for, scatter_png
 from dance.gan.output.progress import say
@@ -84,7 +85,7 @@ class RunFolder(RunWriter):
         done, self.last = line["round"], dict(line)
         if generator is not None:
             with self.guard.saving():
-                self._draw_beside_real(generator, done)
+                self.last["variety"] = collapse.variety(self._draw_beside_real(generator, done))
         try:
             if generator is not None and self.evaluator is not None:
                 with self.guard.dropping():
@@ -92,6 +93,8 @@ class RunFolder(RunWriter):
                     raw = self._score(self.evaluator, generator, raw=True) if generator.has_raw else averaged
                 self.evaluation = averaged
                 self.last |= scores(averaged, raw, self.fid_real)
+                if doubt := self.evaluator.doubt(averaged):
+                    self.last["fid_doubt"] = doubt
                 self.last |= self._accuracy(self.evaluator, generator, done) if final else {}
         except KeyboardInterrupt:
             if final:
@@ -103,6 +106,9 @@ class RunFolder(RunWriter):
         except Exception as error:
             self.last["evaluation_error"] = in_words(error)
             say(f"the evaluation after round {done} failed, the run continues: {in_words(error)}")
+        if generator is not None and "evaluation_error" not in self.last:
+            with self.guard.saving():
+                self._watch(generator, final=final)
         self.metrics(self.last)
         self.evaluated = done
         if self.board is not None:
@@ -142,6 +148,21 @@ class RunFolder(RunWriter):
                 self.curves()
         return values
 
+    def _watch(self, generator: Evaluated, *, final: bool) -> None:
+        """Notes in `last` if the generator has collapsed, and keeps it if it is the best so far."""
+        done, real = self.last["round"], self._real(_IMAGES)
+        earlier = [line for line in self.lines() if line["round"] < done]
+        if how := collapse.collapse(self.last, earlier, None if real is None else collapse.variety(real)):
+            self.last["collapsed"] = how
+            if not final and not (earlier and "collapsed" in earlier[-1]):
+                say(f"the generator has collapsed after round {done}: {how}; {collapse.remedy(self.out)}")
+        elif collapse.is_best(self.last, earlier) and not self.config.spec.private:  # which trains once
+            try:
+                meta = {"config": self.config.to_json(), "images": self.images}
+                collapse.keep(self.out, generator.state_dict(), meta, done)
+            except DanceError as error:  # a full disk
+                say(f"the best generator so far is not kept: {error}")
+
     def _score(self, evaluator: Evaluator, generator: Evaluated, *, raw: bool) -> Evaluation:
         batches = iter(torch.split(generator.sample(evaluator.num_images, raw=raw), BATCH))
         return evaluator.evaluate(lambda _: next(batches))
@@ -177,17 +198,19 @@ class RunFolder(RunWriter):
         by_class = bool(self.images["class_names"])
         return None if self.shown is None else real_images(self.shown, count, by_class=by_class)
 
-    def _draw_beside_real(self, generator: Evaluated, done: int) -> None:
-        """Writes latest.png, and a copy of it that stays."""
+    def _draw_beside_real(self, generator: Evaluated, done: int) -> Tensor:
+        """Writes latest.png, and a copy of it that stays. Returns the generated images."""
         names, title = self.images["class_names"], f"generated, after round {done}"
         if are_points(self.images["shape"]):
-            data = scatter_png(generator.sample(_POINTS), self._real(_POINTS), f"{title} (grey: real)")
+            images = generator.sample(_POINTS)
+            data = scatter_png(images, self._real(_POINTS), f"{title} (grey: real)")
         else:
             columns = columns_for(len(names))
-            count = columns * _ROWS
-            data = beside_png(generator.sample(count), self._real(count), title, columns, column_names(names))
+            images = generator.sample(columns * _ROWS)
+            data = beside_png(images, self._real(len(images)), title, columns, column_names(names))
         write_file(self._picture(done), data)
         write_atomic(self.out / "latest.png", data)
+        return images
 
     def _draw_samples(self, generator: Evaluated) -> None:
         """Writes samples.png, real.png and interpolation.png."""

@@ -31,6 +31,7 @@ _FILES = (
         "metrics.jsonl",
         "summary.json",
         "checkpoints",
+        "best",
         "generator.pt2",
         "generator.safetensors",
     ),
