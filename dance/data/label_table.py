@@ -15,10 +15,10 @@ from dance.data.arrays import letters
 from dance.data.folder_layout import PictureFiles
 from dance.data.folder_tree import LEDGER
 from dance.data.images import classes_of, counted
-from dance.data.tables import LABELS, ROW_NUMBERS, Index, Table, UnclearTableError, readings, table_in
+from dance.data.tables import LABELS, ROW_NUMBERS, UNREAD, Index, Table, UnclearTableError, readings, table_in
 from dance.errors import DanceError
 
-_ENDINGS = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods")
+_ENDINGS = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *UNREAD)
 # Tables lie in the folder that was named, in one between it and the images, or in one of these.
 _FOLDERS = ("labels", "annotations", "metadata", "csv")
 # The only other column is not a label if it has such a name, or another value for most of _FEW images.
@@ -83,7 +83,7 @@ def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], 
             continue
         name = os.path.basename(place)
         try:
-            own = _labels(place, table, strict=may_be_classes)
+            own = _labels(place, table, strict=may_be_classes and not _has_only_labels(name, table))
             if may_be_classes and not _replaces_folders(table, own, folders):
                 continue
         except (DanceError, ValueError) as error:
@@ -114,7 +114,7 @@ def _places(path: Path, files: Sequence[str]) -> list[str]:
         if (name := entry.name.lower()).endswith(_ENDINGS)
         and not (name.startswith((".", "~$")) or name.endswith(LEDGER) or "submission" in name)
     )
-    for ending in (".txt", ".json"):  # one beside each image
+    for ending in (".txt", ".json", UNREAD):  # one beside each image, or shards
         others = [place for place in tables if not place.lower().endswith(ending)]
         tables = others if len(tables) - len(others) > _MOST else tables
     return tables if len(tables) <= _MOST else []
@@ -138,6 +138,11 @@ def _table(place: str, index: Index, folders: Mapping[str, str]) -> Table | None
                     single.setdefault(file, []).append(row)
     rows = single or rows
     return by_file if by_file and len(by_file.rows) >= len(rows) else replace(by_folder, rows=rows)
+
+
+def _has_only_labels(name: str, table: Table) -> bool:
+    """Returns whether a table without names of columns says by its file's name that it holds labels."""
+    return table.header in ([], ["file", "value"]) and "label" in name.lower()
 
 
 def _replaces_folders(table: Table, labels: Mapping[str, str], folders: Mapping[str, str]) -> bool:

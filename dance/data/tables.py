@@ -23,6 +23,7 @@ Rows = list[list[str]]
 LABELS = ("label", "labels", "class", "category", "target", "diagnosis", "dx", "breed", "species")
 # Names of row numbers: none in spreadsheets, "Unnamed: 0" in pandas, "X" in R.
 ROW_NUMBERS = ("", "index", "unnamed", "x", "row", "nr", "no")
+UNREAD = (".parquet", ".feather", ".rds", ".rdata", ".csv.gz", ".tsv.gz", ".csv.zip")
 _NAMES = re.compile(r".*(file|filename|path|image|img|imageid|imgid)|name|id")
 _IMAGE = re.compile(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", re.IGNORECASE)
 _DELIMITERS = ",;\t| "
@@ -74,6 +75,8 @@ class Table:
 
 def readings(path: str) -> list[Iterable[list[str]]]:
     """Returns the rows of a file in each way that it may be meant. Raises ValueError if it is unreadable."""
+    if path.lower().endswith(UNREAD):
+        raise ValueError(f"{path}: tables of this format are not read; save it as plain CSV")
     if not path.lower().endswith((".json", ".jsonl")):
         lines = [f"{line}\n" for block in blocks_of_lines(path) for line in block]
         return [_Delimited(lines, each) for each in _DELIMITERS]
@@ -86,7 +89,8 @@ def readings(path: str) -> list[Iterable[list[str]]]:
             value = json.loads(text)
         except json.JSONDecodeError:  # perhaps an object in each line
             value = [json.loads(line) for line in text.split("\n") if line.strip()]
-        inner = value.items() if isinstance(value, dict) and len(value) < _SAMPLE else ()
+        inner = [*value.items()] if isinstance(value, dict) and len(value) < _SAMPLE else []
+        inner = [pair for pair in inner if letters(pair[0]) in LABELS] or inner
         return [_json_rows(value), *(_json_rows(each, name) for name, each in inner)]
     except (OSError, ValueError, RecursionError) as error:
         raise ValueError(f"{path}: cannot be read as JSON ({error}); save the labels as CSV") from None
@@ -105,8 +109,11 @@ def _json_rows(value: Any, name: str = "") -> Rows:
     """Returns a header and rows for each orientation of pandas, for pairs, and for labels by file."""
     pair = ["file", name if letters(name) in LABELS else "value"]
     rows: list[Any] = []
-    if isinstance(value, dict) and isinstance(value.get("columns"), list):
-        rows = [value["columns"], *value.get("data", ())] if isinstance(value.get("data"), list) else []
+    if isinstance(value, dict) and isinstance(value.get("data"), list) and {"columns", "index"} & {*value}:
+        header, index = value.get("columns", [value.get("name") or "value"]), value.get("index")
+        data = [each if "columns" in value else [each] for each in value["data"]]  # of a Series
+        names = zip_longest([None, *index] if isinstance(index, list) else (), [header, *data])
+        rows = [[name, *row] for name, row in names if isinstance(row, list)]
     elif isinstance(value, dict) and any(letters(key) in LABELS for key in value):  # by column
         columns = {key: each for key, each in value.items() if isinstance(each, (dict, list))}
         keys = next((each for each in columns.values() if isinstance(each, dict)), {})
@@ -184,7 +191,8 @@ def _by_column(rows: Iterable[list[str]], column: int, index: Index) -> Table:
 
     header = max(above[:_TITLES] if named else [], key=likely, default=[])
     first = [own[0] for own in named.values()]
-    # R's write.table has no name for its column of row numbers.
-    if header and all(len(row) == len(header) + 1 and row[0].isdecimal() for row in first):
+    # R's write.table has no name for its column of row names, which are numbers or the files.
+    are_files = column == 0 and bool(header) and not _NAMES.fullmatch(letters(header[0]))
+    if header and all(len(row) == len(header) + 1 and (are_files or row[0].isdecimal()) for row in first):
         header = ["", *header] if any(row[-1] for row in first) else header
     return Table(column=column, header=header, rows=named, strays=strays)

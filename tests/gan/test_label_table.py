@@ -170,6 +170,8 @@ def check_shades(
         ('"","file","label"', '"{r}","{k}.png","{y}"'),  # R: write.csv
         ('"file" "label"', '"{r}" "{k}.png" "{y}"'),  # R: write.table
         ('"id"\t"label"', '"{r}"\t{k}\t"{y}"'),
+        ('"label" "site"', '"{k}.png" "{y}" "s{i}"'),  # with the files as row names
+        ("age,label", "{k}.png,{row},{y}"),  # pandas: index_label=False
         ("age,image_id,label", "{row},{k},{y}"),
         ("file;diagnosis;size", "{k}.png;{y};3,{row}"),
         ("sep=;\ndiagnosis;size;file", "{y};3,{i};scans/{k}.png"),
@@ -239,8 +241,12 @@ BY_FILE = {f"{k}.png": shade(k) for k in SHUFFLED}
         {key: [each[key] for each in RECORDS] for key in RECORDS[0]},
         {"columns": [*RECORDS[0]], "index": SHUFFLED[::-1], "data": [[*each.values()] for each in RECORDS]},
         "\n".join(map(json.dumps, RECORDS)),
+        # pandas, with the files as the index: orient="columns", "split", and "split" of a Series
+        {"age": dict(zip(BY_FILE, SHUFFLED, strict=True)), "label": BY_FILE},
+        {"columns": ["age", "label"], "index": [*BY_FILE], "data": [*enumerate(BY_FILE.values())]},
+        {"name": "label", "index": [*BY_FILE], "data": [*BY_FILE.values()]},
     ],
-    ids=range(11),
+    ids=range(14),
 )
 def test_labels_in_json(tmp_path: Path, value: Any) -> None:
     shaded(tmp_path)
@@ -258,13 +264,21 @@ def test_labels_in_json(tmp_path: Path, value: Any) -> None:
         (lambda k: f"{k // 3:03}/{k}.png", "patient,diagnosis", "{p},{y}"),
         (lambda k: f"P{k % 3}/{k // 3}.png", "patient,file,label", "P{i},{p}.png,{y}"),
         (lambda k: f"{'x' * (k % 3)}x/{k}.png", "name,file,label", "{e:x<{i}}x,{k}.png,{y}"),
+        (lambda k: f"P{k // 3}/{k % 3}.png", "", "P{p}/{i}.png,{y}"),
     ],
-    ids=range(6),
+    ids=range(7),
 )
 def test_folders_of_patients_are_no_classes(tmp_path: Path, name: Any, header: str, form: str) -> None:
     shaded(tmp_path, name)
     (tmp_path / "labels.csv").write_text(rows(header, form))
     check_shades(data.load(tmp_path))
+
+
+@pytest.mark.parametrize("name", ["labels.parquet", "labels.csv.gz", "labels.RData"])
+def test_tables_of_other_formats_are_named_with_the_remedy(tmp_path: Path, name: str) -> None:
+    shaded(tmp_path)
+    (tmp_path / name).write_bytes(b"\0")
+    assert f"{name}: tables of this format are not read; save it as plain CSV" in data.load(tmp_path).left_out
 
 
 def test_the_folders_of_stylegan_are_no_classes(tmp_path: Path) -> None:
