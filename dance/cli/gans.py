@@ -43,7 +43,7 @@ examples:
   dance train --rounds 2000 --d-nodes 4 --out runs/first
   dance train --resume runs/first --rounds 4000
   dance train --data fashion-mnist --partition classes:2 --d-nodes 8 --simulate
-  dance train --data photos --image-size 32 --model dcgan --d-nodes 4
+  dance train --data photos --image-size 64 --d-nodes 4
   dance train --config runs/first/config.json --seed 1 --out runs/second
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
