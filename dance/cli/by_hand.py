@@ -133,6 +133,31 @@ example:
 
 
 @dataclass(frozen=True, kw_only=True)
+class GaussiansConfig(SummaryConfig):
+    out: str | None = None
+    """File to write; None: NAME.gaussians."""
+    conditional: bool = False
+    """Keep the labels, so that classes can be sampled; the same at every node."""
+    mirror: bool = False
+    """Also fit horizontally flipped images; not for text."""
+    megabytes: float | None = None
+    """Largest size of the clusters in the file; None: 0.248."""
+
+
+def _gaussians(arguments: list[str]) -> int:
+    description = """At a node: write a mixture of Gaussians of its images, as a file for the hub, in
+seconds. It needs no plan; `dance by-hand join` merges those of all nodes.
+
+example:
+  dance by-hand gaussians --data photos --name clinic-a"""
+    config = parse(GaussiansConfig, "dance by-hand gaussians", description, arguments)
+    _needs(config, data="the folder of images", name="a name for this node, such as clinic-a")
+    from dance.gan import by_hand
+
+    return _to_send(by_hand.gaussians(config.data, config.name, *_out_and_settings(config, "gaussians")))
+
+
+@dataclass(frozen=True, kw_only=True)
 class JoinConfig:
     files: tuple[str, ...]
     """The generators that the nodes have sent."""
@@ -172,7 +197,7 @@ example:
 @dataclass(frozen=True, kw_only=True)
 class ShowConfig:
     file: str
-    """A summary, a plan or a generator, private or not."""
+    """A summary, a plan, Gaussians or a generator, private or not."""
     out: str | None = None
     """Picture to write, a PNG; None: the file's name with .png added."""
 
@@ -215,6 +240,7 @@ COMMANDS: dict[str, tuple[str, Callable[[list[str]], int], type[Any]]] = {
     "summary": ("at a node: summarise its images for the hub", _summary, SummaryConfig),
     "plan": ("at the hub: assign clusters of images to the nodes", _plan, PlanConfig),
     "train": ("at a node: train its generator by that plan", _train, TrainConfig),
+    "gaussians": ("at a node: write Gaussians of its images, without a plan", _gaussians, GaussiansConfig),
     "private": ("at a node: write a private generator of its images", _private, PrivateConfig),
     "join": ("at the hub: merge the nodes' generators", _join, JoinConfig),
     "show": ("describe and draw one of these files", _show, ShowConfig),

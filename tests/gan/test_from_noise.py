@@ -20,7 +20,7 @@ pytestmark = pytest.mark.usefixtures("one_thread")
 
 
 @pytest.mark.parametrize(
-    "algorithm", sorted({*ALGORITHMS} - {"experts", "moments"})
+    "algorithm", sorted({*ALGORITHMS} - {"experts", "gaussians", "moments"})
 )  # with tests of their own
 def test_a_module_keeps_the_averaged_or_the_raw_generator(algorithm: str) -> None:
     config = replace(BASE, algorithm=algorithm)  # type: ignore[arg-type]

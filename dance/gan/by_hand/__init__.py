@@ -1,12 +1,13 @@
 """Offline runs: nodes and hub exchange files, and open no ports (docs/by_hand.md, docs/format.md).
 
-Each node calls `summary`, the hub `plan`, each node `train`, and the hub `join`. With differential privacy,
-`private` at each node replaces the first three steps.
+Each node calls `summary`, the hub `plan`, each node `train`, and the hub `join`. `gaussians`, or with
+differential privacy `private`, at each node replaces the first three steps.
 """
 
+from dance.gan.by_hand.gaussians import gaussians
 from dance.gan.by_hand.hub import Joined, join, join_private, plan
 from dance.gan.by_hand.node import summary, train
 from dance.gan.by_hand.private import private
 from dance.gan.by_hand.show import show
 
-__all__ = ["Joined", "join", "join_private", "plan", "private", "show", "summary", "train"]
+__all__ = ["Joined", "gaussians", "join", "join_private", "plan", "private", "show", "summary", "train"]

@@ -22,7 +22,7 @@ from dance.codecs.packet import Packet
 from dance.errors import DanceError, FrameError
 
 MAGIC, VERSION = b"DNCM", 1
-KINDS = ("summary", "plan", "generator", "private")
+KINDS = ("summary", "plan", "generator", "private", "gaussians")
 # Magic, version, number of the kind, number of packets, bytes of text.
 _HEAD = struct.Struct("<4sBBHQ")
 _CHECK_NBYTES = 32
@@ -140,12 +140,13 @@ def read(path: str | Path, kind: str | None = None) -> File:
     return File(path=path, kind=found.kind, about=about, packets=packets, raw=data)
 
 
-_NOUNS = {kind: kind for kind in KINDS} | {"private": "private generator"}
+_NOUNS = {kind: kind for kind in KINDS} | {"private": "private generator", "gaussians": "file of Gaussians"}
 _MAKERS = {
     "summary": "a node makes it by `dance by-hand summary`",
     "plan": "the hub makes it by `dance by-hand plan`",
     "generator": "a node makes it by `dance by-hand train`",
     "private": "a node makes it by `dance by-hand private`",
+    "gaussians": "a node makes it by `dance by-hand gaussians`",
 }
 
 

@@ -24,6 +24,9 @@ from dance.gan.algorithms.experts.summary import CLUSTERS, Summary
 from dance.gan.algorithms.moments.generator import PrivateGenerator
 from dance.gan.algorithms.moments.terms import promise
 from dance.gan.by_hand.container import File, read, write
+from dance.gan.algorithms import gaussians
+from dance.gan.by_hand.gaussians import KIND as GAUSSIANS
+from dance.gan.by_hand.gaussians import merged as merged_gaussians
 from dance.gan.by_hand.node import summary_in
 from dance.gan.by_hand.private import KIND as PRIVATE
 from dance.gan.by_hand.private import merged
@@ -215,7 +218,7 @@ def join(
     Generators that were merged there before are kept, so that a late one can be added alone.
 
     Args:
-        generators: Files of `train`, or of `private`.
+        generators: Files of `train`, of `gaussians`, or of `private`.
         out: The folder of the run.
         data: Real images at the hub to evaluate on; they are converted as at the nodes. Beside private
             generators they count as public: the figures depend on them, but no picture shows them.
@@ -232,7 +235,8 @@ def join(
         missing = join(["clinic-a.generator", "clinic-b.generator"], "runs/joined").missing
     """
     paths = [*generators]
-    return _join(paths, PRIVATE if paths and read(paths[0]).kind == PRIVATE else "generator", out, data)
+    kind = read(paths[0]).kind if paths else ""
+    return _join(paths, kind if kind in (PRIVATE, GAUSSIANS) else "generator", out, data)
 
 
 def join_private(files: Sequence[str | Path], out: str | Path) -> tuple[str, ...]:
@@ -262,15 +266,16 @@ def _join(
         kept = [read(path, kind) for path in sorted((out / "checkpoints").glob(f"node-*.{kind}"))]
         kept = [file for file in kept if file.about.get("run") == new[0].about.get("run")]
         given = dict(sorted(by_name([*kept, *new]).items()))
-        names, share = tuple(given) if private else _plan_of(given, new[0]), 0.0
+        planned = kind == "generator"
+        names, share = _plan_of(given, new[0]) if planned else tuple(given), 0.0
         shape, span = alike([*given.values()])
         real = None if data is None else _real(data, new[0], shape)
         classes: tuple[str, ...] = ()
-        hub: Hub | PrivateGenerator
-        if private:
-            hub, classes = merged([*given.values()])
-        else:
+        hub: Hub | PrivateGenerator | gaussians.Hub
+        if planned:
             hub, share = _experts(given, new[0])
+        else:
+            hub, classes = (merged if private else merged_gaussians)([*given.values()])
         config = replace(
             hub.config, out=str(out), data=", ".join(names), simulate=True, evaluate_accuracy="off"
         )
@@ -292,7 +297,7 @@ def _join(
                 saved = out / "checkpoints"
                 checkpoint.save(saved, HUB, hub.state_dict(), head, round=done, num_nodes=len(names) + 1)
                 for name, file in given.items():
-                    mark = file.digest[:16] if private else f"{names.index(name) + 1:03d}"
+                    mark = f"{names.index(name) + 1:03d}" if planned else file.digest[:16]
                     write_atomic(saved / f"node-{mark}.{kind}", file.raw)
             folder.end(hub, line(rows, config, done, 0.0), about)
         export_run(out)

@@ -83,7 +83,7 @@ def summary(
     out = writable(out)
     config = config or RunConfig()
     validate(config, world_size=False)
-    images = _images(data, config)
+    images = images_in(data, config)
     say(f"{visible(name)}: {in_a_line(images)}")
     if warning := doubt(replace(config, model="dcgan"), images.shape):  # the hub chooses the model
         say(warning)
@@ -148,7 +148,7 @@ def train(
     file = read(plan, "plan")
     terms = plan_in(file)
     terms = replace(terms, config=replace(terms.config, device=device))
-    images = _images(data, images_of(file, terms.shape))
+    images = images_in(data, images_of(file, terms.shape))
     say(f"{visible(terms.name)}: {in_a_line(images)}")
     out = writable(out)
     home = Path(folder).expanduser() if folder is not None else out.with_suffix(".run")
@@ -202,7 +202,7 @@ class _Node(Algorithm):
         super().restore(node, tensors, {})
 
 
-def _images(data: str | Path | ImageData, config: RunConfig) -> ImageData:
+def images_in(data: str | Path | ImageData, config: RunConfig) -> ImageData:
     images = data if isinstance(data, ImageData) else load(data, fit_of(config))
     account.check([images.source], None)
     return images

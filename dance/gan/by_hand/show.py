@@ -13,6 +13,7 @@ from dance.base.write_text import visible
 from dance.data.images import counted, shape_text
 from dance.gan.algorithms.experts.summary import LEAST, thumbnail_shape
 from dance.gan.by_hand.container import File, read, writable
+from dance.gan.by_hand.gaussians import merged
 from dance.gan.by_hand.node import summary_in, weights_in
 from dance.gan.by_hand.private import drawn
 from dance.gan.by_hand.terms import NodePlan, name_of, plan_in, shape_of, sketches_in
@@ -50,6 +51,11 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
     classes: Sequence[str] = ()
     if file.kind == "private":
         lines, images, classes = drawn(file)
+    elif file.kind == "gaussians":
+        hub, classes = merged([file])
+        counts, images = hub.fits[1]["clusters"][:, 0], hub.sample(8 * columns_for(len(classes)))
+        lines = [f"Gaussians of {name_of(file, file.about.get('name'))}: {shape_text(hub.shape)}"]
+        lines.append(f"  clusters  {len(counts)}, of {counts.min():,.0f} to {counts.max():,.0f} images each")
     elif file.kind == "summary":
         lines, images = _summary(file)
     else:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-Algorithm = Literal["ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone"]
+Algorithm = Literal["ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians"]
 Optimizer = Literal["block-adam", "adam", "sgd"]
 
 
@@ -50,6 +50,8 @@ class AlgorithmSpec:
     """Whether every node has a model that no peer can replace."""
     resizable: Callable[[Any], bool] = lambda _: False
     """Whether a run can be resumed with another number of D-Nodes."""
+    one_round: bool = False
+    """Whether it ends after one round, whatever `rounds` says."""
     private: bool = False
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
 
@@ -182,6 +184,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         settings=("epsilon", "delta", "secure_sums", "public_test"),
         ignores=_OF_NETWORKS,
         refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "moments trains no networks; drop it"),
+        one_round=True,
         private=True,
     ),
     "standalone": AlgorithmSpec(
@@ -190,6 +193,16 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         refuses={"megabytes": "standalone sends nothing; limit it by --rounds"},
         sends_while_training=False,
         pooled=True,
+    ),
+    "gaussians": AlgorithmSpec(
+        builder="gaussians:SentOnce",
+        generator="gaussians:Hub",
+        ignores=(*_OF_NETWORKS, "batch_size", "label_shares", "codec", "round_ms", "outlier"),
+        refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"),
+        sends_while_training=False,
+        own_models=True,
+        resizable=lambda config: config.partition == "folders",
+        one_round=True,
     ),
 }
 # The kinds of messages that `RunConfig.codecs` may name, of all algorithms.

@@ -19,9 +19,12 @@ from dance.gan.models.from_noise import turned
 # Of the tensors of a fit. "clusters" has a row for each: its number of images, and its class.
 CODECS = {"clusters": dance.codec("none"), "means": dance.codec("int8"), "directions": dance.codec("int4")}
 # With fewer images in a cluster, or for each of its directions, a sample would resemble one of them.
-LEAST, _FOR_A_DIRECTION = 10, 4
+LEAST, FOR_A_DIRECTION = 10, 4
 _OF_ONE_IMAGE = 0.45  # of the variance along a direction; with more it would show that image
 _STEPS = 12
+# Black or white that fills a tenth of the images is fitted as if it lay beyond; clamping then keeps it clean.
+BEYOND, _PLAIN = 0.5, 0.1
+_SIDE = 16  # pixels, at which clusters are sought
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -103,18 +106,22 @@ def fit(
     if len(sizes) > layout.clusters:
         raise ValueError(
             f"a node has {len(sizes)} classes, and its message holds {layout.clusters} clusters; "
-            "drop --conditional, or allow a larger message"
+            "drop --conditional, or merge classes"
         )
     found, used = {name: torch.zeros(size) for name, size in layout.shapes.items()}, 0
     for label, size in sizes.items():
         own = images[labels == label]
-        rows = (torch.cat([own, own.flip(-1)]) if mirror else own).flatten(1)
+        own = torch.cat([own, own.flip(-1)]) if mirror else own
+        rows, small = own.flatten(1), F.adaptive_avg_pool2d(own, [min(_SIDE, n) for n in own.shape[2:]]).flatten(1)
+        for side in (-1, 1):
+            if (ground := side * rows > 0.98).sum() > _PLAIN * rows.numel():
+                rows = rows + side * BEYOND * ground
         wanted = 1 + (layout.clusters - len(sizes)) * size // sum(sizes.values())
-        wanted = max(1, min(wanted, size // max(LEAST, _FOR_A_DIRECTION * layout.rank)))
-        member = grouped(rows, k_means(rows, wanted, random), views * LEAST)
+        wanted = max(1, min(wanted, size // max(LEAST, FOR_A_DIRECTION * layout.rank)))
+        member = grouped(small, k_means(small, wanted, random), views * LEAST)
         for number in range(int(member.max()) + 1):
             part = rows[member == number]
-            rank = min(layout.rank, len(part) // views // _FOR_A_DIRECTION)
+            rank = min(layout.rank, len(part) // views // FOR_A_DIRECTION)
             directions = _directions(part - part.mean(0), rank, random)
             found["clusters"][used] = torch.tensor([len(part) / views, label])
             found["means"][used], found["directions"][used, : len(directions)] = part.mean(0), directions
@@ -151,7 +158,10 @@ class Gaussians(nn.Module):
     def __init__(self, layout: Layout, fits: Sequence[Mapping[str, Tensor]], num_classes: int = 0) -> None:
         super().__init__()
         self.shape, self.rank, self.noise_size = layout.shape, layout.rank, layout.rank + 2
-        every = {name: torch.cat([each[name] for each in fits]) for name in layout.shapes}
+        self.latent = layout.rank
+        every = {name: torch.cat([each[name] for each in fits]) for name in ("clusters", "means")}
+        directions = [F.pad(each["directions"], (0, 0, 0, self.rank - each["directions"].shape[1])) for each in fits]
+        sizes = torch.tensor([len(each) for each in directions])
         used = every["clusters"][:, 0] > 0
         counts, labels = every["clusters"][used].double().T
         # A row for each class, and a last one for all; that also stands in for a class without a cluster.
@@ -159,8 +169,8 @@ class Gaussians(nn.Module):
         below = ((rows | ~rows.any(1, keepdim=True)) * counts).cumsum(1)
         self.register_buffer("bounds", (below / below[:, -1:])[:, :-1].float())
         self.register_buffer("means", every["means"][used])
-        self.register_buffer("directions", every["directions"][used].flatten(0, 1))
-        self.register_buffer("owners", used.nonzero()[:, 0] // layout.clusters)
+        self.register_buffer("directions", torch.cat(directions)[used].flatten(0, 1))
+        self.register_buffer("owners", torch.repeat_interleave(sizes)[used])
         self.register_buffer("labels", labels.long())
 
     def choose(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:

@@ -170,7 +170,7 @@ class RunFolder(RunWriter):
     def _accuracy(self, evaluator: Evaluator, generator: Evaluated, done: int) -> dict[str, float]:
         """Returns the test accuracy of a classifier trained on samples, and the membership test."""
         config, real = self.config, self.scored
-        auto = config.evaluate_accuracy == "auto" and (done >= _ACCURACY_ROUNDS or config.spec.private)
+        auto = config.evaluate_accuracy == "auto" and (done >= _ACCURACY_ROUNDS or config.spec.one_round)
         if real is None or not (auto or config.evaluate_accuracy == "on"):
             return {}
         try:

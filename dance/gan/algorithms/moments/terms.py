@@ -29,7 +29,7 @@ def settled(config: RunConfig) -> RunConfig:
         for name in ("secure_sums", "public_test"):
             if getattr(config, name):
                 raise refusal(name, "it is for private runs; add --epsilon 1, or drop it")
-        return config
+        return replace(config, rounds=1) if config.spec.one_round else config
     if config.algorithm != RunConfig().algorithm:
         check_private(config)
     epsilon = EPSILON if config.epsilon is None else config.epsilon
