@@ -16,6 +16,9 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+import tiny_dino
+import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
 
 pytest.importorskip("torch")
 pytest.importorskip("torchmetrics")
@@ -31,6 +34,7 @@ from dance.gan.compare.contents import contents_of
 from dance.gan.compare.curves import MEGABYTES, ROUNDS, WALL, at_most, curves_of, marks_of, points
 from dance.gan.compare.folder import mark_diverged, state_of
 from dance.gan.compare.plan import PlannedRun, growing, plan
+from dance.gan.compare.references import as_webp
 from dance.gan.compare.report import spans_of
 from dance.gan.compare.running import Estimate
 from dance.gan.config import RunConfig
@@ -38,6 +42,7 @@ from dance.gan.config.named_settings import flat
 from dance.gan.runner.engine import train
 
 SMALL = ["--simulate", "--rounds", "20", "--d-nodes", "2", "--evaluate-images", "100", "--batch-size", "8"]
+SMALL.append("--no-rivals")
 
 
 def test_a_method_has_settings_and_a_name() -> None:
@@ -126,7 +131,8 @@ def test_a_bad_file_of_methods_names_method_and_value(tmp_path: Path, values: An
 def test_a_budget_of_bytes_limits_what_sends_nothing_between_rounds() -> None:
     planned = planned_of(CompareConfig(seeds=(0,), run=RunConfig(simulate=True, megabytes=3.0)))
     rounds = {run.config.algorithm: run.config.rounds for run in planned}
-    assert rounds.keys() == {"experts", "ac-gan", "md-gan", "fl-gan", "standalone"}
+    assert rounds.keys() == {"experts", "ac-gan", "md-gan", "fl-gan", "standalone", "gaussians"}
+    assert rounds["gaussians"] == 1
     assert rounds["experts"] == rounds["standalone"] == RunConfig().rounds < rounds["ac-gan"]
 
 
@@ -316,6 +322,44 @@ def test_finished_folders_side_by_side(
     assert sorted(row["label"] for row in rows) == ["ac-gan", "md-gan"]
 
 
+@pytest.mark.medium
+def test_a_table_has_the_rivals_and_on_request_the_scores_of_dinov2(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("transformers")
+    tiny_dino.write(tmp_path)
+    monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
+    words = ["compare", "--methods", "md-gan", "--seeds", "0", *SMALL[:-1], "--judge"]
+    assert cli.main([*words, "--out", str(tmp_path / "out")]) == 0
+    lines = (tmp_path / "out" / "report.md").read_text(encoding="utf-8").split("\n\n")[3].splitlines()
+    head, _, *cells = ([cell.strip("* ") for cell in line.split("|")[1:-1]] for line in lines)
+    rows = {row[0]: dict(zip(head, row, strict=True)) for row in cells}
+    assert [*rows] == ["md-gan", "gaussians", "each alone", "real images as WebP", "real images"]
+    assert float(rows["gaussians"]["DINOv2 KID ↓"]) < float(rows["md-gan"]["DINOv2 KID ↓"])
+    assert float(rows["real images as WebP"]["copies"]) > 0.5 > float(rows["gaussians"]["copies"])
+
+
+@pytest.mark.parametrize(
+    ("method", "settings", "added"),
+    [
+        ("ac-gan", {"conditional": True}, ["gaussians"]),
+        ("gaussians:label=mine", {}, ["each alone"]),
+        ("moments", {"data": "scans", "partition": "folders"}, []),
+    ],
+)
+def test_rivals_are_added_where_they_can_run(method: str, settings: dict[str, Any], added: list[str]) -> None:
+    planned = planned_of(CompareConfig(methods=(method,), seeds=(0,), run=RunConfig(**settings)))
+    assert [one.method.label for one in planned[1:]] == added
+
+
+@pytest.mark.parametrize("channels", [1, 3])
+def test_webp_holds_the_first_images_within_its_bytes(channels: int) -> None:
+    images = F.interpolate(load("digits").images, size=(24, 16), mode="bilinear").expand(-1, channels, -1, -1)
+    arrived, size = as_webp(images, 10_000)
+    assert 8000 < size <= 10_000
+    assert torch.equal(torch.cdist(arrived.flatten(1), images.flatten(1)).argmin(1), torch.arange(len(arrived)))
+
+
 def test_one_algorithm_with_two_settings_is_two_methods(compared: Path) -> None:
     run = read_run(compared / "ac-gan" / "seed-0")
     runs = [
@@ -336,7 +380,7 @@ def test_one_algorithm_with_two_settings_is_two_methods(compared: Path) -> None:
 
 def test_a_budget_in_bytes_ends_a_run(tmp_path: Path) -> None:
     out = tmp_path / "out"
-    words = ["compare", "--methods", "ac-gan", "--seeds", "0", "--simulate", "--d-nodes", "2"]
+    words = ["compare", "--methods", "ac-gan", "--seeds", "0", "--simulate", "--d-nodes", "2", "--no-rivals"]
     words += [
         "--layout",
         "model-parallel",

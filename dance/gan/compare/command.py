@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import shlex
 import uuid
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
@@ -15,7 +16,7 @@ from dance.errors import DanceError
 from dance.gan.compare import report
 from dance.gan.compare.contents import Contents, contents_of
 from dance.gan.compare.folder import Finished, by_label, read_run, state_of, without_limits
-from dance.gan.compare.plan import PlannedRun, growing, parse_methods, plan
+from dance.gan.compare.plan import Method, PlannedRun, growing, parse_methods, plan
 from dance.gan.compare.running import execute
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.output.progress import mute, say
@@ -45,6 +46,10 @@ example:
 
 _MOST_ROUNDS = 1_000_000
 _GIVEN = RunConfig()
+_RIVALS = (
+    Method(label="gaussians", algorithm="gaussians", changes={"megabytes": None}, rival=True),
+    Method(label="each alone", algorithm="experts", changes={"experts.plan": "none"}, rival=True),
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -53,20 +58,26 @@ class FoldersConfig:
     """Output folders of `dance train`."""
     out: str = "runs/compare"
     """Folder of the report."""
+    rivals: bool = True
+    """Add a row for real images as WebP, in the bytes of the run that sent least."""
+    judge: bool = False
+    """Add KID, coverage, recall and copies by DINOv2, as `dance evaluate` does."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class CompareConfig:
     methods: tuple[str, ...] = (
-        *("experts", "experts:experts.plan=none,label=each alone"),
-        *("ac-gan", "md-gan", "fl-gan", "standalone"),
-    )
+"experts", "ac-gan", "md-gan", "fl-gan", "standalone")
     """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file
     (--algorithms is the earlier name)."""
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds to run every method with."""
     jobs: int = 1
     """Parallel runs, each in its own process."""
+    rivals: bool = True
+    """Add rows for the Gaussians, for experts that each train alone, and for real images as WebP."""
+    judge: bool = False
+    """Add KID, coverage, recall and copies by DINOv2, as `dance evaluate` does."""
     run: RunConfig = field(default_factory=RunConfig)
     """The settings of every run."""
 
@@ -84,17 +95,19 @@ def compare(config: CompareConfig, words: Sequence[str]) -> bool:
     command = shlex.join(["dance", "compare", *words])
     known: dict[str, Finished] = {}
 
-    def written() -> Contents:
+    def finished() -> list[Finished]:
         runs = by_label([known[one.name] for one in planned if one.name in known])
-        contents = contents_of([run for own in runs.values() for run in own], command)
-        report.write(contents, out)
-        return contents
+        return [run for own in runs.values() for run in own]
 
     def after(one: PlannedRun, fresh: bool) -> None:
         known[one.name] = read_run(one.folder, one.method.label)
         if fresh:
-            written()
+            report.write(contents_of(finished(), command), out)
 
+    if config.judge:  # rather than after hours of training
+        from dance.gan.metrics.judge import check_judge
+
+        check_judge()
     with claimed(out, uuid.uuid4().hex, say):
         ended = execute(planned, jobs=config.jobs, after=after)
     mute()  # a terminal that was closed
@@ -103,14 +116,24 @@ def compare(config: CompareConfig, words: Sequence[str]) -> bool:
             if state_of(one.folder, one.config) == "begun":
                 after(one, False)
     if known:
-        print_table(written(), out)
+        whole = not ended.interrupted
+        _end(finished(), command, out, webp=config.rivals and whole, judge=config.judge and whole)
     if ended.interrupted:
         left = len(planned) - len(known)
         print(f"stopped; {left} of {len(planned)} runs are left; the same command resumes")
-    if ended.failures:
-        first, reason = next(iter(ended.failures.items()))
-        raise DanceError(f"compare: {len(ended.failures)} runs failed; {first}: {reason}")
+    if failed := [one.name for one in planned if one.name in ended.failures and not one.method.rival]:
+        raise DanceError(f"compare: {len(failed)} runs failed; {failed[0]}: {ended.failures[failed[0]]}")
     return ended.interrupted
+
+
+def _end(runs: Sequence[Finished], command: str, out: Path, *, webp: bool, judge: bool) -> None:
+    """Measures what takes seconds, writes the report and prints its table."""
+    from dance.gan.compare.references import measured  # needs torch, which a list of flags does not
+
+    runs, beside = measured(runs, webp=webp, judge=judge)
+    contents = contents_of(runs, command, beside)
+    report.write(contents, out)
+    print_table(contents, out)
 
 
 def planned_of(config: CompareConfig) -> list[PlannedRun]:
@@ -130,15 +153,30 @@ def planned_of(config: CompareConfig) -> list[PlannedRun]:
     if common.evaluate_every == _GIVEN.evaluate_every and not common.evaluate_at:
         rounds = growing(20_000, growth=1.4) if limited else growing(common.rounds)
         common = replace(common, evaluate_every=0, evaluate_at=rounds)
-    planned = plan(parse_methods(config.methods), config.seeds, common, Path(common.out or "runs/compare"))
+    methods, out = parse_methods(config.methods), Path(common.out or "runs/compare")
+    planned = plan(methods, config.seeds, common, out)
+    if config.rivals:
+        planned = plan([*methods, *_rivals(planned, common)], config.seeds, common, out)
     if common.rounds == _MOST_ROUNDS and common.virtual_seconds is None:
         planned = [_ending(one) for one in planned]
     return planned
 
 
+def _rivals(planned: Sequence[PlannedRun], common: RunConfig) -> Iterator[Method]:
+    """Yields the rivals that are not planned yet and accept the common settings; none for private images."""
+    from dance.gan.nodes.parts import is_private
+
+    for rival in () if any(is_private(one.config) for one in planned) else _RIVALS:
+        with suppress(ValueError):
+            own = plan([rival], [0], common, Path())[0].config
+            same = ((one.config.algorithm, one.config.experts.plan) == (own.algorithm, own.experts.plan) for one in planned)
+            if not any(same) and rival.slug not in {one.method.slug for one in planned}:
+                yield rival
+
+
 def _ending(one: PlannedRun) -> PlannedRun:
     """Returns a run that bytes are to end; one that sends nothing between rounds has the default number."""
-    if one.config.spec.sends_while_training:
+    if one.config.spec.sends_while_training or one.config.spec.one_round:
         return one
     return replace(one, config=replace(one.config, rounds=_GIVEN.rounds))
 
@@ -146,9 +184,8 @@ def _ending(one: PlannedRun) -> PlannedRun:
 def compare_folders(config: FoldersConfig) -> None:
     """Writes the report of runs that are there. Raises DanceError for a folder without one."""
     runs = labelled([read_run(Path(folder)) for folder in config.folders])
-    contents = contents_of(runs, shlex.join(["dance", "compare", *config.folders, "--out", config.out]))
-    report.write(contents, Path(config.out))
-    print_table(contents, Path(config.out))
+    words = ["dance", "compare", *config.folders, *["--judge"] * config.judge, "--out", config.out]
+    _end(runs, shlex.join(words), Path(config.out), webp=config.rivals, judge=config.judge)
 
 
 def print_table(contents: Contents, out: Path) -> None:

@@ -53,7 +53,8 @@ class Contents:
     command: str
 
 
-def contents_of(runs: Sequence[Finished], command: str) -> Contents:
+def contents_of(runs: Sequence[Finished], command: str, beside: Sequence[Finished] = ()) -> Contents:
+    """Returns the report of runs. beside: further rows of the table of results."""
     methods = by_label(runs)
     seeds = sorted({run.seed for run in runs})
     # Folders of `dance train` may differ in what a comparison has in common.
@@ -71,7 +72,9 @@ def contents_of(runs: Sequence[Finished], command: str) -> Contents:
         label: [run.seed for run in own if run.diverged is not None] for label, own in methods.items()
     }
     promises = dict.fromkeys(
-        f" {run.label}: {run.summary['privacy']}" for run in runs if "privacy" in run.summary
+        f" {run.label}: {text.removesuffix('.')}."
+        for run in runs
+        for text in filter(None, map(run.summary.get, ("privacy", "fid_doubt", "collapsed")))
     )
     return Contents(
         title=f"{f'{Path(data).name}: ' if data else ''}{' · '.join(methods)}",
@@ -79,7 +82,7 @@ def contents_of(runs: Sequence[Finished], command: str) -> Contents:
         note=f"{spread}Score and FID are of our own classifier: compare them only with each other."
         + "".join(promises),
         runs=tuple(runs),
-        results=results_of(runs),
+        results=results_of(runs, beside),
         at_bytes=_at_bytes(runs),
         diverged={label: _seeds(ended) for label, ended in diverged.items() if ended},
         axes=(ROUNDS, MEGABYTES, VIRTUAL if any(run.has_clock for run in runs) else WALL),
@@ -136,7 +139,7 @@ def _budget(runs: Sequence[Finished]) -> str:
     if first.virtual_seconds is not None:
         limits.append(f"{first.virtual_seconds:g} s of the virtual clock")
     if not limits:
-        rounds = [run.config.rounds for run in runs]
+        rounds = [run.config.rounds for run in runs if not run.config.spec.one_round] or [1]
         limits.append(f"{'-'.join(map(str, sorted({min(rounds), max(rounds)})))} rounds")
     links = f" on links of {first.links}" if first.links else ""
     return f"budget {' or '.join(limits)}{links}"
@@ -191,9 +194,14 @@ class ResultTable:
     rows: dict[str, list[tuple[str, bool]]]
 
 
-def results_of(runs: Sequence[Finished]) -> ResultTable:
+def results_of(methods: Sequence[Finished], beside: Sequence[Finished] = ()) -> ResultTable:
+    runs = [*methods, *beside]
     virtual = any(run.has_clock for run in runs)
     columns = (
+        Column(name="DINOv2 KID ↓", figure=_summary("dino_kid"), form="{:.2f}".format, least=True),
+        Column(name="coverage ↑", figure=_summary("dino_coverage"), form="{:.2f}".format, least=False),
+        Column(name="recall ↑", figure=_summary("dino_recall"), form="{:.2f}".format, least=False),
+        Column(name="copies", figure=_summary("dino_copies"), form="{:.3f}".format),
         Column(name="FID ↓", figure=_summary("fid"), form=short, least=True),
         Column(name="FID of raw G ↓", figure=_summary("fid_raw"), form=short, least=True),
         Column(name="score ↑", figure=_summary("score"), form="{:.2f}".format, least=False),
@@ -208,19 +216,21 @@ def results_of(runs: Sequence[Finished]) -> ResultTable:
         if virtual
         else Column(name="seconds (wall)", figure=_summary("seconds"), form="{:.0f}".format),
     )
-    table = table_of(runs, [column for column in columns if any(map(column.figure, runs))])
+    judged = any(_summary("dino_kid")(run) is not None for run in runs)  # its scores may be 0
+    shown = [each for k, each in enumerate(columns) if (judged and k < 4) or any(map(each.figure, runs))]
+    table = table_of(runs, shown, len({run.label for run in methods}))
     rows = {label: [(str(len(own)), False), *table.rows[label]] for label, own in by_label(runs).items()}
     return ResultTable(columns=["seeds", *table.columns], rows=rows)
 
 
-def table_of(runs: Sequence[Finished], columns: Sequence[Column]) -> ResultTable:
-    """Returns the means of these figures, a row for each label, in the order in which labels come."""
+def table_of(runs: Sequence[Finished], columns: Sequence[Column], ranked: int | None = None) -> ResultTable:
+    """Returns the means of these figures, a row for each label in order; the first `ranked` can be best."""
     methods = by_label(runs)
     rows: dict[str, list[tuple[str, bool]]] = {label: [] for label in methods}
     one_data = len({run.config.data for run in runs}) == 1  # no figure is better than one of other data
     for column in columns:
         cells = [cell_of([column.figure(run) for run in own]) for own in methods.values()]
-        best = best_of(cells, column.least) if one_data else set()
+        best = best_of(cells[:ranked], column.least) if one_data else set()
         for k, (row, cell) in enumerate(zip(rows.values(), cells, strict=True)):
             row.append((text_of(cell, column.form), k in best))
     return ResultTable(columns=[column.name for column in columns], rows=rows)

@@ -32,6 +32,8 @@ class Method:
     changes: Mapping[str, Any] = field(default_factory=dict)
     marked: bool = False
     """Whether its folder's name ends with a digest of the label, for another method has the plain one."""
+    rival: bool = False
+    """Whether the comparison has added it, and does without it where it cannot run."""
 
     def config(self, base: RunConfig, *, seed: int, out: str) -> RunConfig:
         """Returns the config of a run; `base` has the common settings."""

@@ -93,7 +93,9 @@ def _one_by_one(runs: Sequence[PlannedRun], after: Callable[[PlannedRun, bool], 
             state = do(one.config)
         except KeyboardInterrupt:
             state = "begun"
-        except DanceError as error:
+        except (DanceError, ValueError) as error:
+            if not (isinstance(error, DanceError) or one.method.rival):
+                raise
             failures[one.name] = str(error)
             print(f"failed: {visible(error, lines=True)}", flush=True)
             continue

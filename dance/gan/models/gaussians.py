@@ -23,7 +23,7 @@ LEAST, FOR_A_DIRECTION = 10, 4
 _OF_ONE_IMAGE = 0.45  # of the variance along a direction; with more it would show that image
 _STEPS = 12
 # Black or white that fills a tenth of the images is fitted as if it lay beyond; clamping then keeps it clean.
-BEYOND, _PLAIN = 0.5, 0.1
+BEYOND, _PLAIN = 0.8, 0.1
 _SIDE = 16  # pixels, at which clusters are sought
 
 
