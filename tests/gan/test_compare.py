@@ -357,7 +357,9 @@ def test_webp_holds_the_first_images_within_its_bytes(channels: int) -> None:
     images = F.interpolate(load("digits").images, size=(24, 16), mode="bilinear").expand(-1, channels, -1, -1)
     arrived, size = as_webp(images, 10_000)
     assert 8000 < size <= 10_000
-    assert torch.equal(torch.cdist(arrived.flatten(1), images.flatten(1)).argmin(1), torch.arange(len(arrived)))
+    assert torch.equal(
+        torch.cdist(arrived.flatten(1), images.flatten(1)).argmin(1), torch.arange(len(arrived))
+    )
 
 
 def test_one_algorithm_with_two_settings_is_two_methods(compared: Path) -> None:

@@ -105,11 +105,15 @@ def test_a_message_fits_its_bytes(shape: tuple[int, ...], classes: int, megabyte
 
 
 @pytest.mark.medium
-def test_files_of_nodes_with_other_classes_are_joined(config: RunConfig, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_files_of_nodes_with_other_classes_are_joined(
+    config: RunConfig, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.chdir(config.data)
     Path("node-2/dark").rmdir()  # so that it numbers its classes differently
     for name in "12":
-        assert cli.main(["by-hand", "gaussians", "--data", f"node-{name}", "--name", name, "--conditional"]) == 0
+        assert (
+            cli.main(["by-hand", "gaussians", "--data", f"node-{name}", "--name", name, "--conditional"]) == 0
+        )
     assert "2, of 20 to 40 images" in by_hand.show("1.gaussians")
     by_hand.join(["2.gaussians"], "joined")
     assert by_hand.join(["1.gaussians"], "joined").names == ("1", "2")

@@ -33,7 +33,10 @@ _NEAR_GROUND, _GRAIN = 0.2, 0.12  # differences of values in [-1, 1] that are ta
 
 def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layout:
     """Returns the layout of a node's message: as large as `megabytes` allow and its images can fill."""
-    nbytes, classes = int((config.megabytes or MEGABYTES) * 1e6), max(1, config.num_classes * config.conditional)
+    nbytes, classes = (
+        int((config.megabytes or MEGABYTES) * 1e6),
+        max(1, config.num_classes * config.conditional),
+    )
     layouts = (Layout.within(shape, nbytes, rank) for rank in range(RANK, 0, -1))
     for layout in layouts:
         if layout.clusters >= classes and layout.nbytes <= nbytes:
@@ -158,9 +161,10 @@ class SentOnce(Algorithm):
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors, meta = super().state(node)
-        return (self.hub.state_dict() if node == HUB else tensors), {**meta, "sent": self.sent}
+        tensors |= self.hub.state_dict() if node == HUB else {}
+        return {**tensors, "sent": torch.tensor([float(self.sent)])}, meta
 
     def restore(self, node: int, tensors: Mapping[str, Tensor], meta: Mapping[str, Any]) -> None:
         super().restore(node, tensors, meta)
-        self.sent = meta["sent"]
+        self.sent = bool(tensors["sent"])
         self.hub.load_state_dict(tensors)

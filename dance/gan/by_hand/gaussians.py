@@ -31,7 +31,9 @@ KIND = "gaussians"
 
 
 @plain_torch()
-def gaussians(data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig | None = None) -> Path:
+def gaussians(
+    data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig | None = None
+) -> Path:
     """Writes a mixture of low-rank Gaussians of a node's images, for `join`.
 
     Args:
@@ -66,7 +68,13 @@ def gaussians(data: str | Path | ImageData, name: str, out: str | Path, config: 
         found = fitted(replace(config, num_classes=images.num_classes), own, 1)
     clusters, rank, _ = found["directions"].shape
     classes = list(images.class_names or map(str, range(images.num_classes))) if config.conditional else []
-    about = {"name": name, **described(images, config), "classes": classes, "clusters": clusters, "rank": rank}
+    about = {
+        "name": name,
+        **described(images, config),
+        "classes": classes,
+        "clusters": clusters,
+        "rank": rank,
+    }
     write(out, KIND, about, [dance.encode(found[each], codec) for each, codec in CODECS.items()])
     return out
 
@@ -76,11 +84,16 @@ def merged(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
     shape, fits, named = shape_of(files[0]), [], []
     for file in files:
         most = len(file.raw) // math.prod(shape)  # a mean takes a byte an element
-        layout = Layout(shape=shape, clusters=file.value("clusters", int, 1, most), rank=file.value("rank", int, 1, RANK))
+        layout = Layout(
+            shape=shape, clusters=file.value("clusters", int, 1, most), rank=file.value("rank", int, 1, RANK)
+        )
         sizes = enumerate(layout.shapes.items())
         own = {each: content(file.packet(place, CODECS[each], size)) for place, (each, size) in sizes}
         classes, (counts, labels) = file.value("classes", list), own["clusters"].T
-        if not all(isinstance(each, str) for each in classes) or not {*labels.tolist()} <= {0, *range(len(classes))}:
+        if not all(isinstance(each, str) for each in classes) or not {*labels.tolist()} <= {
+            0,
+            *range(len(classes)),
+        }:
             raise file.wrong("its clusters have unknown classes")
         if bool(classes) != bool(files[0].about["classes"]):
             raise DanceError(
@@ -90,7 +103,9 @@ def merged(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
         fits.append({each: tensor[counts > 0] for each, tensor in own.items()})
         named.append([classes[int(label)] for label in labels[counts > 0] if classes])
     held = {each for own_names in named for each in own_names}
-    names = tuple(each for each in dict.fromkeys(c for file in files for c in file.about["classes"]) if each in held)
+    names = tuple(
+        each for each in dict.fromkeys(c for file in files for c in file.about["classes"]) if each in held
+    )
     config = RunConfig(algorithm="gaussians", d_nodes=len(files), rounds=1, partition="folders")
     hub = Hub(replace(config, conditional=bool(names), num_classes=len(names)), shape)
     for node, (own, own_names) in enumerate(zip(fits, named, strict=True), start=1):

@@ -18,13 +18,13 @@ from dance.base.write_text import digest, file_name, visible
 from dance.data import ImageData, load
 from dance.data.images import shape_text, size_to_try
 from dance.errors import DanceError
+from dance.gan.algorithms import gaussians
 from dance.gan.algorithms.experts.experts import WEIGHT
 from dance.gan.algorithms.experts.hub import Hub
 from dance.gan.algorithms.experts.summary import CLUSTERS, Summary
 from dance.gan.algorithms.moments.generator import PrivateGenerator
 from dance.gan.algorithms.moments.terms import promise
 from dance.gan.by_hand.container import File, read, write
-from dance.gan.algorithms import gaussians
 from dance.gan.by_hand.gaussians import KIND as GAUSSIANS
 from dance.gan.by_hand.gaussians import merged as merged_gaussians
 from dance.gan.by_hand.node import summary_in

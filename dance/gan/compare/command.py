@@ -66,8 +66,7 @@ class FoldersConfig:
 
 @dataclass(frozen=True, kw_only=True)
 class CompareConfig:
-    methods: tuple[str, ...] = (
-"experts", "ac-gan", "md-gan", "fl-gan", "standalone")
+    methods: tuple[str, ...] = ("experts", "ac-gan", "md-gan", "fl-gan", "standalone")
     """Algorithms with optional settings: ac-gan:codecs.gossip=int4,label=NAME; or a TOML or JSON file
     (--algorithms is the earlier name)."""
     seeds: tuple[int, ...] = (0, 1, 2)
@@ -169,7 +168,10 @@ def _rivals(planned: Sequence[PlannedRun], common: RunConfig) -> Iterator[Method
     for rival in () if any(is_private(one.config) for one in planned) else _RIVALS:
         with suppress(ValueError):
             own = plan([rival], [0], common, Path())[0].config
-            same = ((one.config.algorithm, one.config.experts.plan) == (own.algorithm, own.experts.plan) for one in planned)
+            same = (
+                (one.config.algorithm, one.config.experts.plan) == (own.algorithm, own.experts.plan)
+                for one in planned
+            )
             if not any(same) and rival.slug not in {one.method.slug for one in planned}:
                 yield rival
 

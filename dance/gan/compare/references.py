@@ -36,8 +36,12 @@ def as_webp(images: Tensor, nbytes: float) -> tuple[Tensor, int]:
     def encoded(count: int) -> io.BytesIO:
         across, file = max(min(count, _ACROSS), math.ceil(count / (_TALLEST // height))), io.BytesIO()
         grid = images[torch.arange(-(-count // across) * across).clamp(max=count - 1)]
-        grid = grid.view(-1, across, channels, height, width).permute(0, 3, 1, 4, 2).flatten(2, 3).flatten(0, 1)
-        Image.fromarray(((grid + 1) * 127.5).round().byte().squeeze(2).numpy()).save(file, "webp", quality=_QUALITY)
+        grid = (
+            grid.view(-1, across, channels, height, width).permute(0, 3, 1, 4, 2).flatten(2, 3).flatten(0, 1)
+        )
+        Image.fromarray(((grid + 1) * 127.5).round().byte().squeeze(2).numpy()).save(
+            file, "webp", quality=_QUALITY
+        )
         return file
 
     count = min(_FIRST, len(images))
@@ -53,7 +57,11 @@ def as_webp(images: Tensor, nbytes: float) -> tuple[Tensor, int]:
 def measured(runs: Sequence[Finished], *, webp: bool, judge: bool) -> tuple[list[Finished], list[Finished]]:
     """Returns the runs, with DINOv2's scores if `judge`, and rows of real images to stand beside them."""
     found, beside, sent = [*runs], [], {}
-    if webp and len({run.config.data for run in runs}) == 1 and not any(is_private(run.config) for run in runs):
+    if (
+        webp
+        and len({run.config.data for run in runs}) == 1
+        and not any(is_private(run.config) for run in runs)
+    ):
         try:
             if (made := _webp(runs)) is not None:
                 beside, sent = [made[0]], {WEBP: made[1]}
@@ -71,7 +79,9 @@ def measured(runs: Sequence[Finished], *, webp: bool, judge: bool) -> tuple[list
         scores = {f"dino_{key}": value for key, value in asdict(row).items()} if row else {}
         return replace(run, summary={**run.summary, **scores})
 
-    beside.append(replace(runs[0], label=REAL, summary={"fid": runs[0].summary.get("fid_real")}, diverged=None))
+    beside.append(
+        replace(runs[0], label=REAL, summary={"fid": runs[0].summary.get("fid_real")}, diverged=None)
+    )
     return [scored(run, str(run.folder)) for run in runs], [scored(run, run.label) for run in beside]
 
 
@@ -83,7 +93,9 @@ def _webp(runs: Sequence[Finished]) -> tuple[Finished, Tensor] | None:
         return None
     sizes = (run.summary.get("bytes_per_node") for run in runs if not run.summary.get("interrupted"))
     nbytes = min(filter(None, sizes), default=MEGABYTES * 1e6)
-    sheets = [as_webp(part.images[torch.randperm(len(part), generator=random)], nbytes) for part in data.parts]
+    sheets = [
+        as_webp(part.images[torch.randperm(len(part), generator=random)], nbytes) for part in data.parts
+    ]
     images = torch.cat([own for own, _ in sheets])
     images = images[torch.randperm(len(images), generator=random)[: config.evaluate_images]]
     summary: dict[str, float | None] = {"bytes_per_node": sum(size for _, size in sheets) / len(sheets)}

@@ -6,7 +6,9 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-Algorithm = Literal["ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians"]
+Algorithm = Literal[
+    "ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians"
+]
 Optimizer = Literal["block-adam", "adam", "sgd"]
 
 
@@ -198,7 +200,9 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         builder="gaussians:SentOnce",
         generator="gaussians:Hub",
         ignores=(*_OF_NETWORKS, "batch_size", "label_shares", "codec", "round_ms", "outlier"),
-        refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"),
+        refuses=dict.fromkeys(
+            ("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"
+        ),
         sends_while_training=False,
         own_models=True,
         resizable=lambda config: config.partition == "folders",

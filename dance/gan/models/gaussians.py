@@ -112,7 +112,10 @@ def fit(
     for label, size in sizes.items():
         own = images[labels == label]
         own = torch.cat([own, own.flip(-1)]) if mirror else own
-        rows, small = own.flatten(1), F.adaptive_avg_pool2d(own, [min(_SIDE, n) for n in own.shape[2:]]).flatten(1)
+        rows, small = (
+            own.flatten(1),
+            F.adaptive_avg_pool2d(own, [min(_SIDE, n) for n in own.shape[2:]]).flatten(1),
+        )
         for side in (-1, 1):
             if (ground := side * rows > 0.98).sum() > _PLAIN * rows.numel():
                 rows = rows + side * BEYOND * ground
@@ -160,7 +163,9 @@ class Gaussians(nn.Module):
         self.shape, self.rank, self.noise_size = layout.shape, layout.rank, layout.rank + 2
         self.latent = layout.rank
         every = {name: torch.cat([each[name] for each in fits]) for name in ("clusters", "means")}
-        directions = [F.pad(each["directions"], (0, 0, 0, self.rank - each["directions"].shape[1])) for each in fits]
+        directions = [
+            F.pad(each["directions"], (0, 0, 0, self.rank - each["directions"].shape[1])) for each in fits
+        ]
         sizes = torch.tensor([len(each) for each in directions])
         used = every["clusters"][:, 0] > 0
         counts, labels = every["clusters"][used].double().T
