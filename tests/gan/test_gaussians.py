@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
+from typing import Any
 
 import numpy as np
 import pytest
@@ -17,9 +19,13 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.algorithms.gaussians import layout_of
 from dance.gan.by_hand.container import read, write
-from dance.gan.runner.engine import run, train
+from dance.gan.config.settings import ExpertsConfig
+from dance.gan.config.specs import Algorithm
+from dance.gan.runner import engine
+from dance.gan.runner.engine import Result, run, train
 
 pytestmark = pytest.mark.usefixtures("one_thread")
+Capture = pytest.CaptureFixture[str]
 SHADES = {"dark": 60, "dim": 120, "light": 180}
 HELD = ({"dark": 40, "dim": 20}, {"dim": 40, "light": 100}, {"light": 50})
 
@@ -75,11 +81,62 @@ def test_resuming_sends_nothing_and_takes_a_new_node(config: RunConfig) -> None:
     assert shares(first.folder) == pytest.approx([0.16, 0.24, 0.6], abs=0.04)
 
 
-def test_a_lost_node_is_left_out_and_a_missing_class_is_refused(config: RunConfig) -> None:
-    lost = replace(config, d_nodes=3, lose=("1@0",))
-    assert shares(train(lost).folder)[0] < 0.04
-    with pytest.raises(DanceError, match="no node has sent class 'dark'"):
-        train(replace(lost, conditional=True))
+def test_a_class_that_no_node_has_is_refused(config: RunConfig) -> None:
+    with pytest.raises(DanceError, match="no node has sent class 'light'"):
+        train(replace(config, d_nodes=1, conditional=True))
+
+
+@pytest.mark.parametrize(
+    ("settings", "algorithm"),
+    [
+        ({}, "gaussians"),
+        ({"conditional": True, "mirror": True}, "gaussians"),
+        ({"image_size": 8, "image_channels": 1}, "gaussians"),
+        ({"image_size": 33}, "experts"),
+        ({"image_channels": 3}, "experts"),
+        ({"rounds": 2000}, "experts"),
+        ({"ema": 0.9}, "experts"),
+        ({"conditional": True, "data": "digits", "partition": "iid", "d_nodes": 60}, "ac-gan"),
+    ],
+)
+def test_they_are_the_default_for_small_grey_images_without_settings_of_networks(
+    config: RunConfig,
+    settings: dict[str, Any],
+    algorithm: str,
+    monkeypatch: pytest.MonkeyPatch,
+    capsys: Capture,
+) -> None:
+    def started(config: RunConfig, *_: object) -> Result:
+        return Result(folder=config.folder, rounds=0, interrupted=False)
+
+    monkeypatch.chdir(config.data)
+    monkeypatch.setattr(engine, "_run", started)
+    given = replace(config, algorithm=RunConfig().algorithm, out=None, **settings)
+    assert run(given, named=settings, choose=True).folder.name.startswith(algorithm)
+    assert re.findall(r"algorithm: ([\w-]+)", capsys.readouterr().out) == [algorithm]
+    assert len([*Path("runs").glob("*")]) <= 1
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("algorithm", ["experts", "gaussians"])
+def test_resume_auto_finds_the_folder_of_either_default(
+    config: RunConfig, algorithm: Algorithm, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.chdir(config.data)
+    first = train(
+        replace(
+            config,
+            algorithm=algorithm,
+            out=None,
+            rounds=2,
+            experts=ExpertsConfig(previews=algorithm == "experts"),
+        )
+    )
+    given = replace(config, algorithm=RunConfig().algorithm, out=None, resume="auto")
+    monkeypatch.setattr(
+        engine, "_run", lambda config, *_: Result(folder=Path(config.resume), rounds=0, interrupted=False)
+    )
+    assert run(given, named=["resume"], choose=True).folder == first.folder
 
 
 @pytest.mark.processes

@@ -25,9 +25,11 @@ from dance.gan.models.gaussians import BEYOND, CODECS, FOR_A_DIRECTION, LEAST, G
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.network import HUB, content
 from dance.gan.nodes.node import prefixed, shown_labels
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.parts import FOLDERS, NodeData, RunData
 
 MEGABYTES, RANK = 0.248, 11
+_MOST_CLASSES = 50  # for each of which the default size has a cluster of several directions
+_NAMED = {"digits": (1, 8, 8), "mnist": (1, 28, 28), "fashion-mnist": (1, 28, 28)}
 _NEAR_GROUND, _GRAIN = 0.2, 0.12  # differences of values in [-1, 1] that are taken for noise
 
 
@@ -47,6 +49,18 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
         f"gaussians: {nbytes / 1e6:g} MB a node hold no cluster for each class of these images; use "
         f"--megabytes {4 * needed:.2g}, or a smaller --image-size"
     )
+
+
+def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
+    """Returns the shape of a run's images; None if a class is too rare, or if unread data has no known name."""
+    if data is None:
+        return None if config.partition == FOLDERS else _NAMED.get(config.data)
+    if config.conditional:
+        labels = (part.labels for part in data.parts if part.labels is not None)
+        counts = torch.stack([each.bincount(minlength=data.num_classes) for each in labels])
+        if counts.amax(0).min() < LEAST or counts.amax(1).min() < LEAST or data.num_classes > _MOST_CLASSES:
+            return None
+    return data.parts[0].shape[1:]
 
 
 def fitted(config: RunConfig, data: NodeData, node: int) -> dict[str, Tensor]:

@@ -199,7 +199,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "gaussians": AlgorithmSpec(
         builder="gaussians:SentOnce",
         generator="gaussians:Hub",
-        ignores=(*_OF_NETWORKS, "batch_size", "label_shares", "codec", "round_ms", "outlier"),
+        ignores=(*_OF_NETWORKS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
         refuses=dict.fromkeys(
             ("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"
         ),

@@ -31,6 +31,7 @@ from dance.base.write_text import in_shell
 from dance.data import ImageData, from_dataset
 from dance.distributed.exchange import Exchange, ProcessGroupExchange, SimulatedExchange
 from dance.errors import DanceError, NonFiniteError, PeerError
+from dance.gan.algorithms import gaussians
 from dance.gan.algorithms.base import build as build
 from dance.gan.config import PAINTER, RunConfig, under_torchrun
 from dance.gan.config.process import silent
@@ -50,7 +51,7 @@ from dance.gan.output.trained import PROGRAM
 from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
-from dance.gan.runner.resolving import Resolution, for_images, resolve
+from dance.gan.runner.resolving import Resolution, for_gaussians, for_images, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop
@@ -105,11 +106,8 @@ def run(
     """
     with silent(not progress):
         resolution = resolve(config, named, choose=choose)
-        if os.environ.get("LOCAL_RANK", "0") == "0":  # once at each machine
-            if resolution.reason:
-                say(resolution.reason)
-            for text in resolution.warnings:
-                _LOG.warning("warning: %s", text)
+        if resolution.undecided is None:
+            _announce(resolution)
         result = _train(resolution, data, models, on_evaluation)
         # After a stop only to replace an earlier export, which would be older than the run's pictures.
         if result.summary and (not result.interrupted or (result.folder / PROGRAM).exists()):
@@ -152,13 +150,23 @@ def _train(
         validate(config, world_size=not apart)  # which all nodes check together
         if config.tensorboard and os.environ.get("RANK", "0") == "0":
             check_tensorboard()
+        found = None
+        if (
+            resolution.undecided is not None
+        ):  # before the folder is claimed, which is named after the algorithm
+            found = None if apart else run_data(config, given)
+            resolution = for_gaussians(resolution, None if g or d else gaussians.shape_for(config, found))
+            _announce(resolution)
+            if resolution.config.spec.one_round:
+                config = dataclasses.replace(resolution.config, data=config.data)
+                found = None if config.resume else found
         if apart:
             config = _with_networks(config, resolution, None)
             with Stop(apart=True) as stop:
                 return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
-            found = run_data(config, given)
+            found = found or run_data(config, given)
             if min(map(len, found.parts)) >= LEAST:
                 config = _with_networks(config, resolution, found.parts[0].shape[1:])
             config = _checked(config, found)
@@ -176,6 +184,14 @@ def _train(
             files = [shared(found)]
             del found, given  # the processes map the file
             return _in_processes(config, files, name, on_evaluation)
+
+
+def _announce(resolution: Resolution) -> None:
+    if os.environ.get("LOCAL_RANK", "0") == "0":  # once at each machine
+        if resolution.reason:
+            say(resolution.reason)
+        for text in resolution.warnings:
+            _LOG.warning("warning: %s", text)
 
 
 def _with_networks(config: RunConfig, resolution: Resolution, shape: Sequence[int] | None) -> RunConfig:

@@ -21,6 +21,9 @@ _SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}
 # Settings by which a user asks for other networks than the painter's.
 _NOT_PAINTED = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
 _BUDGETS = ("megabytes", "evaluate_megabytes")
+_QUICK, _SMALL = SPECS["gaussians"], 32  # and the most pixels a side of the images that it is the default for
+# Settings by which a user asks for training over many rounds.
+_OVER_ROUNDS = ("rounds", "evaluate_every", "evaluate_at", "checkpoint_every", "virtual_seconds", "compute")
 
 
 def _networks(config: RunConfig) -> set[str]:
@@ -54,6 +57,8 @@ class Resolution:
     """Whether the run resumes what it finds, which may be nothing."""
     named: Collection[str] | None = None
     """The explicit settings, where `for_images` is still to choose the networks; else None."""
+    undecided: RunConfig | None = None
+    """The given settings, where `for_gaussians` may still choose another algorithm by the images."""
 
 
 def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = False) -> Resolution:
@@ -63,7 +68,7 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
         config: The settings as they were given.
         named: The settings that were given explicitly, even at their defaults; those of groups dotted.
         choose: Apply the defaults of the command line to a new run. Unless "algorithm" is named, that is
-            the first algorithm of `SPECS` that all given settings fit.
+            the first algorithm of `SPECS` that all given settings fit, or see `for_gaussians`.
 
     Raises:
         ValueError: A setting contradicts the resumed run, or a promise of privacy.
@@ -72,7 +77,7 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
     auto, reason = config.resume == AUTO or restarted() is not None, ""
     if choose and "algorithm" in named:
         check_private(config)
-    found = begun(config)
+    found, given = begun(config), config
     if choose and found.resume is None:
         if "algorithm" not in named:
             config, reason = _chosen(config, named)
@@ -82,7 +87,24 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
     found = settled(found)
     warnings = tuple(_without_effect(found))
     found, explicit = with_painter(found, named), named if choose else None
-    return Resolution(config=found, reason=reason, warnings=warnings, auto=auto, named=explicit)
+    result = Resolution(config=found, reason=reason, warnings=warnings, auto=auto, named=explicit)
+    unused = {*_QUICK.ignores, "algorithm", "epsilon", *_OVER_ROUNDS} & {*named, *_changed(given)}
+    if not choose or unused or _misfits(_QUICK, given, named):
+        return result
+    result = replace(result, undecided=given)
+    if given.image_size is None or given.image_channels is None or given.conditional:
+        return result
+    return for_gaussians(result, (given.image_channels, given.image_size, given.image_size))
+
+
+def for_gaussians(resolution: Resolution, shape: Sequence[int] | None) -> Resolution:
+    """Returns the resolution of an undecided run: Gaussians for small grey images. shape: None if unknown."""
+    given, named = resolution.undecided, {*(resolution.named or ()), "algorithm"}
+    if given is None or shape is None or shape[0] != 1 or not 1 < min(shape[1:]) <= max(shape) <= _SMALL:
+        return replace(resolution, undecided=None)
+    found = resolve(replace(given, algorithm="gaussians"), named, choose=True)
+    reason = "algorithm: gaussians, the default for small grey images; --algorithm experts trains networks"
+    return replace(found, reason="" if found.config.resume else reason)
 
 
 def for_images(
