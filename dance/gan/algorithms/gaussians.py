@@ -52,7 +52,7 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
 
 
 def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
-    """Returns the shape of a run's images; None if a class is too rare, or if unread data has no known name."""
+    """Returns the shape of a run's images; None if a class is too rare, or unread data has no known name."""
     if data is None:
         return None if config.partition == FOLDERS else _NAMED.get(config.data)
     if config.conditional:

@@ -21,6 +21,7 @@ _SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}
 # Settings by which a user asks for other networks than the painter's.
 _NOT_PAINTED = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
 _BUDGETS = ("megabytes", "evaluate_megabytes")
+_POINTS = "gaussians"  # the dataset of points in the plane
 _QUICK, _SMALL = SPECS["gaussians"], 32  # and the most pixels a side of the images that it is the default for
 # Settings by which a user asks for training over many rounds.
 _OVER_ROUNDS = ("rounds", "evaluate_every", "evaluate_at", "checkpoint_every", "virtual_seconds", "compute")
@@ -180,7 +181,7 @@ def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> 
     found += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
     # A plan needs several nodes and clusters of images; a setting of its own still selects it.
     if spec.own_models and not any(name.startswith(f"{spec.group}.") for name in (*named, *changed)):
-        found += ["--d-nodes 1"] * (config.d_nodes == 1) + ["--data gaussians"] * (config.data == "gaussians")
+        found += ["--d-nodes 1"] * (config.d_nodes == 1) + ["--data gaussians"] * (config.data == _POINTS)
     return found
 
 

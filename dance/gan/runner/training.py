@@ -118,7 +118,7 @@ class Training(LocalNodes):
         scored = None if self._offline else real
         folder = RunFolder(config, self.images, self.stop, scored=scored, shown=real, resume_round=done)
         if done is not None:
-            last = f"which was its last; --rounds {2 * done} trains on"
+            last = "which was its last" + f"; --rounds {2 * done} trains on" * (not config.spec.one_round)
             until = last if done >= config.rounds else f"until {config.rounds}"
             say(f"resuming {config.resume or config.folder} after round {done}, {until}")
         return folder
