@@ -19,7 +19,7 @@ from dance.ddp.futures import after
 from dance.ddp.parameters import ddp_in
 from dance.ddp.powersgd import Matrices, PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
-from dance.distributed.buffers import Residual, add_keeping_rounding_error
+from dance.distributed.buffers import Residual, add_keeping_rounding_error, is_used_up
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import SitesOver
 from dance.distributed.request import Bundle
@@ -287,5 +287,5 @@ def _add_old_residuals(state: CompressionState, batch: Batch, part: BucketPart) 
             flat = batch.piece(k)
             residual = state.residual(name, flat)
             add_keeping_rounding_error(flat, residual.view(-1), dist.get_world_size(state.module.group))
-            if flat.dtype == torch.float32 and not residual.any():  # 16-bit gradients leave a rounding error
+            if is_used_up(residual, flat.dtype):
                 state.residuals.mark_empty(name)

@@ -336,10 +336,17 @@ def add_residuals(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, x: torch.
     residual.correct_momentum(x)
     residual.mask_momentum((0, x.numel()), None)
     add_keeping_rounding_error(x, residual.values)
-    # 16-bit sums seldom leave no error, and asking a GPU would wait in every call.
-    if (x.is_cpu or x.dtype == torch.float32) and not residual.values.any():
+    if is_used_up(residual.values, x.dtype):
         for key in keys:
             feedback.mark_empty(key)
+
+
+def is_used_up(residual: torch.Tensor, dtype: torch.dtype) -> bool:
+    """Returns whether `add_keeping_rounding_error` has left nothing to add to later tensors of ``dtype``.
+
+    Asking a GPU would wait. float32 leaves something only beside NaN; the next compressed call sends that.
+    """
+    return dtype == torch.float32 if residual.is_cuda else not residual.any()
 
 
 def add_keeping_rounding_error(x: torch.Tensor, residual: torch.Tensor, scale: float = 1.0) -> None:

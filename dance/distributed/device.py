@@ -8,7 +8,7 @@ Only for ``lossless`` does the host wait: its sizes are sent first.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
@@ -21,6 +21,7 @@ from dance.codecs.arrays import kind_of
 from dance.codecs.coding import decode, reduce
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.routine import Move
 from dance.distributed.streams import Stopwatch, upload
 from dance.distributed.work import CallStats
 from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
@@ -38,7 +39,7 @@ class DeviceCall:
     """One collective on the device, executed by one of its methods.
 
     ``via`` is the device whose tensors the group moves. ``watch`` gets the stages: coding and messages in
-    turn. ``two_hops`` is that of `dance.distributed.all_reduce.AllReduce`.
+    turn. ``two_hops`` is that of `dance.distributed.all_reduce.AllReduce`. ``moves`` gets each message.
     """
 
     group: dist.ProcessGroup
@@ -47,6 +48,7 @@ class DeviceCall:
     watch: Stopwatch
     mean: bool = False
     two_hops: bool = False
+    moves: list[Move] | None = None
     rank: int = field(init=False)
     world: int = field(init=False)
     _packets: list[Packet] = field(default_factory=list)  # encoded here, each with a non-finite flag
@@ -151,10 +153,12 @@ class DeviceCall:
         self.move(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), most)
         return torch.stack([most[0], most[1] + most[2]]) != 0
 
-    def move(self, start: Callable[..., Any], out: torch.Tensor, *given: torch.Tensor) -> None:
+    def move(self, start: partial[Any], out: torch.Tensor, *given: torch.Tensor) -> None:
         """Calls ``start(out, *given)``, one of torch's collectives, with tensors on `via`."""
         self.watch.lap()
         there = [each.to(self.via) for each in (out, *given)]
+        if self.moves is not None:
+            self.moves.append(Move(start, there))
         start(*there, async_op=True).wait()  # with NCCL the stream waits, not the host
         if there[0] is not out:
             out.copy_(there[0])

@@ -20,6 +20,7 @@ from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.exchange.waiting import lost
 from dance.distributed.members.interface import keep_alive
+from dance.distributed.routine import Routine
 from dance.distributed.same import everyones, gather_over, has_gloo, has_nccl
 from dance.distributed.streams import Download, SideStream, upload
 from dance.distributed.waiters import Worker
@@ -56,6 +57,7 @@ class GroupState:
         self.worker = Worker("dance-collectives")
         self.totals = Totals()
         self.direct_timer = DirectCallTimer()
+        self.routines = Routine(), Routine()  # of local SGD: of whole models, and of shards
         self.calls = 0  # compressed ones; equal at all ranks
         # Feedback and keys whose residuals a call still changes, by call, until it ends.
         self.encoding: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
@@ -72,9 +74,9 @@ class GroupState:
         return self._wire
 
     def for_sites(self, rank: int, world: int) -> GroupState:
-        """Returns the state of calls between ``world`` sites; it shares all but the numbers of its calls."""
+        """Returns the state of calls between ``world`` sites; it shares all but the order of its calls."""
         state = copy.copy(self)
-        state.rank, state.world, state.calls = rank, world, 0
+        state.rank, state.world, state.calls, state.routines = rank, world, 0, (Routine(), Routine())
         return state
 
     def beside(self, device: torch.device) -> AbstractContextManager[None]:

@@ -2,7 +2,8 @@
 
 The call has two stages. First each rank checks its input and sends all others a note of 64 bits; unless all
 notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
-adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too.
+adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL the
+expected message of a `Routine` does not wait for the notes, and is taken back if they differ.
 
 Between sites, whole buffers are read and reduced in two levels. Their errors are then divided equally among
 the ranks of the site, so that replicas within a site keep equal states.
@@ -10,8 +11,9 @@ the ranks of the site, so that replicas within a site keep equal states.
 
 from __future__ import annotations
 
+import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
 
@@ -23,13 +25,13 @@ from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.all_reduce import AllReduce
 from dance.distributed.buffers import EncodeBuffer, placeholder
-from dance.distributed.device import DeviceCall
+from dance.distributed.device import DeviceCall, torch_all_gather
 from dance.distributed.execution import Running
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Bundle, CodecLike, Request, choose_codecs
-from dance.distributed.same import gather_over
-from dance.distributed.streams import Stopwatch
+from dance.distributed.routine import Move
+from dance.distributed.streams import Download, Stopwatch, upload
 from dance.distributed.two_level import Share, TwoLevelCall
 from dance.distributed.wire import CallId
 from dance.distributed.wire_call import WireCall
@@ -37,7 +39,7 @@ from dance.distributed.work import Work
 from dance.errors import DanceError, NonFiniteError
 from dance.plan import CHUNK_NUMEL, plan
 
-NOT_READY, NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
+_NOT_READY, _NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
 _WINDOW_NBYTES = 1 << 22
 _HUB_PARTS, _HUB_NUMEL = 32, 1 << 15
 _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
@@ -45,6 +47,33 @@ _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs mor
 
 class NotesDifferError(DanceError):
     """The ranks of a `StreamedMean` were about to send different things; all of them raise it."""
+
+
+@dataclass(frozen=True)
+class Note:
+    """What a rank is about to send.
+
+    Attributes:
+        kind: All that the sizes of its messages depend on.
+        position: What else must be equal at all ranks; None if this rank is not ready to send.
+        is_finite: Returns whether the input is.
+        unchecked: Returns that as a tensor, and a function that takes back what the call changes.
+    """
+
+    kind: object
+    position: object
+    is_finite: Callable[[], bool]
+    unchecked: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
+
+    def number(self, *, checked: bool = True) -> int:
+        """Returns what the ranks compare."""
+        if checked and not self.is_finite():
+            return _NOT_FINITE
+        return _NOT_READY if self.position is None else _digest(self.position) | 2
+
+
+def _digest(value: object) -> int:
+    return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
 class _Read(EncodeBuffer):
@@ -132,13 +161,11 @@ class StreamedMean:
         if at_hub and self._over_wire:  # in many parts, so that sums go out while others still come in
             self.buffer_numel = min(max(sum(sizes.values()) // _HUB_PARTS, _HUB_NUMEL), CHUNK_NUMEL)
 
-    def start(
-        self, buffers: Sequence[EncodeBuffer], note: Callable[[], int], *, numel: int, wait: bool
-    ) -> Work:
+    def start(self, buffers: Sequence[EncodeBuffer], note: Note, *, numel: int, wait: bool) -> Work:
         """Replaces ``buffers`` by their means, in the group's stream, or its thread unless ``wait``.
 
-        They stand for ``numel`` elements. ``note`` is called there first. The `Work` raises NonFiniteError if
-        it returns `NOT_FINITE` at any rank, and `NotesDifferError` for `NOT_READY` or unequal notes.
+        They stand for ``numel`` elements. The `Work` raises NonFiniteError if the input of any rank is not
+        finite, and `NotesDifferError` if one is not ready or their notes differ.
         """
         state = self._state
         running = Running(self._request, state, self._bundles, "")
@@ -155,7 +182,7 @@ class StreamedMean:
         if not self._over_wire:
             running.work.check = stats.found_nonfinite  # completes the statistics
             with state.beside(self.device):
-                running.enqueue(self.device, partial(self._on_device, running, buffers, note), buffers)
+                running.enqueue(self.device, partial(self._on_device, running, buffers, note, wait), buffers)
                 running.share_figures(self._group)
         elif wait:
             state.worker.run(task)
@@ -167,10 +194,8 @@ class StreamedMean:
         del self._group
         return running.work
 
-    def _on_host(
-        self, running: Running, call: CallId, buffers: Sequence[EncodeBuffer], note: Callable[[], int]
-    ) -> None:
-        state, levels, own = self._state, self._levels, note()
+    def _on_host(self, running: Running, call: CallId, buffers: Sequence[EncodeBuffer], note: Note) -> None:
+        state, levels, own = self._state, self._levels, note.number()
         if state.world == 1:
             self._check(running, [own])
             for buffer in buffers:
@@ -188,14 +213,46 @@ class StreamedMean:
         self._average(wire_call(), buffers)
 
     def _on_device(
-        self, running: Running, buffers: Sequence[EncodeBuffer], note: Callable[[], int], watch: Stopwatch
+        self, running: Running, buffers: Sequence[EncodeBuffer], note: Note, wait: bool, watch: Stopwatch
     ) -> None:
-        gather = gather_over(self._group, self._via)
-        notes = gather(torch.tensor([note()], dtype=torch.int64, device="cpu"))
-        running.stats.bytes_sent += 8 * (self._state.world - 1)
-        self._check(running, notes.flatten().tolist())
-        call = DeviceCall(self._group, running.stats, self._via, watch, not self._adds, self.two_hops)
+        group, routine, moves = self._group, self._state.routines[self._sharded], list[Move]()
+        call = DeviceCall(group, running.stats, self._via, watch, not self._adds, self.two_hops, moves)
+        kind = _digest((note.kind, self.two_hops))
+        if not wait and self.device.type == "cuda" and routine.expects(kind):
+            finite, undo = note.unchecked()
+            gathered = self._gather(call, note.number(checked=False), finite)
+            running.work.check = partial(self._check_late, running, gathered, undo)
+            routine.advance()
+            return self._average(call, buffers)
+        notes, went = self._gather(call, note.number()).wait().T.tolist()
+        ahead = any(went[rank] for each in self._peers(len(went)) if group.rank() in each for rank in each)
+        expected = routine.advance() if ahead else ()
+        try:
+            self._check(running, notes)
+        except DanceError:
+            for move in expected:
+                move.send_zeros()
+            raise
         self._average(call, buffers)
+        return None if ahead else routine.learn(kind, moves)
+
+    def _gather(self, call: DeviceCall, number: int, finite: torch.Tensor | None = None) -> Download:
+        """Returns for each rank its note, and whether it goes ahead: with the tensor ``finite``."""
+        own = torch.tensor([number, finite is not None], dtype=torch.int64, device="cpu")
+        own = upload(own, self._via if self._via.type == "cuda" else self._state.device)
+        if finite is not None:
+            own[:1].masked_fill_(~finite, _NOT_FINITE)
+        torch_all_gather(rows := own.new_empty(2 * call.world), own, group=call.group, async_op=True).wait()
+        call.stats.bytes_sent += own.nbytes * (self._state.world - 1)
+        return Download(rows.view(-1, 2))
+
+    def _check_late(self, running: Running, gathered: Download, undo: Callable[[], None]) -> None:
+        running.stats.found_nonfinite()  # completes the statistics
+        try:
+            self._check(running, gathered.wait()[:, 0].tolist())
+        except DanceError:
+            undo()
+            raise
 
     def _average(self, call: WireCall | DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
         levels, request = self._levels, self._request
@@ -214,15 +271,17 @@ class StreamedMean:
                     TwoLevelCall(levels, request, call, [each.values for each in read], read), read
                 )
 
+    def _peers(self, world: int) -> list[Sequence[int]]:
+        """Returns the sets of ranks that average with each other."""
+        return [*zip(*self._levels.sites, strict=True)] if self._levels and self._sharded else [range(world)]
+
     def _check(self, running: Running, notes: Sequence[int]) -> None:
         """Raises unless the notes of all ranks that average with each other are equal."""
-        levels = self._levels
-        peers = zip(*levels.sites, strict=True) if levels and self._sharded else [range(len(notes))]
-        alike = all(len({notes[rank] for rank in each}) == 1 for each in peers)
-        if alike and NOT_READY not in notes and NOT_FINITE not in notes:
+        alike = all(len({notes[rank] for rank in each}) == 1 for each in self._peers(len(notes)))
+        if alike and _NOT_READY not in notes and _NOT_FINITE not in notes:
             return
         running.is_typical = False
-        ranks = [str(rank) for rank, each in enumerate(notes) if each == NOT_FINITE]
+        ranks = [str(rank) for rank, each in enumerate(notes) if each == _NOT_FINITE]
         if ranks:
             raise NonFiniteError(
                 f"{self._caller}: a parameter of rank {', '.join(ranks)} is NaN or infinite, so no rank took "
@@ -246,7 +305,7 @@ def _reduce_on_device(of: DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
     for buffer in map(_as_sent, buffers):
         span = 0, buffer.values.numel()
         values = buffer.read(span)
-        call = DeviceCall(of.group, of.stats, of.via, of.watch, of.mean, of.two_hops)  # frees the packets
+        call = replace(of, _packets=[])  # frees those of the previous buffer
         if buffer.gathers:
             vectors = values.new_empty(call.world, len(values))
             call.all_gather(_Read(buffer, values), vectors)

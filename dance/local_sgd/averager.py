@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import hashlib
 import math
 import warnings
 from collections.abc import Mapping
@@ -16,7 +15,7 @@ from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.buffers import EXACT, EncodeBuffer, Residual
 from dance.distributed.model_tensors import digest
-from dance.distributed.streamed import NOT_FINITE, NOT_READY, StreamedMean
+from dance.distributed.streamed import Note, StreamedMean
 from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import Factors, matrices
 from dance.local_sgd.message import Message
@@ -143,12 +142,13 @@ class Averager(Placed):
             message.buffer_means = Vector.of(whole(message.buffers), message.buffers, call.device)
             encoded.append(EncodeBuffer(EXACT, message.buffer_means.values))
         shapes = [(name, tuple(each.shape)) for name, each in message.buffers.items()]
-        said = self._position(), self._resumed, spans, shapes, survey.moved, [str(c) for _, c in call.codecs]
-        note = int.from_bytes(hashlib.sha256(repr(said).encode()).digest()[:7], "little") | 2
+        codecs = [str(each) for _, each in call.codecs]
+        said = (self._position(), self._resumed, spans, shapes, survey.moved, codecs) if ready else None
+        kind = part, spans, shapes, codecs, codec is None, self._low_rank, update.folds, not update.residuals
+        note = Note(kind, said, partial(update.is_finite, spans), partial(update.unchecked, spans))
         self._trained.difference_update(spans)
-        check = partial(_note, update, spans, note if ready else NOT_READY)
         numel = count(spans) + count(whole(message.buffers))
-        message.works = [call.start(encoded, check, numel=numel, wait=not delay)]
+        message.works = [call.start(encoded, note, numel=numel, wait=not delay)]
         return message
 
     def _position(self) -> dict[str, Any]:
@@ -334,10 +334,6 @@ class Averager(Placed):
         owing = {name: old for name, old in found.former.items() if name not in found.loaded}
         if self.feedback is not None and owing != {name: name for name in before}:
             self.feedback.load_state_dict(renamed_residuals(self.feedback.state_dict(), owing))
-
-
-def _note(update: Update, spans: Spans, note: int) -> int:
-    return note if update.is_finite(spans) else NOT_FINITE
 
 
 def as_codec(given: Any) -> Any:

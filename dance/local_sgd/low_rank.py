@@ -15,6 +15,7 @@ import torch
 
 from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.streamed import Derived
+from dance.distributed.streams import upload
 from dance.local_sgd.update import Segment
 from dance.local_sgd.vectors import Spans
 from dance.plan import CHUNK_NUMEL, Span
@@ -68,8 +69,8 @@ class Factors(Derived):
         with self._update.computing(), torch.autocast(matrix.device.type, enabled=False):
             chance = torch.Generator().manual_seed(self.seed)
             shape = matrix.shape[1], self._rank
-            probes = torch.randn(shape, generator=chance, dtype=torch.float32, device="cpu").to(matrix.device)
-            found = matrix @ probes
+            probes = torch.randn(shape, generator=chance, dtype=torch.float32, device="cpu")
+            found = matrix @ upload(probes, matrix.device)
             found /= found.abs().amax().clamp(min=1e-30)  # the next products must not underflow
             left = torch.linalg.qr(matrix @ (matrix.T @ found)).Q.T
             right = left @ matrix

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import threading
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
@@ -100,15 +100,31 @@ class Update:
     def is_finite(self, spans: Spans) -> bool:
         """Returns whether all weights that are sent are finite, or infinite as they were at the start."""
         with self.computing():
-            sent, start = self.sent(spans), self.start.pieces(spans)
+            sent = self.sent(spans)
             if not sent.numel or torch.stack([each.sum() for each in sent.tensors]).isfinite().all():
                 return True
-            self.infinite = True  # or a sum has overflowed
-            for span in sent.spans():
-                values = sent.gather(span, _FLOAT)
-                if not (values.isfinite() | (values == start.gather(span))).all():
-                    return False
-            return True
+            return bool(self._each_is_finite(spans))  # or a sum has overflowed
+
+    def _each_is_finite(self, spans: Spans) -> torch.Tensor:
+        self.infinite, sent, start = True, self.sent(spans), self.start.pieces(spans)
+        found = self.start.values.new_ones((), dtype=torch.bool)
+        for span in sent.spans():
+            values = sent.gather(span, _FLOAT)
+            found &= (values.isfinite() | (values == start.gather(span))).all()
+        return found
+
+    def unchecked(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
+        """Returns `is_finite` as a tensor, and a function that takes back a message with a delay."""
+        changed = [each.pieces(spans) for each in (self.start, self.residuals, self.velocities) if each]
+        changed += [pieces_of(self.momenta, spans)] if self.momenta else []
+        saved = [(each, each.clone()) for pieces in changed for each in pieces.tensors]
+
+        def undo() -> None:
+            with self.computing():
+                for each, former in saved:
+                    each.copy_(former)
+
+        return self._each_is_finite(spans), undo
 
     def keep_progress(self, spans: Spans) -> None:
         """Sets the weights to the new start plus what they have learned since they were sent.

@@ -26,7 +26,7 @@ import dance
 import dance.distributed as dd
 from dance.codecs import _native
 from dance.errors import NonFiniteError, PeerError
-from dance.local_sgd import LocalSGD
+from dance.local_sgd import LocalSGD, diloco
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -102,10 +102,19 @@ def overlap(rank: int, group: Any) -> None:
 
 
 def host_waits(rank: int, group: Any) -> None:
-    """On a GPU that is as slow as can be, the host waits only to stay within a step of it."""
+    """On a GPU that is as slow as can be, the host waits only to stay within a step of it.
+
+    The choices of "auto" follow the clock, but no choice may wait: `Fickle` makes every change of codec.
+    """
+
+    class Fickle(dance.policy.Fixed):
+        def _decide(self, send: Any) -> Any:
+            return dance.codec(("none", "int8", "none", "int4", "bf16")[send.round % 5])
+
     x = torch.ones(4, 60, device=GPU)
-    # Not "auto": its trials follow measured times, so their number depends on the load.
-    makers = [partial(attached, group, codec) for codec in ("int8", "powersgd:rank=2")]
+    makers = [
+        partial(attached, group, codec) for codec in ("int8", Fickle("int8"), "auto", "powersgd:rank=2")
+    ]
     for make in (*makers, partial(sharded, group, gather_codec="int8")):
         model, _ = make()
         for step in range(12):
@@ -118,6 +127,19 @@ def host_waits(rank: int, group: Any) -> None:
     for codec in ("none", "int8", "eden:bits=2"):
         dd.all_reduce(torch.ones(NUMEL, device=GPU), group=group, codec=codec, nonfinite="zero")
     assert simulated_gpu.host_waits() == before
+
+
+def delayed_waits(rank: int, group: Any) -> None:
+    """Once messages repeat, local SGD with a delay waits only for one that lands, not when it sends."""
+    for options in ({}, {"codec": "topk:ratio=0.1"}, {"low_rank": 2}, {"outer_optimizer": diloco}):
+        for delay, expected in ((3, [0, 0, 1, 0]), (2, [0, 1, 0, 1])):
+            local, waits = LocalSGD(layers(), every=4, delay=delay, group=group, **options), []
+            for _ in range(12):
+                before = simulated_gpu.host_waits()
+                local.step()
+                waits.append(simulated_gpu.host_waits() - before)
+            assert waits[-4:] == expected, (options, waits)
+            local.sync()
 
 
 def busy_gpu(rank: int, group: Any) -> None:
@@ -285,9 +307,9 @@ def without_kernels(rank: int, group: Any) -> None:
     assert [each.args[1] for each in said.call_args_list] == ["rank 1: old driver"] * (rank == 0)
 
 
-SCENARIOS = (overlap, host_waits, busy_gpu, nan, forgotten_step, settings, seeds, sparse_bytes)
-SCENARIOS += (automatic_rounds, paths, without_kernels)
-WITH_GLOO = (overlap, nan, seeds, automatic_rounds, paths, without_kernels)
+SCENARIOS = (overlap, host_waits, delayed_waits, busy_gpu, nan, forgotten_step, settings, seeds)
+SCENARIOS += (sparse_bytes, automatic_rounds, paths, without_kernels)
+WITH_GLOO = (overlap, delayed_waits, nan, seeds, automatic_rounds, paths, without_kernels)
 CASES = [(each.__name__, False) for each in SCENARIOS] + [(each.__name__, True) for each in WITH_GLOO]
 
 

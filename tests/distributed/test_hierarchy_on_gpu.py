@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from processes import run_once
 from test_hierarchy import MACHINES, WORLD, on_machines
-from test_simulated_gpu import CPU, GPU, Found, bad_gradient, chosen, ddp, local_sgd, verbs
+from test_simulated_gpu import CPU, GPU, Found, bad_gradient, chosen, ddp, local_sgd, upset, verbs
 from torch.distributed.device_mesh import DeviceMesh
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -32,17 +32,16 @@ def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) ->
     mesh = DeviceMesh.from_group(
         [between, within], device.type, MACHINES, mesh_dim_names=("between", "within")
     )
-    fully_shard(model, mesh=mesh if replicated else mesh["within"])
-    if replicated:
-        dance.fsdp.attach(model, "int8", min_bytes=0)
-    local = None if replicated else dance.local_sgd.LocalSGD(model, every=1, delay=1, group=between)
+    if not replicated:
+        return upset(rank, device, between, mesh["within"])
+    fully_shard(model, mesh=mesh)
+    dance.fsdp.attach(model, "int8", min_bytes=0)
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     torch.manual_seed(rank + 1)
     for _ in range(3):
         model(torch.randn(8, 40).to(device)).square().mean().backward()
         optimizer.step()
         optimizer.zero_grad()
-        assert local is None or local.step()
     return [each.to_local().detach().clone().cpu() for each in model.parameters()]  # type: ignore[attr-defined]
 
 
@@ -53,6 +52,7 @@ JOBS: dict[str, Any] = {
     "a policy": chosen,
     "local SGD with a delay": partial(local_sgd, delay=1),
     "local SGD of low rank": partial(local_sgd, low_rank=2),
+    "local SGD upset": partial(upset, codec="topk:ratio=0.1"),
     "hsdp": partial(sharded, replicated=True),
     "local SGD of shards": partial(sharded, replicated=False),
 }

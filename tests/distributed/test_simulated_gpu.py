@@ -22,6 +22,8 @@ import torch.distributed as dist
 from processes import run_ranks
 from torch.utils._pytree import tree_map_only
 
+from dance.local_sgd import diloco
+
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 1)  # not the device that is current at first
 CODECS = ("none", "int8", "topk:ratio=0.1", "powersgd:rank=2", "int4:rounding=stochastic")
 Found = list[torch.Tensor]
@@ -107,6 +109,44 @@ def local_sgd(rank: int, device: torch.device, group: Any, **options: Any) -> Fo
     return [each.detach().clone().cpu() for each in model.state_dict().values()]
 
 
+def upset(rank: int, device: torch.device, group: Any, mesh: Any = None, **options: Any) -> Found:
+    """Models and residuals of a run with a delay, in which the last rank surprises those that go ahead."""
+    from torch.distributed.fsdp import fully_shard
+
+    from dance.errors import NonFiniteError
+    from dance.local_sgd import LocalSGD
+
+    torch.manual_seed(0)
+    model = torch.nn.Sequential(torch.nn.Linear(40, 60), torch.nn.Linear(60, 40)).to(device)
+    if mesh is not None:
+        fully_shard(model, mesh=mesh)
+    local, is_last = (
+        LocalSGD(model, every=2, delay=1, group=group, **options),
+        rank == dist.get_world_size() - 1,
+    )
+    weights = [getattr(each.detach(), "_local_tensor", each.detach()) for each in model.parameters()]
+    found, failed = [], []
+    torch.manual_seed(rank)
+    for step in range(20):
+        model[0].bias.requires_grad_(not (is_last and step in (12, 13)))  # a shorter message at step 13
+        for each, parameter in zip(weights, model.parameters(), strict=True):
+            each.add_(0.01 * torch.randn(each.shape).to(device) * parameter.requires_grad)
+        if is_last and step == 13:
+            weights[1].copy_(local.state_dict()["start"]["0.bias"])
+        if is_last and step in (6, 7):
+            weights[0][0, 0] = torch.nan if step == 6 else 0.0
+        try:
+            local.step()
+        except NonFiniteError:
+            failed.append(step)
+        if step in (7, 13, 19):
+            state = local.state_dict()
+            found += [*state["start"].values(), *(state["feedback"] or {}).get("residuals", {}).values()]
+    local.sync()
+    assert failed == [7]
+    return [each.to("cpu", torch.float32, copy=True) for each in (*found, *weights)]
+
+
 def chosen(rank: int, device: torch.device, group: Any) -> Found:
     """Sums with codecs that a policy chooses by its measurements."""
     import dance.distributed as dd
@@ -179,6 +219,16 @@ JOBS: dict[str, Callable[[int, torch.device, Any], Found]] = {
             {"low_rank": 2},
         )
         for where in ("", " over the host")
+    },
+    **{
+        f"local SGD upset {name}": partial(upset, **options)
+        for name, options in {
+            "int8": {},
+            "topk": {"codec": "topk:ratio=0.1"},
+            "low memory": {"low_memory": True},
+            "diloco": {"outer_optimizer": diloco},
+            "torch's optimizer": {"outer_optimizer": partial(torch.optim.SGD, lr=1.0)},
+        }.items()
     },
     "collectives int8 over the host": partial(verbs, codec="int8"),
     "codecs that a policy chooses": chosen,

@@ -13,13 +13,15 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import simulated_patches
 import torch
+
+from dance.errors import FrameError
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "tests" / "simulated_cuda"
@@ -270,7 +272,10 @@ def _report(flags: int, found: tuple[int, int], numel: int) -> None:
 
 
 def _replace_kernels() -> None:
-    """The CPU's kernels work on device memory, in the current stream."""
+    """The CPU's kernels work on device memory, in the current stream.
+
+    As on a GPU, an invalid payload raises nothing and has an unspecified result.
+    """
     from dance.codecs import _native
 
     core = SimpleNamespace(encode=_native.encode, decode=_native.decode, mix=_native.mix)
@@ -293,7 +298,8 @@ def _replace_kernels() -> None:
         if device >= 0:
             writes = [(out, numel * _SIZES[dtype]), (scratch, _SCRATCH)]
             _launch("decode", device, stream, [(payload, num_bytes)], writes)
-        core.decode(*given[:10], -1, 0, 0)
+        with suppress(FrameError) if device >= 0 else suppress():
+            core.decode(*given[:10], -1, 0, 0)
 
     def mix(*given: Any) -> None:
         x, neighbours, reference, dtype, _, numel, device, stream = given
@@ -347,7 +353,8 @@ def _reduction(kind: Any) -> Any:
             if device < 0:
                 return self._core.run(0)  # type: ignore[no-any-return]
             _launch("reduce", device, stream, self._reads, [*self._writes, (scratch, _SCRATCH)])
-            _report(self._flags, self._core.run(0), self._numel)
+            with suppress(FrameError):
+                _report(self._flags, self._core.run(0), self._numel)
             return -1, 0
 
     return Reduction
