@@ -20,12 +20,13 @@ import dance
 import dance.distributed as dd
 
 _BUSY_CYCLES = 1 << 31
+_SIDE = 1024  # of a layer, which is a bucket
 _WARM_UP = 3  # the first steps allocate memory and load kernels, which waits for the whole GPU
 Step = Callable[[Callable[[], None]], None]  # calls its argument when its computing is enqueued
 
 
 def all_reduce(codec: str) -> Step:
-    x, y = torch.randn(1 << 24, device="cuda"), torch.randn(1024, 1024, device="cuda")
+    x, y = torch.randn(16 * _SIDE**2, device="cuda"), torch.randn(_SIDE, _SIDE, device="cuda")
 
     def step(computed: Callable[[], None]) -> None:
         work = dd.all_reduce(x, dist.ReduceOp.AVG, codec=codec, async_op=True)
@@ -38,13 +39,13 @@ def all_reduce(codec: str) -> Step:
 
 
 def backward_pass(codec: str) -> Step:
-    model = torch.nn.Sequential(*(torch.nn.Linear(1024, 1024) for _ in range(4))).cuda()
-    ddp = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=4)
+    model = torch.nn.Sequential(*(torch.nn.Linear(_SIDE, _SIDE) for _ in range(4))).cuda()
+    ddp = torch.nn.parallel.DistributedDataParallel(model, bucket_cap_mb=4 * _SIDE**2 / 2**20)
     dance.ddp.attach(ddp, codec)
 
     def step(computed: Callable[[], None]) -> None:
         with model[0].weight.register_hook(lambda _: computed()):  # the last gradient
-            ddp(torch.randn(64, 1024, device="cuda")).square().mean().backward()
+            ddp(torch.randn(64, _SIDE, device="cuda")).square().mean().backward()
 
     return step
 

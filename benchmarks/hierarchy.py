@@ -185,12 +185,8 @@ def measure_speed(config: Config, size: int, say: Callable[[str], None]) -> None
         say(f"| {name} | {median(column.tolist()):.3f} | {median(ratios.tolist()):.2f} |")
 
 
-def check() -> int:
+def check(device: torch.device) -> int:
     """Returns 1 unless the collectives agree with torch's for every division of the ranks into two sites."""
-    device = torch.device("cpu")
-    if torch.cuda.is_available():
-        torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
-    dist.init_process_group("gloo" if device.type == "cpu" else "nccl")
     rank, world = dist.get_rank(), dist.get_world_size()
     rows = torch.randn(world, world << 16, generator=torch.Generator().manual_seed(0)).to(device)
     wrong = 0
@@ -215,7 +211,6 @@ def check() -> int:
             error = float((found - expected).norm() / expected.norm())
             wrong |= not error < 0.02  # int8 loses 0.007
             print(f"rank {rank} on {device}, sites {sites}, {work.stats().collective}: error {error:.4f}")
-    dist.destroy_process_group()
     return wrong
 
 
@@ -252,7 +247,13 @@ def at_site(config: Config, site: int) -> int:
 def main() -> int:
     config = tyro.cli(Config, prog=f"python -m {MODULE}", description=__doc__)
     if config.check:
-        return check()
+        device = torch.device("cpu")
+        if torch.cuda.is_available():
+            torch.cuda.set_device(device := torch.device("cuda", int(os.environ["LOCAL_RANK"])))
+        dist.init_process_group("gloo" if device.type == "cpu" else "nccl")
+        wrong = check(device)
+        dist.destroy_process_group()
+        return wrong
     end_on_sigterm()
     if "GROUP_RANK" in os.environ:
         return at_site(config, int(os.environ["GROUP_RANK"]))
