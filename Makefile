@@ -6,6 +6,8 @@ BIN := .venv/bin
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c constraints.txt
 # The CUDA half has to compile wherever there is an nvcc for it, also beside a torch without CUDA.
 CUDA = $(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[2-9]|[2-9][0-9])'),ON,OFF)
+# Instead of a newer nvcc, whose kernels need driver 580, that of the wheels if it can be had: the tests then run the code that is released.
+NVCC = $(if $(CUDACXX),,$(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[3-9]|[2-9][0-9])'),CUDACXX=$$(cmake/nvcc.sh || command -v nvcc)))
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
@@ -28,7 +30,7 @@ help:  ## list the commands
 .venv/installed: $(NATIVE) .venv/modules
 	$(BUILD_TOOLS)
 	@echo "building dance: a few minutes"
-	$(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA)
+	$(NVCC) $(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA)
 	@touch $@
 
 # What the demo needs, and no more: no CUDA kernels and no tools.

@@ -2,6 +2,7 @@
 
 Usage: PYTHONPATH=tests python -m ptx.costs > tests/ptx/costs.json. For each operation: instructions of
 lanes, sectors of 32 bytes moved from and to global memory, cycles lost to bank conflicts in shared memory.
+Budgets must hold for nvcc 12.8 and 13: keep the larger count.
 """
 
 from __future__ import annotations
