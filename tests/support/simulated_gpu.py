@@ -13,7 +13,7 @@ import shutil
 import subprocess
 import time
 from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager, nullcontext, suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -298,7 +298,7 @@ def _replace_kernels() -> None:
         if device >= 0:
             writes = [(out, numel * _SIZES[dtype]), (scratch, _SCRATCH)]
             _launch("decode", device, stream, [(payload, num_bytes)], writes)
-        with suppress(FrameError) if device >= 0 else suppress():
+        with suppress(FrameError) if device >= 0 else nullcontext():
             core.decode(*given[:10], -1, 0, 0)
 
     def mix(*given: Any) -> None:
