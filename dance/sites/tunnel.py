@@ -29,8 +29,9 @@ from dance.sites.plan import Job, Plan
 CONTROL, DATA = "control", "data"
 # What a channel leads to, in place of a host. On DATA it is the number of a rank.
 STORE, PLANS, CALLBACK = "store", "plans", "callback"
-# The default window of 2 MB limits a round trip of 100 ms to 10 MB/s.
-CHANNEL: dict[str, Any] = {"window": 1 << 23, "max_pktsize": 1 << 17}
+# The default window of 2 MB limits a round trip of 100 ms to 10 MB/s. Packets keep their 32 KB: they arrive
+# only whole, so larger ones would delay the hub's sums on a slow link.
+CHANNEL: dict[str, Any] = {"window": 1 << 23}
 # Nothing of the user's own SSH setup is used.
 SSH: dict[str, Any] = {
     "config": None,
