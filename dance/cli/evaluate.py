@@ -26,6 +26,8 @@ class EvaluateConfig:
     """Pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own, from 56 to 224."""
     seed: int = 0
     """Seed of the generators' noise."""
+    image_size: int | None = None
+    """Resize and crop generated images in files to this many pixels a side; real ones follow them."""
     network: str = "facebook/dinov2-small"
     """A DINOv2: its name on huggingface.co, downloaded once, or its folder."""
     device: str = "cpu"
@@ -52,8 +54,8 @@ examples:
     from dance.gan.output import judging
     from dance.gan.output.report import write_file
 
-    options = {name: getattr(config, name) for name in ("count", "side", "seed", "network", "device")}
-    judged = judging.evaluate(config.runs, config.data, **options)
+    options = "count", "side", "seed", "image_size", "network", "device"
+    judged = judging.evaluate(config.runs, config.data, **{name: getattr(config, name) for name in options})
     if config.json:
         print(json.dumps(judged.to_json(), indent=2))
     else:

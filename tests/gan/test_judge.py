@@ -133,6 +133,16 @@ def test_results_do_not_depend_on_dtype_autocast_or_the_global_seed() -> None:
     assert torch.equal(state, torch.get_rng_state())
 
 
+def test_files_of_mixed_sizes_and_channels_need_a_size(tmp_path: Path) -> None:
+    save(photos(20, 0), tmp_path / "real")
+    save(photos(11, 1, (3, 24, 40)), tmp_path / "generated")
+    Image.new("L", (50, 50)).save(tmp_path / "generated" / "GREY.JPG")
+    with pytest.raises(DanceError, match="--image-size"):
+        evaluate(tmp_path / "generated", tmp_path / "real")
+    judged = evaluate({"files": tmp_path / "generated"}, tmp_path / "real", image_size=16)
+    assert judged.images["files"].shape == (12, 3, 16, 16)
+
+
 def test_refusals(tmp_path: Path) -> None:
     train = photos(20, 0)
     (tmp_path / "config.json").write_text("{}")
@@ -142,6 +152,7 @@ def test_refusals(tmp_path: Path) -> None:
         (ValueError, "multiple of 14", lambda: Judge(train, side=64)),
         (ValueError, "32 x 32 colour", lambda: Judge(train).evaluate(train[:, :1])),
         (ValueError, "all alike", lambda: Judge(train * 0).evaluate(train)),
+        (ValueError, r"in \[-1, 1\]", lambda: Judge(train).evaluate(((train + 1) * 127).byte())),
         (NonFiniteError, "NaN", lambda: Judge(train).evaluate(train / 0)),
         (UnavailableError, "damaged", lambda: Judge(train, network=tmp_path).evaluate(train)),
         (ValueError, "add --data", lambda: evaluate(train)),

@@ -127,6 +127,7 @@ def test_a_resumed_run_says_that_its_images_have_changed(
     digits = load("digits")
     other = replace(digits, images=digits.images.flip(3))
     train(replace(SMALL, algorithm=algorithm, out=str(tmp_path)), data=digits)
-    for rounds, data in ((5, digits), (6, other)):
+    renamed = replace(other, class_names=tuple("abcdefghij"))
+    for rounds, data in ((5, digits), (6, other), (7, renamed)):
         train(RunConfig(resume=str(tmp_path), rounds=rounds), data=data)
-        assert ("images have changed since the checkpoint" in capsys.readouterr().out) == (data is other)
+        assert ("images have changed since the checkpoint" in capsys.readouterr().out) == (data is not digits)

@@ -113,7 +113,7 @@ class Judge:
         if side is not None and (side < _PATCH or side % _PATCH):
             raise ValueError(f"side: expected a multiple of {_PATCH} pixels, such as 70 or 224, got {side}")
         given = train, None if held_out is train else held_out
-        self._train, self._held_out = (x if x is None else x.detach().to("cpu", torch.float32) for x in given)
+        self._train, self._held_out = (None if x is None else _checked(x) for x in given)
         notes = self._choose(count)
         self.count, self.shape = len(self._reference), tuple(self._reference.shape[1:])
         self.num_images = max(self.count, _TESTED)
@@ -170,9 +170,7 @@ class Judge:
                 f"expected {FEWEST} or more images of {shape_text(self.shape)} as the real ones are, got a "
                 f"tensor of shape {tuple(images.shape)}"
             )
-        images = images[_order(images)[: self.num_images]]
-        if not bool(torch.isfinite(images).all()):
-            raise NonFiniteError("the generated images hold NaN or infinity; evaluate an earlier checkpoint")
+        images = _checked(images[_order(images)[: self.num_images]])
         train, (unseen_pixels, unseen_features) = self._train, self._unseen
         features = self._features(images[: max(self.count, _TESTED_BY_FEATURES * self._by_features)])
         copies = feature_copies = None
@@ -297,6 +295,16 @@ def _kid(x: Tensor, y: Tensor) -> Tensor:
     xx, yy, xy = ((a @ b.T / a.shape[1] + 1) ** 3 for a, b in ((x, x), (y, y), (x, y)))
     within = [kernel.fill_diagonal_(0).sum() / (len(kernel) * (len(kernel) - 1)) for kernel in (xx, yy)]
     return within[0] + within[1] - 2 * xy.mean()
+
+
+def _checked(images: Tensor) -> Tensor:
+    """Returns images as float32 on the CPU. Raises where clipping them to [-1, 1] would hide a mistake."""
+    low, high = map(float, images.detach().aminmax()) if images.numel() else (0.0, 0.0)
+    if not math.isfinite(low + high):
+        raise NonFiniteError("the images hold NaN or infinity; evaluate an earlier checkpoint")
+    if low >= 0 and high > 2:
+        raise ValueError(f"expected images in [-1, 1], got {low:g} to {high:g}; for bytes: x / 127.5 - 1")
+    return images.detach().to("cpu", torch.float32)
 
 
 def _order(images: Tensor) -> Tensor:

@@ -70,6 +70,7 @@ def evaluate(
     count: int = 1000,
     side: int | None = None,
     seed: int = 0,
+    image_size: int | None = None,
     network: str | Path = DINOV2,
     device: str = "cpu",
 ) -> Judged:
@@ -84,6 +85,7 @@ def evaluate(
         count: The most images of each set to compare.
         side: The pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own.
         seed: The seed of the generators' noise.
+        image_size: Resize and crop generated images in files to this many pixels a side.
         network: A DINOv2, by its name on huggingface.co or as a folder.
         device: Where it computes: cpu, cuda or auto.
 
@@ -105,7 +107,7 @@ def evaluate(
     if not isinstance(sources, Mapping):
         listed = [sources] if isinstance(sources, (str, Path, TrainedGenerator, Tensor)) else sources
         sources = {str(x) if isinstance(x, (str, Path)) else f"source {k}": x for k, x in enumerate(listed)}
-    opened = {name: _opened(source) for name, source in sources.items()}
+    opened = {name: _opened(source, Fit(size=image_size)) for name, source in sources.items()}
     configs = [config for _, config in opened.values() if config is not None]
     first = _first_alike({name: source for name, (source, _) in opened.items()})
     if data is None:
@@ -139,7 +141,7 @@ def evaluate(
     )
 
 
-def _opened(source: Source) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
+def _opened(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
     """Returns a generator or images, and the settings of a run."""
     if isinstance(source, (TrainedGenerator, Tensor)):
         return source, None
@@ -153,7 +155,7 @@ def _opened(source: Source) -> tuple[TrainedGenerator | Tensor, RunConfig | None
         return _exported(program), None
     if (path / "config.json").exists() or (path / "checkpoints").exists():
         return load_generator(path), None  # which says why the run has no generator
-    return load(path).images, None
+    return load(path, fit).images, None
 
 
 def _exported(file: Path) -> TrainedGenerator:

@@ -57,7 +57,7 @@ class LocalNodes:
             head = {**shared, "algorithm": meta, "links": exchange.links.state_dict(node)}
             head["traffic"] = {**traffic, "rows": [row for row in traffic["rows"] if row[column] == node]}
             if node in self._digests:
-                head["data"] = self._digests[node]
+                head |= {"data": self._digests[node], "labels": self._label_digest(node)}
             save(node, tensors, head, num_nodes=there, common=common)
         self.saved = self.done
 
@@ -78,7 +78,8 @@ class LocalNodes:
             traffic = {"columns": own["columns"], "rows": traffic["rows"] + own["rows"]}
             exchange.links.load_state_dict(saved.meta["links"])
             self.images[RELATIVE] = saved.meta.get("images", {}).get(RELATIVE, False)
-            if saved.meta.get("data") not in (None, self._digests.get(node)):
+            relabelled = "labels" in saved.meta and saved.meta["labels"] != self._label_digest(node)
+            if relabelled or saved.meta.get("data") not in (None, self._digests.get(node)):
                 changed.append(str(node))
             self.seconds, clock = saved.meta["seconds"], saved.meta.get("clock", {"clock_s": ()})
             if isinstance(exchange, SimulatedExchange) and len(clock["clock_s"]) == exchange.num_nodes:
@@ -87,7 +88,7 @@ class LocalNodes:
         if (states or not self.alone) and folder.resolve().is_relative_to(self.config.folder.resolve()):
             self.saved = self.common = self.done
         if changed:
-            say(f"node {', '.join(changed)}: images have changed since the checkpoint")
+            say(f"node {', '.join(changed)}: images have changed since the checkpoint, or their labels have")
             if self.config.spec.own_models:
                 say("the plan and the shares remain those of the earlier images; a new run plans again")
         exchange.counts.load_state_dict(traffic)
@@ -136,6 +137,12 @@ class LocalNodes:
         found = (check_finite(self.algorithm.state(node)[0]) for node in self.algorithm.network.local_nodes)
         if what := next(filter(None, found), otherwise):
             raise diverged(what, self.config, done or self.done, self.saved)
+
+    def _label_digest(self, node: int) -> str:
+        part = self._parts[self.algorithm.network.all_d_ids.index(node)]
+        return digest_of(
+            repr((part.class_names, None if part.labels is None else part.labels.tolist())).encode()
+        )
 
     @cached_property
     def _digests(self) -> dict[int, str]:
