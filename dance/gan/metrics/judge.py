@@ -240,7 +240,7 @@ class Judge:
         return features
 
     def _features(self, images: Tensor) -> Tensor:
-        found, parts = [], images.split(_BATCH)
+        found, parts = [], torch.split(images, _BATCH)
         network = self._network
         for part in with_bar(parts, len(parts), f"DINOv2 looks at {len(images):,} images"):
             sized = F.interpolate(_rounded(part), (self.side,) * 2, mode="bilinear", antialias=True)

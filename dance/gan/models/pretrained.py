@@ -104,7 +104,7 @@ def normalized(images: Tensor) -> Tensor:
     if images.dim() != 4 or images.shape[1] not in (1, 3):
         raise ValueError(f"expected images (n, 1 or 3, height, width), got {tuple(images.shape)}")
     mean, deviation = images.new_tensor((_MEAN, _DEVIATION))[:, :, None, None]
-    return (images + (1 - 2 * mean)) / (2 * deviation)
+    return torch.div(images + (1 - 2 * mean), 2 * deviation)
 
 
 class FrozenResNet:
