@@ -41,6 +41,7 @@ COLUMNS = ("", "kB a node", "CPU s", "KID", "coverage", "recall", "copies", "in 
 SCORES = {"kid": ".2f", "coverage": ".2f", "recall": ".2f", "copies": ".3f", "feature_copies": ".3f"}
 # The built-in scores are not wanted, so they should cost little.
 QUIET = "--simulate --evaluate-every 0 --evaluate-images 100 --evaluate-accuracy off --resume auto"
+EXPERTS = "--algorithm", "experts"  # the default, but for a single node
 FASHION = "--data fashion-mnist --partition classes:2 --d-nodes 8"
 
 
@@ -127,7 +128,7 @@ def nodes(config: Config, kinds: Sequence[str]) -> list[object]:
         for part, place in places:
             shutil.copytree(config.flowers / part / kind, place, dirs_exist_ok=True)
     images = "--image-size", config.image_size, "--image-channels", 3
-    return ["--data", root, "--partition", "folders", "--d-nodes", len(kinds), *images]
+    return ["--data", root, "--partition", "folders", "--d-nodes", len(kinds), *images, *EXPERTS]
 
 
 def alone(config: Config, kind: str) -> tuple[Row, Row, float]:
@@ -154,7 +155,7 @@ def rows_of(case: Case, config: Config) -> Sequence[Row]:
     if case == "kinds":
         return [*joined(config)]
     if case == "cars":
-        runs = trained(config, case, ["--data", config.cars, "--d-nodes", 1])
+        runs = trained(config, case, ["--data", config.cars, "--d-nodes", 1, *EXPERTS])
         return judged(case, runs, config.cars, count=500)[:2]
     own = " --algorithm ac-gan --model painter --megabytes 10" if case == "ac-gan" else ""
     return judged(case, trained(config, case, (FASHION + own).split()), "fashion-mnist")[:2]
