@@ -1,6 +1,8 @@
 // Memory that grows and is kept from call to call.
 #pragma once
 
+#include <sys/mman.h>
+
 #include <cstdint>
 #include <cstdlib>
 #include <new>
@@ -29,6 +31,12 @@ class Buffer {
       data_ = static_cast<T*>(std::malloc(capacity * sizeof(T)));
       if (data_ == nullptr) throw std::bad_alloc();
       capacity_ = capacity;
+#if defined(MADV_HUGEPAGE)
+      // What is not kept is touched anew in each call: with small pages that takes a fifth of the time of topk.
+      constexpr uintptr_t kHugePage = 2 << 20;
+      const uintptr_t skipped = -reinterpret_cast<uintptr_t>(data_) % 4096, nbytes = capacity * sizeof(T);
+      if (nbytes > 2 * kHugePage) madvise(reinterpret_cast<char*>(data_) + skipped, nbytes - skipped, MADV_HUGEPAGE);
+#endif
     }
     return data_;
   }

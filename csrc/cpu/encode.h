@@ -307,18 +307,19 @@ inline bool encode_vectors(const EncodeJob& job, Scratch& scratch, uint64_t b, c
     scales[i] = coder[i].scale;
   }
   if (__builtin_expect(largest >= kInfinityBits, 0)) return false;
-  // Memory would be idle while noise is made: half of the next group is asked for before.
-  for (uint32_t i = 0; Codec::kStochastic && i < kTogether<Codec> * n / 2; i += 16) {
-    __builtin_prefetch(x + kTogether<Codec> * n + i);
-    if (op != Operation::encode) __builtin_prefetch(state + kTogether<Codec> * n + i);
+  // The first half of the next group is asked for while noise is made, the second while codes are.
+  constexpr uint32_t ahead = kTogether<Codec> * n;
+  const uint16_t* noise = scratch.noise;
+  if constexpr (Codec::kStochastic) {
+    noise =
+        fill_noise<op == Operation::encode ? 1 : 2>(job.seed, b * n, scratch.noise, num * n, x + ahead, state + ahead);
   }
-  const uint16_t* noise = Codec::kStochastic ? fill_noise(job.seed, b * n, scratch.noise, num * n) : scratch.noise;
   const float* v = op == Operation::encode ? x : scratch.v;
   for (uint32_t i = 0; i < num; ++i) {
     uint8_t* codes = job.codes + codes_offset<Codec>(b + i, n, bits);
     const bool packs = Codec::kVariableBits && bits < 8;
-    VectorLoops<Codec, op>::template encode<kTogether<Codec> * n>(coder[i], x + i * n, v + i * n, state + i * n,
-                                                                  noise + i * n, packs ? scratch.codes : codes);
+    VectorLoops<Codec, op>::encode(coder[i], Codec::kStochastic ? ahead + (num - i) * n / 2 : ahead, x + i * n,
+                                   v + i * n, state + i * n, noise + i * n, packs ? scratch.codes : codes);
     if (packs) pack(scratch.codes, bits, reinterpret_cast<uint32_t*>(codes), n);
   }
   return true;

@@ -110,9 +110,9 @@ struct VectorLoops {
     return l2_norm(sum_block(op == Operation::encode ? x : v, [&](Floats a) { return l2_summand(a, factor); }), most);
   }
 
-  // Encodes a block whose v is known, and meanwhile asks for the elements that lie `ahead` behind it.
-  template <uint32_t ahead>
-  static inline void encode(typename Codec::Coder coder, const float* x, const float* v, float* state,
+  // Encodes a block whose v is known, and meanwhile asks for the elements that lie `ahead` behind it: as many
+  // as it has, or half as many if it needs noise.
+  static inline void encode(typename Codec::Coder coder, uint32_t ahead, const float* x, const float* v, float* state,
                             const uint16_t* noise, uint8_t* codes) {
     constexpr bool words = Codec::bits < 8;
     FloatsBits found[4];
@@ -129,8 +129,12 @@ struct VectorLoops {
       return coded.code;
     };
     const auto ask = [&](uint64_t at) __attribute__((always_inline)) {
-      __builtin_prefetch(x + ahead + at);
-      if (op != Operation::encode) __builtin_prefetch(state + ahead + at);
+#pragma GCC unroll 2
+      for (uint64_t i = 0; i < (Codec::kStochastic ? 16 : 32); i += 16) {
+        const uint64_t later = ahead + (Codec::kStochastic ? at / 2 : at) + i;
+        __builtin_prefetch(x + later);
+        if (op != Operation::encode) __builtin_prefetch(state + later);
+      }
     };
     if constexpr (words) {
       // Word w of a block holds elements w, w + W, w + 2 W, ..., the first in its lowest bits: from the last element
@@ -143,7 +147,6 @@ struct VectorLoops {
 #pragma GCC unroll 1
       for (uint64_t i = kDefaultBlock; i > 0;) {
         ask(kDefaultBlock - i);
-        ask(kDefaultBlock - i + 16);
         i -= 4 * kFloats;
 #pragma GCC unroll 4
         for (uint32_t k = 0; k < 4; ++k) found[k] = (found[k] << 4) + code(i + k * kFloats);
@@ -160,7 +163,6 @@ struct VectorLoops {
 #pragma GCC unroll 1
       for (uint64_t i = 0; i < kDefaultBlock; i += 4 * kFloats) {
         ask(i);
-        ask(i + 16);
         // Where only codes are wanted, four times as many are clamped at once.
         if constexpr (Codec::kStochastic && op == Operation::encode) {
 #pragma GCC unroll 4

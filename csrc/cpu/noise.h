@@ -73,7 +73,10 @@ constexpr uint32_t kNoiseSize = kMaxBlock + 16 * kCountersAtOnce;
 // Writes the noise of elements [start, start + n), n <= kMaxBlock, to the returned place inside `buffer` of kNoiseSize.
 // The first three rounds of base/random.h are written out: two words of the counter are zero, and its high word is the
 // same for 2^32 blocks, so that a third of their work falls away or is done once.
-__attribute__((noinline)) const uint16_t* fill_noise(uint64_t seed, uint64_t start, uint16_t* buffer, uint32_t n) {
+// Memory would be idle meanwhile, so it asks for n / 2 elements of each of the kAsked arrays.
+template <int kAsked = 0>
+__attribute__((noinline)) const uint16_t* fill_noise(uint64_t seed, uint64_t start, uint16_t* buffer, uint32_t n,
+                                                     const float* x = nullptr, const float* state = nullptr) {
   constexpr uint32_t kFactor0 = 0xD2511F53u, kFactor1 = 0xCD9E8D57u;
   uint32_t k0[7], k1[7];
   for (uint32_t round = 0; round < 7; ++round) {
@@ -97,6 +100,11 @@ __attribute__((noinline)) const uint16_t* fill_noise(uint64_t seed, uint64_t sta
     const uint32_t second_low = static_cast<uint32_t>(second) ^ k1[2];
     Wide counters = kCounters + counter;
     for (; counter < end; counter += kCountersAtOnce) {
+#pragma GCC unroll 4
+      for (uint32_t i = 0; kAsked > 0 && i < 4 * kCountersAtOnce; i += 16) {
+        __builtin_prefetch(x + (out - buffer) / 2 + i);
+        if (kAsked > 1) __builtin_prefetch(state + (out - buffer) / 2 + i);
+      }
       Wide c0[kAbreast], c1[kAbreast], c2[kAbreast], c3[kAbreast];
 #pragma GCC unroll 2
       for (uint32_t v = 0; v < kAbreast; ++v, counters += kWideLanes) {

@@ -50,8 +50,8 @@ constexpr std::size_t kPart = 4096;
 constexpr uint32_t multiply(uint32_t a, uint32_t b) {
   uint32_t product = 0;
   for (uint32_t bit = 1u << 31; bit != 0; bit >>= 1) {
-    if (a & bit) product ^= b;
-    b = b & 1 ? (b >> 1) ^ 0x82f63b78u : b >> 1;
+    product ^= b & (0 - uint32_t{(a & bit) != 0});  // a branch would be mispredicted
+    b = (b >> 1) ^ (0x82f63b78u & (0 - (b & 1)));
   }
   return product;
 }
@@ -75,10 +75,14 @@ __attribute__((target("sse4.2"))) uint32_t update_by_instruction(uint32_t crc, c
   uint64_t wide = crc;
   for (; size >= 3 * kPart; data += 3 * kPart, size -= 3 * kPart) {
     uint64_t second = 0, third = 0;
-    for (std::size_t at = 0; at < kPart; at += 8) {
-      wide = load_crc(wide, data + at);
-      second = load_crc(second, data + kPart + at);
-      third = load_crc(third, data + 2 * kPart + at);
+    for (std::size_t line = 0; line < kPart; line += 64) {
+      // The processor's own prefetching does not follow three short parts.
+      for (std::size_t k = 0; k < 3 && size >= 6 * kPart; ++k) __builtin_prefetch(data + 3 * (kPart + line) + 64 * k);
+      for (std::size_t at = line; at < line + 64; at += 8) {
+        wide = load_crc(wide, data + at);
+        second = load_crc(second, data + kPart + at);
+        third = load_crc(third, data + 2 * kPart + at);
+      }
     }
     const uint32_t two = multiply(static_cast<uint32_t>(wide), part_behind) ^ static_cast<uint32_t>(second);
     wide = multiply(two, part_behind) ^ static_cast<uint32_t>(third);
