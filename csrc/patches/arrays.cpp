@@ -89,6 +89,12 @@ void add_up(std::vector<Job>& jobs, const std::vector<Task>& tasks) {
   }
 }
 
+Scratch& own_scratch() {
+  thread_local std::unique_ptr<Scratch> scratch;
+  if (scratch == nullptr) scratch.reset(new Scratch);  // NOLINT(modernize-make-unique): that would touch every page
+  return *scratch;
+}
+
 // Calls body(part, index, last, scratch, ahead) for the tasks of each part in their order, until one returns false.
 // Throws std::bad_alloc once all threads have stopped.
 template <class Body>
@@ -96,8 +102,7 @@ bool for_each(const std::vector<Task>& tasks, const Body& body) {
   std::atomic<bool> failed{false}, exhausted{false};
   const auto run = [&](uint32_t part, uint64_t first, uint64_t last) {
     try {
-      thread_local std::unique_ptr<Scratch> scratch;
-      if (scratch == nullptr) scratch.reset(new Scratch);  // NOLINT(modernize-make-unique): that would touch every page
+      Scratch& scratch = own_scratch();
       Ahead ahead;
       for (uint64_t i = first; i < last && !failed.load(std::memory_order_relaxed); ++i) {
         const Task& task = tasks[i];
@@ -107,7 +112,7 @@ bool for_each(const std::vector<Task>& tasks, const Body& body) {
         ahead.first = job.old != nullptr ? task.old() : task.now();
         ahead.second = job.now != nullptr ? task.now() : task.old();
         if (ahead.first == nullptr) ahead.end = 0;
-        if (!body(part, i, last, *scratch, ahead)) failed = true;
+        if (!body(part, i, last, scratch, ahead)) failed = true;
       }
     } catch (const std::bad_alloc&) {
       failed = exhausted = true;
@@ -127,10 +132,12 @@ bool for_each(const std::vector<Task>& tasks, const Body& body) {
 // Decodes into `data`, which holds the base and is padded.
 bool decode_chunk(Task& task, void* data, Scratch& scratch, Ahead& ahead) {
   const uint8_t* bytes = task.bytes;
-  if (task.job->payload + task.job->nbytes - (bytes + task.chunk.nbytes) < kReadSlack) {
-    std::memcpy(scratch.bytes, bytes, task.chunk.nbytes);
-    std::memset(scratch.bytes + task.chunk.nbytes, 0, kReadSlack);
-    bytes = scratch.bytes;
+  if (task.job->payload + task.job->nbytes - (bytes + task.chunk.nbytes) < kReadSlack ||
+      (task.chunk.mode == Mode::dense && bytes - task.job->payload < kReadSlack)) {
+    std::memset(scratch.bytes, 0, kReadSlack);
+    std::memcpy(scratch.bytes + kReadSlack, bytes, task.chunk.nbytes);
+    bytes = scratch.bytes + kReadSlack;
+    std::memset(scratch.bytes + kReadSlack + task.chunk.nbytes, 0, kReadSlack);
   }
   if (!task.kernels().decode(task.chunk, bytes, task.job->old != nullptr, data, scratch, ahead)) return false;
   const char* all = static_cast<const char*>(data);
@@ -138,14 +145,26 @@ bool decode_chunk(Task& task, void* data, Scratch& scratch, Ahead& ahead) {
                      [](char byte) { return byte == 0; });
 }
 
-// What one part has changed in its chunks.
+// Decodes into task.now(), or only to find the digests.
+bool decode_task(Task& task, bool writes, Scratch& scratch, Ahead& ahead) {
+  if (writes && task.chunk.n % kBlock == 0) {
+    if (task.old() != nullptr && task.old() != task.now()) std::memcpy(task.now(), task.old(), task.nbytes());
+    return decode_chunk(task, task.now(), scratch, ahead);
+  }
+  if (!decode_chunk(task, task.copied(task.old(), scratch.now), scratch, ahead)) return false;
+  if (writes) std::memcpy(task.now(), scratch.now, task.nbytes());
+  return true;
+}
+
+// Takes back the chunks of one part. Their steps depend only on the old exponents, so it keeps the few elements whose
+// exponent has changed; with those restored, decoding a chunk again gives its steps.
 class UndoLog {
  public:
   // Makes room for any chunk; the other methods do not throw.
   void prepare() {
     if (records_.size() == records_.capacity()) records_.reserve(2 * records_.size() + 64);
     if (end_ - at_ >= 6 * int64_t{kChunk}) return;
-    const size_t nbytes = slabs_.empty() ? kHugePage / 4 : 2 * kHugePage;
+    const size_t nbytes = slabs_.empty() ? kHugePage / 2 : 2 * kHugePage;
     slabs_.emplace_back(nullptr, std::free);
     slabs_.back().reset(static_cast<char*>(std::aligned_alloc(std::min(nbytes, kHugePage), nbytes)));
     if (slabs_.back() == nullptr) throw std::bad_alloc();
@@ -156,29 +175,32 @@ class UndoLog {
 #endif
   }
 
-  void keep_chunk(const Task& task) {
-    records_.push_back({&task, at_, true});
-    append(task.now(), task.nbytes());
+  // Returns the bytes that it takes.
+  int64_t keep(const Task& task, const Scratch& scratch) {
+    const size_t count = task.chunk.changed, nbytes = (2 + task.chunk.layout.width) * count;
+    records_.push_back({&task, at_});
+    std::memcpy(at_, scratch.places, 2 * count);
+    std::memcpy(at_ + 2 * count, scratch.moved, nbytes - 2 * count);
+    at_ += nbytes;
+    return static_cast<int64_t>(nbytes);
   }
 
-  void keep_steps(const Task& task, const Scratch& scratch) {
-    records_.push_back({&task, at_, false});
-    append(scratch.places, size_t{2} * task.chunk.changed);
-    append(scratch.steps, size_t{task.chunk.layout.width} * task.chunk.changed);
-  }
-
-  void roll_back() const {
-    for (const auto& [task, kept, whole] : records_) {
-      if (whole) std::memcpy(task->now(), kept, task->nbytes());
-      const size_t width = task->chunk.layout.width, count = whole ? 0 : task->chunk.changed;
-      for (size_t i = 0; i < count; ++i) {
-        uint32_t place = 0, step = 0, element = 0;
-        std::memcpy(&place, kept + 2 * i, 2);
-        std::memcpy(&step, kept + 2 * count + width * i, width);
-        std::memcpy(&element, task->now() + width * place, width);
-        element -= step;
-        std::memcpy(task->now() + width * place, &element, width);
-      }
+  void roll_back(Scratch& scratch) const {
+    for (const auto& [kept_task, kept] : records_) {
+      Task task = *kept_task;
+      const size_t width = task.chunk.layout.width, count = task.chunk.changed;
+      const auto restore = [&, values = kept + 2 * count, places = kept] {
+        for (size_t i = 0; i < count; ++i) {
+          uint16_t place;
+          std::memcpy(&place, places + 2 * i, 2);
+          std::memcpy(task.now() + width * place, values + width * i, width);
+        }
+      };
+      restore();
+      Ahead none;
+      decode_task(task, false, scratch, none);
+      (width == 1 ? step_back<uint8_t> : width == 2 ? step_back<uint16_t> : step_back<uint32_t>)(task, scratch.now);
+      restore();
     }
   }
 
@@ -186,13 +208,13 @@ class UndoLog {
   struct Record {
     const Task* task;
     const char* kept;
-    bool whole;
   };
   static constexpr size_t kHugePage = size_t{2} << 20;
 
-  void append(const void* data, size_t nbytes) {
-    std::memcpy(at_, data, nbytes);
-    at_ += nbytes;
+  template <class T>
+  static void step_back(const Task& task, const void* further) {
+    T* now = reinterpret_cast<T*>(task.now());
+    for (uint32_t i = 0; i < task.chunk.n; ++i) now[i] = static_cast<T>(2 * now[i] - static_cast<const T*>(further)[i]);
   }
 
   std::vector<std::unique_ptr<char, void (*)(void*)>> slabs_;
@@ -274,14 +296,7 @@ bool decode(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
   const bool valid =
       locate(jobs, tasks) && for_each(tasks, [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
-        Task& task = tasks[i];
-        if (task.now() != nullptr && task.chunk.n % kBlock == 0) {
-          if (task.old() != nullptr && task.old() != task.now()) std::memcpy(task.now(), task.old(), task.nbytes());
-          return decode_chunk(task, task.now(), scratch, ahead);
-        }
-        if (!decode_chunk(task, task.copied(task.old(), scratch.now), scratch, ahead)) return false;
-        if (task.now() != nullptr) std::memcpy(task.now(), scratch.now, task.nbytes());
-        return true;
+        return decode_task(tasks[i], tasks[i].now() != nullptr, scratch, ahead);
       });
   add_up(jobs, tasks);
   return valid;
@@ -300,20 +315,24 @@ bool apply(std::vector<Job>& jobs) {
   std::vector<Task> tasks;
   if (!locate(jobs, tasks)) return false;
   struct Logs {
+    Scratch& scratch = own_scratch();
     std::vector<UndoLog> of{cpu::kMaxParts};
     ~Logs() {
-      for (const UndoLog& log : of) log.roll_back();
+      for (const UndoLog& log : of) log.roll_back(scratch);
     }
   } logs;
+  std::atomic<int64_t> room{0};
+  for (const Job& job : jobs) room += static_cast<int64_t>(job.numel * job.layout.width / 8);
   bool valid = for_each(tasks, [&](uint32_t part, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
     Task& task = tasks[i];
-    UndoLog& log = logs.of[part];
-    if (task.chunk.nbytes != 0) log.prepare();
-    const bool whole = task.chunk.n % kBlock == 0, sparse = task.chunk.mode < Mode::dense;
-    if (task.chunk.nbytes != 0 && !(whole && sparse)) log.keep_chunk(task);
-    const bool decoded = decode_chunk(task, whole ? task.now() : task.copied(task.now(), scratch.now), scratch, ahead);
-    if (task.chunk.nbytes != 0 && !whole) std::memcpy(task.now(), scratch.now, task.nbytes());
-    if (task.chunk.nbytes != 0 && whole && sparse) log.keep_steps(task, scratch);
+    if (task.chunk.nbytes == 0 && task.chunk.mode == Mode::coarse)
+      return decode_task(task, task.chunk.n % kBlock == 0, scratch, ahead);
+    if (task.chunk.mode == Mode::plain || task.chunk.n % kBlock != 0 || room <= 0)
+      return decode_task(task, false, scratch, ahead);
+    logs.of[part].prepare();
+    task.chunk.undoable = true;
+    const bool decoded = decode_task(task, true, scratch, ahead);
+    room -= logs.of[part].keep(task, scratch);
     return decoded;
   });
   add_up(jobs, tasks);
@@ -323,8 +342,22 @@ bool apply(std::vector<Job>& jobs) {
     result += jobs[i].result - expected[i].result;
     if (i + 1 == jobs.size() || jobs[i + 1].start == 0) valid &= base == 0 && result == 0;
   }
-  if (valid) logs.of.clear();
-  return valid;
+  if (!valid) return false;
+  // Nothing may fail from here on: the calling thread writes what the others lack the memory for.
+  const auto write = [&](uint32_t, uint64_t i, uint64_t, Scratch& scratch, Ahead& ahead) {
+    Task& task = tasks[i];
+    if (!task.chunk.undoable && task.chunk.nbytes != 0) decode_task(task, true, scratch, ahead);
+    task.chunk.nbytes = 0;
+    return true;
+  };
+  logs.of.clear();
+  try {
+    for_each(tasks, write);
+  } catch (const std::bad_alloc&) {
+    Ahead none;
+    for (uint64_t i = 0; i < tasks.size(); ++i) write(0, i, 0, logs.scratch, none);
+  }
+  return true;
 }
 
 }  // namespace dance::patches

@@ -34,8 +34,8 @@ bool decode(std::vector<Job>& jobs);
 bool check(std::vector<Job>& jobs);
 
 // Decodes into `now`, which is the base, and compares the digests with those of the jobs, each summed over the parts of
-// an array. If it returns false or throws, all arrays are as before; for that it keeps 2 + width bytes for each change,
-// and a copy of chunks that are not sparse.
+// an array. If it returns false or throws, all arrays are as before. For that it takes up to an eighth of their bytes,
+// and decodes twice what it cannot take back.
 bool apply(std::vector<Job>& jobs);
 
 // The kernels that the functions above use: the widest that this CPU runs and DANCE_CPU allows. Tests replace them.

@@ -136,7 +136,7 @@ bool decode_dense(const Chunk& chunk, const uint8_t* bytes, uint32_t top, T* dat
   if (chunk.nbytes - reader.nbytes_read() < sizeof states) return false;
   // Reading stops one word before the first, so that a stream that is too short ends in the wrong place.
   const uint8_t *begin = bytes + reader.nbytes_read() - 2, *at = bytes + chunk.nbytes - sizeof states;
-  std::memcpy(states, at, sizeof states);
+  for (uint32_t v = 0; v < kVectors; ++v) states[v] = for_refill(load<Words>(at + v * kVector));
   for (uint32_t i = 0; i < kLanes; ++i) {
     if (load<int32_t>(at + 4 * i) < 1 << kStateBits) return false;
   }
@@ -146,7 +146,7 @@ bool decode_dense(const Chunk& chunk, const uint8_t* bytes, uint32_t top, T* dat
     fetch(ahead, 1);
     Words symbols[kVectors], bits[kVectors] = {};
     for (uint32_t v = kVectors; v-- > 0;) {
-      const Words classes = classes_of(widen(data + start + v * kWords), layout, top);
+      const Words classes = for_refill(classes_of(widen(data + start + v * kWords), layout, top));
       const Words entries = gather(table, classes * kScale + states[v] % kScale);
       symbols[v] = entries >> 22;
       states[v] = (entries >> kScaleBits & 0xfff) * (states[v] / kScale) + entries % kScale;
@@ -163,7 +163,7 @@ bool decode_dense(const Chunk& chunk, const uint8_t* bytes, uint32_t top, T* dat
     for (uint32_t v = 0; v < kVectors; ++v) {
       const Words s = symbols[v], sizes = (s < 2 ? s : (2 | s % 2) << less_by(s / 2, 1)) | bits[v] >> 1;
       T* some = data + start + v * kWords;
-      narrow(widen(some) + (bits[v] % 2 == 0 ? sizes : -sizes), some);
+      narrow(widen(some) + for_refill(bits[v] % 2 == 0 ? sizes : -sizes), some);
     }
   }
   shared = ahead;
@@ -171,6 +171,28 @@ bool decode_dense(const Chunk& chunk, const uint8_t* bytes, uint32_t top, T* dat
     if (states[i / kWords][i % kWords] != 1 << kStateBits) return false;
   }
   return at == begin + 2;
+}
+
+// Notes the elements that have another exponent than in `old`, as Kernels::decode says.
+template <class T>
+void note_moved(Chunk& chunk, const T* old, const T* now, Scratch& scratch) {
+  const T field = static_cast<T>(chunk.layout.mask() << chunk.layout.shift());
+  uint32_t count = 0;
+  for (uint32_t word = 0, n = padded(chunk.n); word < n; word += 64) {
+    uint64_t differ = 0;
+    for (uint32_t part = 0; part < 64; part += kVector) {
+      Vector<T> a[sizeof(T)], b[sizeof(T)];
+      for (uint32_t i = 0, at = word + part; i < sizeof(T); ++i, at += kVector / sizeof(T)) {
+        a[i] = load<Vector<T>>(old + at) & field;
+        b[i] = load<Vector<T>>(now + at) & field;
+      }
+      differ |= uint64_t{differing<T>(a, b)} << part;
+    }
+    append_ones(differ, word, scratch.places + count);
+    count += count_ones(differ);
+  }
+  for (uint32_t i = 0; i < count; ++i) reinterpret_cast<T*>(scratch.moved)[i] = old[scratch.places[i]];
+  chunk.changed = count;
 }
 
 }  // namespace

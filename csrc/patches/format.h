@@ -23,7 +23,7 @@ constexpr uint32_t kMostSparse = kChunk / 4;
 
 // No chunk takes more bytes than its elements and these.
 constexpr uint32_t kChunkOverhead = 7;
-// What an encoder may write before it finds that a plain chunk is shorter; what a decoder may read behind a chunk.
+// What an encoder may write before it finds that a plain chunk is shorter; what a decoder may read beside a chunk.
 constexpr uint32_t kEncodeRoom = 16 * kChunk, kReadSlack = 128;
 
 DANCE_HD uint64_t payload_bound(uint64_t numel, uint32_t width) {

@@ -52,9 +52,13 @@ bool decode(Chunk& chunk, const uint8_t* bytes, bool has_base, void* memory, Scr
   } else {
     if (has_base) chunk.result = chunk.base = digest<T>(chunk, data, scratch, ahead);
     if (sparse) return chunk.mode == Mode::coarse;
-    valid = chunk.mode == Mode::plain
-                ? decode_plain(chunk, bytes, data, scratch, ahead)
-                : decode_dense(chunk, bytes, top_of(data, chunk.n, chunk.layout), data, scratch, ahead);
+    if (chunk.mode == Mode::plain) {
+      valid = decode_plain(chunk, bytes, data, scratch, ahead);
+    } else {
+      if (chunk.undoable) std::memcpy(scratch.old, data, padded(chunk.n) * sizeof(T));
+      valid = decode_dense(chunk, bytes, top_of(data, chunk.n, chunk.layout), data, scratch, ahead);
+      if (chunk.undoable) note_moved(chunk, reinterpret_cast<const T*>(scratch.old), data, scratch);
+    }
   }
   if (chunk.digests) chunk.result = sparse ? digest_of_sums(chunk, scratch) : digest<T>(chunk, data, scratch, ahead);
   return valid;

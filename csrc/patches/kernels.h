@@ -39,7 +39,7 @@ struct alignas(64) Scratch {
   Dense dense;
   Plain plain;
   uint32_t old[kChunk], now[kChunk];  // padded copies
-  uint32_t steps[kChunk];
+  uint32_t moved[kChunk];
   uint8_t bytes[kEncodeRoom];
 };
 
@@ -54,6 +54,7 @@ struct Chunk {
   uint32_t changed = 0;
   Mode mode = Mode::coarse;
   uint32_t nbytes = 0;
+  bool undoable = false;
 };
 
 struct Kernels {
@@ -62,9 +63,10 @@ struct Kernels {
   // Sets all results in the chunk. `old` may be null; `out` has kEncodeRoom bytes.
   void (*encode)(Chunk&, const void* old, const void* now, uint8_t* out, Scratch&, Ahead&);
 
-  // Changes `data` by a chunk of known mode and size, with kReadSlack readable bytes behind it, and sets its digests.
-  // Without `has_base` nothing is read from `data`. Of a sparse chunk, scratch.places and scratch.steps (elements) say
-  // what has been added to chunk.changed elements, even if the bytes are invalid and false is returned.
+  // Changes `data` by a chunk of known mode and size, and sets its digests. kReadSlack bytes are readable behind it,
+  // and before a dense one. Without `has_base` nothing is read from `data`. Of an undoable chunk, which is not plain,
+  // scratch.places and scratch.moved (elements) have the old values of the chunk.changed elements whose exponent has
+  // changed, even if the bytes are invalid and false is returned.
   bool (*decode)(Chunk&, const uint8_t* bytes, bool has_base, void* data, Scratch&, Ahead&);
 
   // Whether a plain chunk is valid.

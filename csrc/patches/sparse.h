@@ -95,7 +95,8 @@ template <class T>
 bool decode_sparse(Chunk& chunk, const uint8_t* bytes, T* data, Scratch& scratch, Ahead& ahead) {
   Scratch::Sparse& sparse = scratch.sparse;
   BitReader reader(bytes, chunk.nbytes);
-  const uint32_t words = padded(chunk.n) / 64;
+  const uint32_t words = padded(chunk.n) / 64, field = chunk.layout.mask() << chunk.layout.shift();
+  uint32_t moved = 0;
   for (uint32_t c = 0, count = 0; c < (chunk.mode == Mode::fine ? kClasses : kClasses / 2); ++c) {
     const uint32_t head = reader.number(head_order(count));
     count = 0;
@@ -110,33 +111,34 @@ bool decode_sparse(Chunk& chunk, const uint8_t* bytes, T* data, Scratch& scratch
     uint16_t groups[32];
     for (uint32_t word = words; word % 32 != 0; ++word) sparse.before[word] = 0xffff;
     for (uint32_t g = 0; g < 32; ++g) groups[g] = 32 * g < words ? sparse.before[32 * g] : 0xffff;
-    uint16_t* places = scratch.places + chunk.changed;
-    T* steps = reinterpret_cast<T*>(scratch.steps) + chunk.changed;
-    for (uint32_t i = 0; i < count; ++i) sparse.values[i] = 32 * (count_at_most(groups, sparse.ranks[i]) - 1);
+    uint32_t* places = sparse.values;
+    for (uint32_t i = 0; i < count; ++i) places[i] = 32 * (count_at_most(groups, sparse.ranks[i]) - 1);
     for (uint32_t i = 0; i < count; ++i) {
       if (i % 2 == 0) fetch(own, 1);
-      const uint32_t rank = sparse.ranks[i], group = sparse.values[i];
+      const uint32_t rank = sparse.ranks[i], group = places[i];
       const uint32_t word = group + count_at_most(sparse.before + group, rank) - 1;
-      places[i] = static_cast<uint16_t>(64 * word + nth_one(sparse.members[word], rank - sparse.before[word]));
+      places[i] = 64 * word + nth_one(sparse.members[word], rank - sparse.before[word]);
     }
     for (uint32_t start = 0; start < count; start += 32) {
       const uint32_t signs = static_cast<uint32_t>(reader.get(least(32, count - start)));
       uint32_t* sizes = sparse.sizes + start;
       for (uint32_t i = 0; i < 32; ++i) sizes[i] = signs >> i & 1 ? 0 - sizes[i] : sizes[i];
     }
-    for (uint32_t i = 0; i < count; ++i) steps[i] = static_cast<T>(sparse.sizes[i]);
     for (uint32_t i = 0; i < count; ++i) {
       if (i % 4 == 0) fetch(own, 1);
       const uint32_t place = places[i], word = word_of<T>(place);
-      const T before = data[place], after = static_cast<T>(before + steps[i]);
+      const T before = data[place], after = static_cast<T>(before + sparse.sizes[i]);
       const uint64_t all = load<uint64_t>(data + word),
                      flipped = uint64_t{static_cast<T>(before ^ after)} << 8 * sizeof(T) * (place - word);
       scratch.sums[place / kBlock] += product_of<T>(all ^ flipped, word) - product_of<T>(all, word);
       data[place] = after;
+      scratch.places[moved] = static_cast<uint16_t>(place);
+      reinterpret_cast<T*>(scratch.moved)[moved] = before;
+      moved += ((before ^ after) & field) != 0;
     }
-    chunk.changed += count;
     ahead = own;
   }
+  chunk.changed = moved;
   return reader.ok() && reader.nbytes_read() == chunk.nbytes;
 }
 

@@ -61,6 +61,7 @@ DANCE_HD void store(void* to, V value) {
 //   gather(table, indices)
 //   emit(states, limits, out)             moves the low 16 bits out of the states that are not below their limit
 //   refill(states, at, begin)             moves 16 bits from before `at` into the states that are too small
+//   for_refill(words)                     the words in the order of lanes that refill expects, and back
 //   count_at_most(values, limit)          of 32 values
 //   count_before(vectors, words, n, out)  n + the ones before each of 16 words, given both ways; returns n + all ones
 //   nth_one(bits, n)                      the place of the one that has n ones below it
@@ -71,6 +72,8 @@ DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) { return _tzcnt_u64(_pdep_u
 #endif
 
 #if !defined(__AVX512VBMI2__)
+DANCE_HD Words for_refill(Words words) { return words; }
+
 DANCE_HD uint32_t count_before(const Longs*, const uint64_t* words, uint32_t count, uint16_t* out) {
   asm("" ::: "memory");  // loads are cheaper than extracting from vectors
 #pragma GCC unroll 16
@@ -156,7 +159,9 @@ DANCE_HD Words widen(const uint8_t* from) { return (Words)_mm512_maskz_cvtepu8_e
 DANCE_HD Words widen(const uint16_t* from) { return (Words)_mm512_maskz_cvtepu16_epi32(0xffff, load<__m256i>(from)); }
 
 DANCE_HD Words gather(const uint32_t* table, Words indices) {
-  return (Words)_mm512_mask_i32gather_epi32(_mm512_setzero_si512(), 0xffff, (__m512i)indices, table, 4);
+  __mmask16 all = 0xffff;
+  asm("" : "+k"(all));  // or gcc omits the zeros, and the gather waits for the last value of its register
+  return (Words)_mm512_mask_i32gather_epi32(_mm512_setzero_si512(), all, (__m512i)indices, table, 4);
 }
 
 DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
@@ -167,11 +172,17 @@ DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
   states = (Words)_mm512_mask_srli_epi32(x, mask, x, 16);
 }
 
+// With reversed lanes the words can be loaded before it is known how many are needed.
+DANCE_HD Words for_refill(Words words) {
+  const Words reversed = {15, 14, 13, 12, 11, 10, 9, 8, 7, 6, 5, 4, 3, 2, 1, 0};
+  return (Words)_mm512_maskz_permutexvar_epi32(0xffff, (__m512i)reversed, (__m512i)words);
+}
+
 DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
+  const __m512i words = (__m512i)for_refill(widen(reinterpret_cast<const uint16_t*>(at) - kWords));
   const __mmask16 mask = _mm512_cmplt_epu32_mask((__m512i)states, _mm512_set1_epi32(1 << kStateBits));
   const long nbytes = 2 * count_ones(mask);
   at = at - begin < nbytes ? begin : at - nbytes;
-  const __m512i words = (__m512i)widen(reinterpret_cast<const uint16_t*>(at));
   states = (Words)_mm512_mask_or_epi32((__m512i)states, mask, (__m512i)(states << 16),
                                        _mm512_mask_expand_epi32(words, mask, words));
 }
@@ -271,7 +282,9 @@ DANCE_HD Words widen(const uint8_t* from) { return (Words)_mm256_cvtepu8_epi32(l
 DANCE_HD Words widen(const uint16_t* from) { return (Words)_mm256_cvtepu16_epi32(load<__m128i>(from)); }
 
 DANCE_HD Words gather(const uint32_t* table, Words indices) {
-  return (Words)_mm256_i32gather_epi32(reinterpret_cast<const int*>(table), (__m256i)indices, 4);
+  __m256i all = _mm256_set1_epi32(-1);
+  asm("" : "+x"(all));  // as above
+  return (Words)_mm256_mask_i32gather_epi32(__m256i{}, reinterpret_cast<const int*>(table), (__m256i)indices, all, 4);
 }
 
 DANCE_HD Words shuffled(Words words, const uint64_t& places) {

@@ -45,7 +45,7 @@ def gathered(tensors: Mapping[str, Any], batch: Batch, mesh: Any) -> dict[str, A
     sizes = [shape.numel() * dtype.itemsize for shape, dtype in zip(shapes, dtypes, strict=True)]
     aligned = [size + -size % 16 for size in sizes]
     flat, found = torch.zeros(sum(aligned), dtype=torch.uint8, device=mesh.device_type), {}
-    for at, ((name, box), room) in enumerate(zip(batch, flat.split(aligned), strict=True)):
+    for at, ((name, box), room) in enumerate(zip(batch, torch.split(flat, aligned), strict=True)):
         found[str(at)] = piece = room[: sizes[at]].view(dtypes[at]).view(shapes[at])
         own, index = overlap(tensors[name], box)
         piece[index].copy_(own)

@@ -15,7 +15,7 @@ import numpy as np
 
 from dance.codecs import _native
 from dance.patches import cuda
-from dance.patches.elements import DTYPES, PIECE, Job, View, digests, itemsize, job
+from dance.patches.elements import PIECE, Job, View, digests, itemsize, job
 from dance.patches.patch import (
     Entry,
     Patch,
@@ -32,9 +32,6 @@ from dance.patches.patch import (
 )
 
 _BATCH_NBYTES = 1 << 28  # of tensors that one call of the core encodes; this bounds copies from a GPU
-_UNDO_SHARE = (
-    16  # the log that takes a failed `apply` back may have about this fraction of the tensors' bytes
-)
 _MASK = (1 << 64) - 1
 
 
@@ -168,7 +165,7 @@ def apply(
 
 
 def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool) -> None:
-    """Few changes are written in one pass, with a log to take them back; others are tried before."""
+    """The core changes CPU tensors and takes that back if it fails; other tensors are tried before."""
     entries = patch.entries
     kept = {
         name: views[name]
@@ -181,7 +178,7 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
     unused = _infos({name: views[name] for name, e in entries.items() if e.old and name not in kept})
     if any(info != entries[name].old for name, info in unused.items()):
         raise WrongBaseError
-    budget = sum(view.nbytes for view in kept.values()) // _UNDO_SHARE
+    budget = sum(view.nbytes for view in kept.values()) // 16  # for payloads that lie in a file
     jobs: list[Job] = []
     held, tried, staged, made = [], [], {}, dict[int, View]()
     for name, entry in entries.items():
@@ -189,6 +186,7 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
         if new is None or name in twins:
             continue
         view = kept.get(name)
+        unread = sum(each.nbytes for each in payloads if not isinstance(each.source, np.ndarray))
         if view is None:
             if id(payloads) not in made:
                 library = views[name].is_torch if name in views else is_torch
@@ -198,14 +196,8 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
             raise ValueError(f"apply: {name} is read-only or expanded; pass a copy")
         elif name in overlapping:
             staged[name] = _decode(name, entry, view, View.like(*new[:2], view.is_torch))
-        elif (
-            view.address
-            and entry.relative
-            and old
-            and 0 < (cost := changed * (2 + DTYPES[new.dtype][0])) <= budget
-            and payloads
-        ):
-            budget -= cost
+        elif view.address and entry.relative and old and payloads and view.writable() and unread <= budget:
+            budget -= unread
             held.append(data := [payload.read() for payload in payloads])
             ends = [at(data[0], old.digest, new.digest), *map(at, data[1:])]
             jobs += _jobs(view, view.address, view.address, ends)

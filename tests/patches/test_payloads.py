@@ -133,6 +133,28 @@ def test_every_cpu_target_gives_the_golden_payloads(target: str) -> None:
     assert json.loads(done.stdout) == json.loads((GOLDEN / "lossless.json").read_text())
 
 
+@pytest.mark.parametrize("dtype", DTYPES)
+@pytest.mark.parametrize("spare", [0, 1 << 21])
+def test_chunks_of_every_mode_are_taken_back(dtype: str, spare: int) -> None:
+    """The log may take an eighth of the bytes: without ``spare`` unchanged words it runs full."""
+    cases = [(old, new) for _, old, new in pairs(dtype) if old is not None]
+    cases += [(old[:5120], new[:5120]) for old, new in cases]  # whole blocks are changed in place at once
+    word = cases[0][0].dtype
+    edge = np.full(65536, np.iinfo(word).max // 4, word)  # every exponent changes
+    cases = [(edge, edge + word.type(1)), (np.zeros(spare, word),) * 2, *cases]
+    old, new = ({str(k): typed(dtype, pair[side])["w"] for k, pair in enumerate(cases)} for side in (0, 1))
+    patch = patches.diff(old, new)
+    for name in ("0", "10", "11", "12", str(len(cases) - 3)):  # other exponents: a payload may no longer fit
+        wrong = {key: each.copy() for key, each in old.items()}
+        wrong[name].view(word)[::3] >>= 1
+        before = patches.digest(wrong)
+        with pytest.raises(patches.WrongBaseError):
+            patches.apply(wrong, patch)
+        assert patches.digest(wrong) == before
+    patches.apply(old, patch)
+    assert all(old[name].tobytes() == new[name].tobytes() for name in new)
+
+
 def test_threads_change_no_byte() -> None:
     old, new = ({name: pair[k] for name, *pair in pairs("int16") if pair[0] is not None} for k in (0, 1))
     with _native.num_threads(1):
