@@ -205,9 +205,9 @@ def _segments(path: Path, name: str) -> list[_Segment]:
                 b"PK\3\4": "a zip archive, as from torch.save; convert it to safetensors",
             }.get(head[:4], "not a safetensors file, or damaged")
             raise ValueError(f"{path} is {cause}") from None
-    if at != size:
+    if at > size:
         raise ValueError(f"{path} has {size:,} bytes, but its header describes {at:,}; copy or save it again")
-    return found
+    return [*found, _Segment(name, at, size - at)] if at < size else found  # some tools append bytes
 
 
 def _paired(new: _Segment, bases: dict[Any, _Segment]) -> Iterator[tuple[_Segment | None, _Segment]]:

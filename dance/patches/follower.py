@@ -225,5 +225,8 @@ def _matched(own: dict[str, Any], layout: Layout) -> tuple[dict[str, Any], list[
         problem = (
             f"{missing[0]!r} is published but missing here" if missing else f"{extra[0]!r} is not published"
         )
-        raise ValueError(f"Follower: {problem}; pass the same model, or a mapping of the published tensors")
+        raise ValueError(
+            f"Follower: {problem}; pass the same model (with PEFT, wrap both alike), or a mapping of the "
+            "published tensors"
+        )
     return tensors, untied

@@ -13,16 +13,18 @@ from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
 import simulated_gpu
+import simulated_nccl
 import torch
 import torch.distributed as dist
 from processes import forkserver, run_ranks
 
 from dance.errors import DanceError, PeerError
-from dance.patches import Follower, PatchError, Publisher, layout, stores
+from dance.patches import Follower, PatchError, Publisher, apply, layout, stores
 
 Weights = dict[str, Any]
 
@@ -240,6 +242,20 @@ def test_weights_that_changed_at_the_follower_are_restored(tmp_path: Path) -> No
     advance(own, publisher)
     follower.update()
     assert bits(other) == bits(own)
+
+
+def test_an_update_that_was_interrupted_halfway_heals(tmp_path: Path) -> None:
+    own, publisher = published(tmp_path, 1)
+    follower = Follower(other := weights(0), tmp_path)
+    follower.update()
+    advance(own, publisher)
+    calls = iter([apply, apply])
+    twice = mock.patch("dance.patches.follower.apply", lambda *a, **k: next(calls)(*a, **k))
+    with twice, pytest.raises(StopIteration):
+        follower.update()
+    assert follower.version is None
+    assert follower.update()
+    assert (follower.version, bits(other)) == (2, bits(own))
 
 
 def test_files_pruned_during_an_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -468,11 +484,16 @@ def test_either_side_of_a_process_group_is_killed(tmp_path: Path) -> None:
 
 
 def _on_a_gpu(rank: int, library: Path, folder: Path) -> None:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.tensor import DTensor
+
     simulated_gpu.start(library)
     layout.BATCH_NUMEL = 5000
     net = model(0)
     own = {name: each.cuda() for name, each in net.state_dict().items()}
     other = {name: each.cuda() for name, each in model(1).bfloat16().state_dict().items()}
+    mesh = DeviceMesh.from_group(simulated_nccl.new_group(), "cuda")
+    shards = {name: DTensor.from_local(each.clone(), mesh) for name, each in other.items()}
     publisher, follower = Publisher(own, folder, dtype=torch.bfloat16), Follower(other, folder)
     for _ in range(3):
         step(net)
@@ -481,6 +502,8 @@ def _on_a_gpu(rank: int, library: Path, folder: Path) -> None:
         publisher.publish()
         follower.update()
         assert bits(other) == bits(copy.deepcopy(net).bfloat16())
+        Follower(shards, folder).update()
+        assert bits({name: each.to_local() for name, each in shards.items()}) == bits(other)
     assert all(each.is_cuda for each in other.values())
     assert simulated_gpu.faults() == []
 

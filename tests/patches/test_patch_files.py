@@ -74,6 +74,18 @@ def test_the_result_is_equal_byte_for_byte(
     assert patch.stat().st_size < 10_000 + 101_000 * (before == 0 < after)
 
 
+@pytest.mark.parametrize("side", ["old", "new"])
+def test_misaligned_files_with_trailing_bytes(side: str, tmp_path: Path) -> None:
+    old, new = save(tmp_path / "old", 0, 0), save(tmp_path / "new", 1, 0)
+    data = (tmp_path / side).read_bytes()
+    end = 8 + int.from_bytes(data[:8], "little")
+    (tmp_path / side).write_bytes((end - 7).to_bytes(8, "little") + data[8:end] + b" " + data[end:] + b"more")
+    diff_files(old, new, tmp_path / "patch")
+    patch_files(old, tmp_path / "patch", tmp_path / "out")
+    assert content(tmp_path / "out") == content(new)
+    assert (tmp_path / "patch").stat().st_size < 10_000
+
+
 def test_links_are_followed_as_in_the_hugging_face_cache(pair: tuple[Path, ...], tmp_path: Path) -> None:
     old, new, patch = pair
     linked = Path(
