@@ -156,7 +156,7 @@ def _flags(
                 yield "unused" if flag[1].name in unused else under, *flag
         else:
             under = _FIRST if listed in MOST_USED else _LAST if listed in EXPERIMENTAL else heading
-            under = HEADINGS["out"] if field.name == "config" else under  # of `dance train`
+            under = HEADINGS["out"] if path in ("config", "judge") and "config" in hints else under  # train
             under = _FIRST if path == "invitation" and not _is_required(field) else under
             under = "earlier" if text.startswith("Earlier name of ") else under
             yield under, path if _is_required(field) else f"--{path.replace('_', '-')}", field, hint, text

@@ -28,7 +28,7 @@ from dance.gan.config.settings import (
 )
 from dance.gan.config.specs import SPECS
 
-COMMANDS = ["info", "bench", "train", "invite", "join", "compare", "data list", "data fetch"]
+COMMANDS = ["info", "bench", "train", "evaluate", "invite", "join", "compare", "data list", "data fetch"]
 
 
 def dance_process(arguments: Sequence[str], **environment: str) -> subprocess.CompletedProcess[str]:
@@ -103,7 +103,7 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     earlier = {name for spec in SPECS.values() for name in spec.earlier_codecs.values()}
     earlier |= {"mdgan.d_optimizer", "flgan.d_optimizer", "gossipgan.d_optimizer"}
     shown = [name.replace("-", "_") for names in flags.values() for name in names]
-    assert sorted(shown) == sorted({*fields - earlier, "config", "invitation"})
+    assert sorted(shown) == sorted({*fields - earlier, "config", "invitation", "judge"})
 
 
 def test_info(capsys: pytest.CaptureFixture[str]) -> None:
