@@ -87,8 +87,8 @@ def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
         work.wait()
     if not (is_direct and heard.flatten().tolist() == ranks == expected and len({*ranks}) == len(ranks)):
         raise RuntimeError(
-            f"a site has taken the rank of another: expected nodes {expected}, found nodes {ranks} or a "
-            "redirected connection; each process must use the RANK that dance gives it"
+            f"a site has taken the rank of another in the group of nodes {expected}; each process must use "
+            "the RANK that dance gives it"
         )
 
 
