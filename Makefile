@@ -40,8 +40,8 @@ help:  ## list the commands
 	$(PIP) --no-build-isolation -e '.[gan]' --config-settings cmake.define.DANCE_CUDA=OFF
 	@touch $@
 
-demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train generators at four nodes, which send each once; pictures in runs/demo/
-	$(BIN)/dance train --algorithm experts --rounds 4000 --d-nodes 4 --d-learning-rate 2e-3 --out runs/demo
+demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## fit a generator of digits at four nodes, which each send once; pictures in runs/demo/
+	$(BIN)/dance train --d-nodes 4 --out runs/demo
 
 # Each worker has a core, so more threads would only spin; and the many processes of tests share compiled modules.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest

@@ -82,6 +82,15 @@ def test_no_image_of_a_small_node_can_be_rebuilt(count: int, mirror: bool) -> No
     assert torch.cosine_similarity(found["directions"], rows[0], -1).abs().max() < 0.5
 
 
+def test_duplicates_count_once_and_equal_images_are_fitted() -> None:
+    images = 0.3 * normal(100, *SHAPE)
+    found = fit(torch.cat([images, images[:1].expand(50, *SHAPE)]), LAYOUT, 0)
+    assert float(found["clusters"][:, 0].sum()) == 100
+    assert torch.cdist(found["means"], images[:1].flatten(1)).min() > 0.5 * images[0].norm()
+    mixture = Gaussians(LAYOUT, [fit(torch.full((50, *SHAPE), 0.5), LAYOUT, 0)])
+    assert torch.allclose(mixture(normal(5, mixture.noise_size)), torch.tensor(0.5))
+
+
 def test_too_few_images_and_too_many_classes_are_refused() -> None:
     with pytest.raises(ValueError, match="9 images and no 10 of one class"):
         fit(shades(9)[0], LAYOUT, 0)

@@ -74,6 +74,8 @@ class Smoothed(Gaussians):
 
     def draw(self, noise: Tensor, clusters: Tensor) -> Tensor:
         images, (height, width) = super().draw(noise, clusters), self.shape[1:]
+        if min(height, width) == 1:  # points in the plane
+            return images
         for side in (-1.0, 1.0):
             plain = ((side * self.means).amax(1) > 1 + BEYOND / 2)[clusters].view(-1, 1, 1, 1)
             images = torch.where(plain & (side * images > 1 - _NEAR_GROUND), side, images)

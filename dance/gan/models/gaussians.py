@@ -5,6 +5,7 @@ It is a mixture of probabilistic PCA (Tipping and Bishop 1999; for images Richar
 
 from __future__ import annotations
 
+import hashlib
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
@@ -95,7 +96,7 @@ def fit(
     `LEAST` images are left out. mirror: also fits the mirror images.
     Raises ValueError if no image is left, or if there are more classes than clusters.
     """
-    images, views, random = images.cpu(), 1 + mirror, torch.Generator().manual_seed(seed)
+    images, views, random = images.detach().cpu(), 1 + mirror, torch.Generator().manual_seed(seed)
     labels = torch.zeros(len(images), dtype=torch.int64) if labels is None else labels.cpu()
     sizes = {label: size for label, size in enumerate(torch.bincount(labels).tolist()) if size >= LEAST}
     if not sizes:
@@ -110,7 +111,7 @@ def fit(
         )
     found, used = {name: torch.zeros(size) for name, size in layout.shapes.items()}, 0
     for label, size in sizes.items():
-        own = images[labels == label]
+        own = _distinct(images[labels == label])
         own = torch.cat([own, own.flip(-1)]) if mirror else own
         rows, small = (
             own.flatten(1),
@@ -120,7 +121,7 @@ def fit(
             if (ground := side * rows > 0.98).sum() > _PLAIN * rows.numel():
                 rows = rows + side * BEYOND * ground
         wanted = 1 + (layout.clusters - len(sizes)) * size // sum(sizes.values())
-        wanted = max(1, min(wanted, size // max(LEAST, FOR_A_DIRECTION * layout.rank)))
+        wanted = max(1, min(wanted, len(own) // views // max(LEAST, FOR_A_DIRECTION * layout.rank)))
         member = grouped(small, k_means(small, wanted, random), views * LEAST)
         for number in range(int(member.max()) + 1):
             part = rows[member == number]
@@ -132,6 +133,12 @@ def fit(
     for name, tensor in found.items():
         dance.decode(dance.encode(tensor, CODECS[name]), out=tensor)
     return found
+
+
+def _distinct(images: Tensor) -> Tensor:
+    """Returns the images without exact duplicates, whose cluster would show them, if enough are left."""
+    first = {hashlib.sha256(row).digest(): k for k, row in enumerate(images.flatten(1).contiguous().numpy())}
+    return images[sorted(first.values())] if len(first) >= LEAST else images
 
 
 def _directions(rows: Tensor, rank: int, random: torch.Generator) -> Tensor:
