@@ -121,7 +121,9 @@ class Hub:
         given = [torch.randn(num_images, module.noise_size, generator=random)]
         given += [shown_labels(num_images, self.classes)] if self.classes else []
         together = max(1, 100_000 // math.prod(self.shape))  # images that stay in cache
-        return torch.cat([module(*part) for part in zip(*(x.split(together) for x in given), strict=True)])
+        return torch.cat(
+            [module(*part) for part in zip(*(torch.split(x, together) for x in given), strict=True)]
+        )
 
     def state_dict(self) -> dict[str, Tensor]:
         return {k: v for node, own in self.fits.items() for k, v in prefixed(f"fit.{node}.", own).items()}

@@ -100,7 +100,7 @@ def _webp(runs: Sequence[Finished]) -> tuple[Finished, Tensor] | None:
     images = images[torch.randperm(len(images), generator=random)[: config.evaluate_images]]
     summary: dict[str, float | None] = {"bytes_per_node": sum(size for _, size in sheets) / len(sheets)}
     if data.real is not None:
-        batches = iter(images.split(BATCH))
+        batches = iter(torch.split(images, BATCH))
         found = Evaluator(data.real, num_images=len(images)).evaluate(lambda _: next(batches))
         summary |= {"fid": found.fid, "score": found.score}
     return replace(runs[0], label=WEBP, config=config, summary=summary, lines=(), diverged=None), images

@@ -113,10 +113,8 @@ def fit(
     for label, size in sizes.items():
         own = _distinct(images[labels == label])
         own = torch.cat([own, own.flip(-1)]) if mirror else own
-        rows, small = (
-            own.flatten(1),
-            F.adaptive_avg_pool2d(own, [min(_SIDE, n) for n in own.shape[2:]]).flatten(1),
-        )
+        small = F.adaptive_avg_pool2d(own, (min(_SIDE, own.shape[2]), min(_SIDE, own.shape[3]))).flatten(1)
+        rows = own.flatten(1)
         for side in (-1, 1):
             if (ground := side * rows > 0.98).sum() > _PLAIN * rows.numel():
                 rows = rows + side * BEYOND * ground
