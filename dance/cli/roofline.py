@@ -186,10 +186,9 @@ class CudaMachine:
         cupy = sys.modules.get("cupy")
         on_side = nullcontext() if cupy is None else cupy.cuda.ExternalStream(self._side.cuda_stream)
         self._side.wait_stream(self._torch.cuda.current_stream())
-        with on_side:
-            with self._torch.cuda.stream(self._side):
-                for step in dict.fromkeys(steps):  # what a library makes at its first call on a stream
-                    step()
+        with on_side, self._torch.cuda.stream(self._side):  # a failed capture would not restore the stream
+            for step in dict.fromkeys(steps):  # what a library makes at its first call on a stream
+                step()
             with self._torch.cuda.graph(graph, pool=self._pool, stream=self._side):
                 for step in steps:
                     step()
