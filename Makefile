@@ -70,7 +70,7 @@ test-ptx: .venv/installed  ## every case of the CUDA kernels on an interpreted G
 test-least: .venv/installed  ## a few tests with the least versions that pyproject.toml allows, but for torch
 	$(TOOLS) tests/least/run.sh
 
-test-torch: .venv/installed  ## the README's snippet and the examples with torch 2.6 and 2.14
+test-torch: .venv/installed  ## the README's snippet, the examples and a few tests with torch 2.6 and 2.14
 	$(TOOLS) tests/wheels/torch_versions.sh
 
 test-sanitized: .venv/installed  ## the tests of the core under AddressSanitizer and UndefinedBehaviorSanitizer

@@ -64,6 +64,9 @@ class Hierarchy:
             )
             for lane in range(self.index, self.num_lanes, self.size)
         }
+        # torch names a group with use_local_synchronization by how many a rank has: all get equally many.
+        for spare in range(len(self.lanes), -(-self.num_lanes // min(map(len, sites)))):
+            _subgroup(group, [dist.get_rank()], f"{group.group_name} {sites} spare {spare}")
         self.state = group_and_state(group)[1].for_sites(self.site, len(sites))
         self.in_call = False
 

@@ -135,8 +135,10 @@ class Averager(Placed):
         update.folds = self._folds and codec is None
         encoded: list[EncodeBuffer] = []
         for names, each in call.codecs:
-            some = {name: spans[name] for name in names if name in spans}
-            encoded += self._segments(update, some, each, call, pays=codec is not None)
+            # Replicas within a site stay equal only if they share no packet with shards.
+            for alike in self._model.by_sharding(names) if self._sharded else [names]:
+                some = {name: spans[name] for name in alike if name in spans}
+                encoded += self._segments(update, some, each, call, pays=codec is not None)
         if ready and survey.buffers:
             message.buffers = {name: each.to(device, copy=True) for name, each in survey.buffers.items()}
             message.buffer_means = Vector.of(whole(message.buffers), message.buffers, call.device)

@@ -104,6 +104,15 @@ class TrackedModel:
                     "by fully_shard(model, mesh=mesh['within']), and leave hierarchical=True"
                 )
 
+    def by_sharding(self, names: Iterable[str]) -> Iterable[list[str]]:
+        """Returns ``names`` in sets that are replicated over the same ranks, as under tensor parallelism."""
+        sets: dict[Any, list[str]] = {}
+        for name in names:
+            each = self.trained[name]
+            copies = (place.is_replicate() for place in getattr(each, "placements", ()))
+            sets.setdefault((getattr(each, "device_mesh", None), *copies), []).append(name)
+        return sets.values()
+
     def numel(self, name: str) -> int:
         """Returns the elements of a parameter, of all its shards, as the ranks last agreed on it."""
         return self._shapes[name].numel()

@@ -219,6 +219,13 @@ def single_level(rank: int) -> None:
         assert hierarchy_of(some, cpu).sites == [[0, 1], [2]]  # type: ignore[union-attr]
 
 
+def later_groups(rank: int) -> None:
+    """Sites of unequal size leave torch able to make a group that only its members ask for."""
+    dd.all_reduce(x := torch.ones(NUMEL), group=[[0, 1, 2], [3]], codec="none")
+    dist.all_reduce(x, group=dist.new_group([rank % 2, 2 + rank % 2], use_local_synchronization=True))
+    assert x.eq(8).all()
+
+
 def mistakes(rank: int) -> None:
     x = torch.ones(NUMEL)
     for group in ([[0, 1], [1, 2]], [0, 1], [[0, 1, 2, 3], []], [[0, 1], [2, 3, 4]]):
@@ -323,7 +330,7 @@ CASES: dict[str, Callable[[int], None]] = {
     for case in (reductions, copies, statistics, feedback, momentum, not_finite, policy, ddp)
     for layout in LAYOUTS
 }
-CASES |= {case.__name__: case for case in (dtypes, single_level, mistakes)}
+CASES |= {case.__name__: case for case in (dtypes, later_groups, single_level, mistakes)}
 if torch.__version__ >= "2.9":
     CASES |= {"fsdp": partial(fsdp, replicated=False), "hsdp": partial(fsdp, replicated=True)}
 TRAINING = [name for name in CASES if name.startswith(("ddp", "fsdp", "hsdp", "policy"))]

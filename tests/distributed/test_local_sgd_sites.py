@@ -159,6 +159,25 @@ def loads_single_level(rank: int, kind: str) -> None:
     assert (vector(resumed) - expected).abs().max() < 1e-6
 
 
+def tensor_parallel(rank: int) -> None:
+    """Parameters that all ranks of a site hold in full stay equal beside the shards."""
+    from torch.distributed.tensor.parallel import ColwiseParallel, RowwiseParallel, parallelize_module
+
+    for codec in ("int8", "topk:ratio=0.5"):
+        torch.manual_seed(0)
+        model = torch.nn.Sequential(torch.nn.Linear(8, 16), torch.nn.Linear(16, 8), torch.nn.LayerNorm(8))
+        parallelize_module(model, groups()[0]["within"], {"0": ColwiseParallel(), "1": RowwiseParallel()})
+        local = LocalSGD(model, every=2, delay=1, codec=codec, sync_codec="int8")
+        optimizer = torch.optim.SGD(model.parameters(), 0.1)
+        torch.manual_seed(rank // 2)
+        for _ in range(3):
+            (model(torch.randn(4, 8)) * torch.randn(8)).mean().backward()
+            optimizer.step()
+            local.step()
+        local.sync()
+        assert is_equal_everywhere(vector(model))
+
+
 def refusals(rank: int) -> None:
     from torch.distributed.fsdp import fully_shard
 
@@ -209,7 +228,7 @@ CASES: dict[str, Callable[[int], None]] = {
     )
     for kind in kinds
 }
-CASES["refusals"] = refusals
+CASES |= {"tensor parallel": tensor_parallel, "refusals": refusals}
 CASES["only leaders"] = only_leaders  # last, because ranks have then made unequally many
 
 

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Runs the README's snippet and the examples, as their first lines say, with the oldest and the newest supported torch.
-#   torch_versions.sh [NAME...]   only these: readme, or the names of examples without .py
+#   torch_versions.sh [NAME...]   only these: readme, tests (of what uses torch's private names), or examples without .py
 # VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if micromamba finds one, else that of pip's index
 # (PyTorch's CPU index in PIP_EXTRA_INDEX_URL saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD python=$(realpath -s "${PYTHON:-.venv/bin/python}") failed=0
-[ $# -gt 0 ] || set -- readme $(basename -s .py examples/*.py)
+[ $# -gt 0 ] || set -- readme tests $(basename -s .py examples/*.py)
 
 install() {  # version, folder
   local own
@@ -30,10 +30,14 @@ for version in ${VERSIONS:-2.6 2.14}; do
     if [ "$name" = readme ]; then
       awk '/^```python/ {on = 1; next} on && /^```/ {exit} on' README.md >"$folder/train.py"
       line="torchrun --standalone --nproc-per-node 2 train.py"
+    elif [ "$name" = tests ]; then
+      line="python -m pytest -q -p no:cacheprovider $(printf "$root/tests/distributed/test_%s " hierarchy.py local_sgd_sites.py \
+        members.py::test_killed_nodes_are_named_and_return fsdp.py::test_a_message_is_laid_out_as_fsdp_does)"
     elif [[ $name == fsdp* && $version == 2.[678] ]]; then
       echo "  skipped $name: FSDP2 takes other collectives from torch 2.9 on" && continue
     else
       line=$(grep -m 1 -E "^ +(torchrun|python) .*examples/$name\.py" "examples/$name.py")
+      [ "$name" != trainer_gpt2 ] || line+=" --steps 6"  # its first message; all steps take a quarter of an hour
     fi
     read -ra words <<<"${line/torchrun/python -m torch.distributed.run}"
     if (cd "$folder" && timeout 900 "$home/bin/${words[@]}" >log 2>&1); then
