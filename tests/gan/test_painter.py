@@ -78,16 +78,17 @@ def no_pictures(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(GNode, "sample", lambda _, count, **__: torch.zeros(count, 3, 28, 30))
 
 
-EVERY = AcganConfig(sync_period=1)
+SWITCHES = AcganConfig(sync_period=1, switch_after=0, switch_above=-1e9)
 RUNS: dict[str, dict[str, Any]] = {
     "experts": {"mirror": True},
     "standalone": {"algorithm": "standalone", "augment": ("colour",), "local_steps": 2},
-    "data parallel": {"algorithm": "ac-gan", "layout": "data-parallel", "acgan": EVERY},
-    "model parallel": {"algorithm": "ac-gan", "layout": "model-parallel", "conditional": True},
+    "adaptive": {"algorithm": "ac-gan", "acgan": SWITCHES, "rounds": 4},
+    "model parallel": {"algorithm": "ac-gan", "conditional": True, "acgan": AcganConfig(period=2)},
     "md-gan": {"algorithm": "md-gan", "conditional": True},
     "fl-gan": {"algorithm": "fl-gan"},
     "gossip-gan": {"algorithm": "gossip-gan"},
-    "a node returns": {"algorithm": "ac-gan", "layout": "model-parallel", "lose": ("1@1-2",), "rounds": 3},
+    "a node returns": {"algorithm": "ac-gan", "lose": ("1@1-2",), "rounds": 3},
+    "auto": {"algorithm": "ac-gan", "codec": "auto", "links": "10mbit,5ms", "compute": "50ms"},
 }
 
 
@@ -99,7 +100,7 @@ def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     whole = on(photos, tmp_path / "whole", checkpoint_every=1, **RUNS[name])
     train(whole)
     assert has_both_nodes(whole.folder)
-    first = str(whole.folder / "checkpoints" / "round-00000001")
+    first = str(whole.folder / "checkpoints" / f"round-{whole.rounds - 1:08d}")
     train(RunConfig(resume=first, out=str(tmp_path / "resumed"), simulate=True), named=["resume"])
     noise = torch.randn(4, load_generator(whole.folder).noise_size)
     assert torch.equal(load_generator(tmp_path / "resumed")(noise), load_generator(whole.folder)(noise))
@@ -169,6 +170,9 @@ def test_a_head_is_divided_by_its_largest_singular_value() -> None:
         ({"algorithm": "md-gan"}, (3, 28, 28), "painter"),
         ({"image_size": 64}, None, "painter"),
         ({"image_size": 64, "image_channels": 1}, None, "mlp"),
+        ({"image_size": 64}, (1, 64, 64), "painter"),
+        ({"image_size": 64}, (3, 64, 64), "painter"),
+        ({"image_size": 64, "epsilon": 1.0}, None, "mlp"),
         ({}, None, "mlp"),
         ({}, (3, 16, 16), "mlp"),
         ({}, (3, 256, 256), "mlp"),
@@ -180,8 +184,30 @@ def test_a_head_is_divided_by_its_largest_singular_value() -> None:
 def test_the_default_for_photographs(
     settings: dict[str, Any], shape: tuple[int, ...] | None, model: str
 ) -> None:
-    config, reason = for_images(RunConfig(**settings), settings, shape)
-    assert (config.model, config.loss == "hinge", bool(reason)) == (model, *[model == "painter"] * 2)
+    config = resolve(RunConfig(**settings), settings, choose=True).config
+    if shape is not None:
+        config, _ = for_images(config, settings, shape)
+    assert (config.model, config.loss == "hinge") == (model, model == "painter")
+    assert config.mirror == (model == "painter" and shape is not None and shape[0] == 3)
+    assert not (config.experts.previews and model == "painter")
+
+
+@pytest.mark.parametrize(
+    ("settings", "algorithm", "layout", "period"),
+    [
+        ({"d_nodes": 1}, "experts", "adaptive", 1),
+        ({"conditional": True}, "experts", "adaptive", 1),
+        ({"algorithm": "ac-gan"}, "ac-gan", "model-parallel", 10),
+        ({"algorithm": "ac-gan", "codec": "auto"}, "ac-gan", "model-parallel", 1),
+        ({"layout": "adaptive"}, "ac-gan", "adaptive", 1),
+    ],
+)
+def test_the_algorithm_for_photographs(
+    settings: dict[str, Any], algorithm: str, layout: str, period: int
+) -> None:
+    config = resolve(RunConfig(image_size=64, **settings), settings, choose=True).config
+    validate(config)
+    assert (config.algorithm, config.layout, config.acgan.period) == (algorithm, layout, period)
 
 
 def test_named_settings_are_kept_even_at_their_defaults() -> None:

@@ -107,7 +107,8 @@ class RunConfig:
     """Differentiable augmentation of the discriminator's inputs, against overfitting on few images: colour,
     shift, cutout or several. It does not leak into samples."""
     mirror: bool = False
-    """Flip half of the real images horizontally. Samples are then flipped too, so not for text."""
+    """Flip half of the real images horizontally. Samples are then flipped too, so not for text. `dance train`
+    does so for the painter's colour images, unless --no-mirror is given."""
     conditional: bool = False
     """Give labels to G and D. D-Nodes need labelled data."""
     num_classes: int = 0

@@ -28,7 +28,7 @@ def by_expert(experts: nn.ModuleList, numbers: Tensor, *given: Tensor) -> Tensor
         return drawn[numbers, torch.arange(numbers.shape[0], device=numbers.device)]
     order = numbers.argsort(stable=True)
     counts = torch.bincount(numbers, minlength=len(experts)).tolist()
-    parts = zip(experts, *(each[order].split(counts) for each in given), strict=True)
+    parts = zip(experts, *(torch.split(each[order], counts) for each in given), strict=True)
     # Convolutions take no empty batch.
     images = torch.cat([expert(*part) for expert, *part in parts if len(part[0]) or not len(numbers)])
     return images[order.argsort()]

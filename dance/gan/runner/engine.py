@@ -105,7 +105,7 @@ def run(
         print(result.fid, result.bytes_sent)
     """
     with silent(not progress):
-        resolution = resolve(config, named, choose=choose)
+        resolution = resolve(config, {*named, "model"} if models and choose else named, choose=choose)
         if resolution.undecided is None:
             _announce(resolution)
         result = _train(resolution, data, models, on_evaluation)
@@ -161,14 +161,15 @@ def _train(
                 config = dataclasses.replace(resolution.config, data=config.data)
                 found = None if config.resume else found
         if apart:
-            config = _with_networks(config, resolution, None)
             with Stop(apart=True) as stop:
                 return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
             found = found or run_data(config, given)
-            if min(map(len, found.parts)) >= LEAST:
-                config = _with_networks(config, resolution, found.parts[0].shape[1:])
+            if resolution.named is not None and min(map(len, found.parts)) >= LEAST:
+                config, reason = for_images(config, resolution.named, found.parts[0].shape[1:])
+                if reason:
+                    say(reason)
             config = _checked(config, found)
             if config.simulate or config.num_nodes == 1:
                 count = config.num_nodes
@@ -192,14 +193,6 @@ def _announce(resolution: Resolution) -> None:
             say(resolution.reason)
         for text in resolution.warnings:
             _LOG.warning("warning: %s", text)
-
-
-def _with_networks(config: RunConfig, resolution: Resolution, shape: Sequence[int] | None) -> RunConfig:
-    if resolution.named is not None:
-        config, reason = for_images(config, resolution.named, shape)
-        if reason and os.environ.get("LOCAL_RANK", "0") == "0":
-            say(reason)
-    return config
 
 
 def _checked(config: RunConfig, data: RunData) -> RunConfig:

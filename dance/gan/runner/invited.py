@@ -54,7 +54,7 @@ class HubJob(Job):
 
     def __init__(self, config: RunConfig, named: Collection[str], invitation: Invitation) -> None:
         from dance.gan.config.validation import validate
-        from dance.gan.runner.resolving import for_images, resolve
+        from dance.gan.runner.resolving import resolve
 
         root, named = Path(config.data), {*named} - {"d_nodes"}
         own = "data" in named and _has_images(root)
@@ -75,10 +75,7 @@ class HubJob(Job):
                 resolution, self.earlier, self.resumes = found, earlier, True
         elif config.resume not in (None, AUTO):
             raise refusal("resume", f"{folder} has no {_RECORD}; give the folder of a run with invitations")
-        config, why = resolution.config, ""
-        if resolution.named is not None:
-            config, why = for_images(config, resolution.named)
-        self._config = config = replace(config, out=str(config.folder))
+        self._config = config = replace(resolution.config, out=str(resolution.config.folder))
         validate(config)
         self._hubs = config.num_nodes - config.d_nodes
         self._own = self.earlier.count(HUB) or self._hubs + own
@@ -86,8 +83,8 @@ class HubJob(Job):
             text = "trains on one machine" if config.spec.pooled else "has no hub, so node 0 needs --data"
             raise refusal("algorithm", f"{config.algorithm} {text}")
         self.grows, self.restarts = config.spec.resizable(config), 0 if config.spec.private else _RESTARTS
-        for text in filter(None, (resolution.reason, why)):
-            say(text)
+        if resolution.reason:
+            say(resolution.reason)
 
     def num_ranks(self, name: str, invited: int) -> int:
         return self._own if name == HUB else 1

@@ -20,6 +20,7 @@ DEFAULT = next(iter(SPECS))
 _SPECIFIC = {name for spec in SPECS.values() for name in spec.settings}
 # Settings by which a user asks for other networks than the painter's.
 _NOT_PAINTED = {"model", "g_widths", "d_widths", "channels", "r1", "r1_every"}
+_GOSSIP_EVERY = 10  # rounds; the heads have ten times the bytes of a round's images and feedback
 _BUDGETS = ("megabytes", "evaluate_megabytes")
 _POINTS = "gaussians"  # the dataset of points in the plane
 _QUICK, _SMALL = SPECS["gaussians"], 32  # and the most pixels a side of the images that it is the default for
@@ -51,7 +52,7 @@ class Resolution:
 
     config: RunConfig
     reason: str = ""
-    """Why it has its algorithm; empty if that was named, or is that of a resumed run."""
+    """Why it has its algorithm and model; empty if these were named, or are those of a resumed run."""
     warnings: tuple[str, ...] = ()
     """A sentence for each setting that has no effect."""
     auto: bool = False
@@ -80,8 +81,11 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
         check_private(config)
     found, given = begun(config), config
     if choose and found.resume is None:
+        size = config.image_size or 0  # separate machines must agree before they read their images
+        config, why = _with_model(config, named, (config.image_channels, size, size))
         if "algorithm" not in named:
             config, reason = _chosen(config, named)
+        reason = "\n".join(filter(None, (reason, why)))
         found = begun(with_rates(config))  # the default folder is named after the algorithm
     if found.resume is not None:
         return Resolution(config=settled(resumed(found, named)), auto=auto)
@@ -108,28 +112,32 @@ def for_gaussians(resolution: Resolution, shape: Sequence[int] | None) -> Resolu
     return replace(found, reason="" if found.config.resume else reason)
 
 
-def for_images(
-    config: RunConfig, named: Collection[str], shape: Sequence[int] | None = None
-) -> tuple[RunConfig, str]:
-    """Returns the config of a new run of the command line with the networks for its images, and why.
+def for_images(config: RunConfig, named: Collection[str], shape: Sequence[int]) -> tuple[RunConfig, str]:
+    """Returns the config of a new run of the command line for images (c, h, w), and a line if it changes."""
+    chosen, why = _with_model(config, named, shape)
+    return with_painter(with_rates(chosen), named), why
 
-    shape: (channels, height, width); None: what the settings say, as separate machines agree before reading.
-    """
-    given, size = {*named, *_changed(config)}, config.image_size or 0
-    mirror = config.mirror or ("mirror" not in given and (shape or [config.image_channels])[0] == 3)
-    shape = shape or (config.image_channels or 3, size, size)
-    other = given & _NOT_PAINTED or "model" in config.spec.ignores or against_painter(config)
-    if other or shape[0] != 3 or not painter.suits(shape):
+
+def _with_model(config: RunConfig, named: Collection[str], shape: Sequence[Any]) -> tuple[RunConfig, str]:
+    """Takes the painter for photographs, and mirrors them if they are in colour; channels may be None."""
+    given, lines = {*named, *_changed(config)}, []
+    if "model" in config.spec.ignores or config.epsilon is not None:
         return config, ""
-    try:
-        resnet18()
-    except UnavailableError as error:
-        text = f"model: dcgan, because painter, the default for photographs, lacks its network: {error}"
-        return with_rates(replace(config, model="dcgan")), text
-    if "experts.previews" not in named:
-        config = replace(config, experts=replace(config.experts, previews=False))
-    text = f"model: painter{' with --mirror' * mirror}, the default for photographs"
-    return with_painter(replace(config, model=PAINTER, mirror=mirror), named), text
+    if painter.suits((shape[0] or 3, *shape[1:])) and shape[0] != 1 and not given & _NOT_PAINTED:
+        if against_painter(config):
+            return config, ""
+        try:
+            resnet18()
+        except UnavailableError as error:
+            text = f"model: dcgan, because painter, the default for photographs, lacks its network: {error}"
+            return replace(config, model="dcgan"), text
+        experts = replace(config.experts, previews=config.experts.previews and "experts.previews" in named)
+        config = replace(config, model=PAINTER, experts=experts)
+        lines.append("model: painter, the default for photographs")
+    if config.model == PAINTER and shape[0] == 3 and "mirror" not in given:
+        config = replace(config, mirror=True)
+        lines.append("photographs are also mirrored; for text, add --no-mirror")
+    return config, "\n".join(lines)
 
 
 def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
@@ -140,6 +148,17 @@ def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     own: dict[str, Any] = {name: value for name, value in painter.SETTINGS.items() if name not in given}
     if "experts.batches" not in given and config.spec.own_models:
         own["experts"] = replace(config.experts, batches=1)
+    apart = {
+        "layout",
+        *(f"acgan.{name}" for name in ("g_sync", "sync_period", "switch_above", "switch_after")),
+    }
+    if "layout" in config.spec.settings and not given & apart:
+        config = replace(config, layout="model-parallel")
+    gossips = config.layout == "model-parallel" and config.aggregation == "parameters"
+    if gossips and "acgan.period" not in given and not config.follows_recipes:
+        own["acgan"] = replace(config.acgan, period=_GOSSIP_EVERY)
+    if config.spec.codecs.get("image") == "int4" and not given & {"codec", "image_codec"}:
+        own["codecs"] = {"image": "int8", **config.codecs}  # the heads would tell images by the steps of int4
     return replace(config, **own)
 
 
@@ -181,7 +200,8 @@ def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> 
     found += [f"--codecs {kind}" for kind in config.codecs if kind not in spec.codecs]
     # A plan needs several nodes and clusters of images; a setting of its own still selects it.
     if spec.own_models and not any(name.startswith(f"{spec.group}.") for name in (*named, *changed)):
-        found += ["--d-nodes 1"] * (config.d_nodes == 1) + ["--data gaussians"] * (config.data == _POINTS)
+        found += ["--d-nodes 1"] * (config.d_nodes == 1 and config.model != PAINTER)
+        found += ["--data gaussians"] * (config.data == _POINTS)
     return found
 
 
