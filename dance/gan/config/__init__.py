@@ -81,9 +81,10 @@ class RunConfig:
     """
 
     algorithm: Algorithm = "ac-gan"
-    """Training algorithm: experts (a generator per node), moments (differentially private), ac-gan, the
-    baselines md-gan, fl-gan and gossip-gan, or standalone (all data in one place). `dance train` defaults to
-    experts with --experts.previews, unless a given setting needs another one; Python to ac-gan."""
+    """Training algorithm: gaussians (no networks; seconds), experts (a generator per node), moments
+    (differentially private), ac-gan, the baselines md-gan, fl-gan and gossip-gan, or standalone (all data in
+    one place). `dance train` defaults to gaussians for small grey images, else to experts with
+    --experts.previews, unless a given setting needs another one; Python to ac-gan."""
     d_nodes: int = 4
     """Discriminator nodes, each with a private part of the data; standalone multiplies its batch by them."""
     rounds: int = 2000
@@ -211,7 +212,8 @@ class RunConfig:
     """With --layout model-parallel --codec auto, ac-gan through the hub: a file of `dance calibrate gan`, in
     which codecs and gossip period are looked up by the measured links; None: forecast from them."""
     megabytes: float | None = None
-    """Stop earlier, once a D-Node has sent and received this many MB (1 MB = 1,000,000 bytes) on average."""
+    """Stop earlier, once a D-Node has sent and received this many MB (1 MB = 1,000,000 bytes) on average.
+    With --algorithm gaussians: the largest size of a node's message; None: 0.248."""
 
     outlier: float | None = None
     """Reject a D-Node's message if its norm exceeds the others' median by this factor, such as 1000; the node

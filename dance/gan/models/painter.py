@@ -117,7 +117,10 @@ class Generator(nn.Module):
             F.pad(F.pixel_shuffle(self.last(maps).float(), 2), (0, 1, 0, 1), "replicate"), 2, 1
         )
         _, height, width = self.shape.image
-        return (detail[:, :, :height, :width] + resized(sketches, (height, width))).contiguous()
+        detail = detail[:, :, :height, :width]
+        if sketches.shape[2] == height:  # a sketch of full size knows where the plain background is
+            detail = detail * (2 - 2 * sketches.abs()).clamp(max=1)
+        return (detail + resized(sketches, (height, width))).contiguous()
 
 
 class Sketched(nn.Module):
