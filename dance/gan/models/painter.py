@@ -103,7 +103,8 @@ class Generator(nn.Module):
             self.last.get_parameter("bias").zero_()
 
     def forward(self, noise: Tensor, sketches: Tensor, labels: Tensor | None = None) -> Tensor:
-        (first, *grains), (rows, columns) = (noise @ self.projection).split(self.numels, 1), self.sizes[0]
+        first, *grains = torch.split(noise @ self.projection, self.numels, 1)
+        rows, columns = self.sizes[0]
         given = [F.pixel_unshuffle(resized(sketches, (4 * rows, 4 * columns)), 4)]
         given.append(0.5 * first.unflatten(1, (_FIRST_NOISE, rows, columns)))
         if labels is not None:

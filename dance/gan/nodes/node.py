@@ -179,7 +179,8 @@ class GNode(_Node):
         if shares := self.config.drawn_shares:
             given.append(shown_labels(num_images, len(shares)).to(self.device))
         with self._evaluated(raw=raw), torch.no_grad():
-            network, parts = self.network(), zip(*(each.split(self.at_once) for each in given), strict=True)
+            network = self.network()
+            parts = zip(*(torch.split(each, self.at_once) for each in given), strict=True)
             return torch.cat([network(*part) for part in parts]).cpu()
 
     def network(self) -> nn.Module:

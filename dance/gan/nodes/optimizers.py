@@ -165,7 +165,7 @@ class Muon(Adam):
 
     def step(self, theta: Tensor, gradient: Tensor, scale: float = 1.0) -> None:
         rest = gradient.clone()
-        parts = (each.split(self.sizes) for each in (theta, rest, self.momentum))
+        parts = (torch.split(each, self.sizes) for each in (theta, rest, self.momentum))
         for shape, weight, slope, momentum in zip(self.shapes, *parts, strict=True):
             if len(shape) < 2 or min(shape[0], len(weight) // shape[0]) < 32:
                 continue

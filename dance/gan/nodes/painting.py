@@ -91,7 +91,7 @@ class PainterNode(GNode):
                 )
         self._round, self._keys = round_index, list(fits)
         self._output, self._drawn = torch.cat(images), torch.cat(sketches)
-        return dict(zip(fits, self._output.detach().split(self.batch_size), strict=True))
+        return dict(zip(fits, torch.split(self._output.detach(), self.batch_size), strict=True))
 
     def differentiate(self, feedback: Mapping[int, Tensor], num_images: int) -> None:
         """Adds the painter's own losses to those of the discriminators."""

@@ -116,7 +116,7 @@ class Hub:
         given = [torch.cat([noise, even_column(num_images).unsqueeze(1)], 1)[:, : module.noise_size]]
         given += [shown_labels(num_images, config.num_classes)] if config.conditional else []
         with torch.no_grad():
-            parts = zip(*(each.to(device).split(self._at_once) for each in given), strict=True)
+            parts = zip(*(torch.split(each.to(device), self._at_once) for each in given), strict=True)
             return torch.cat([module(*part) for part in parts]).cpu()
 
     def state_dict(self) -> dict[str, Tensor]:
