@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import numpy as np
 import pytest
@@ -46,7 +47,9 @@ def house(tmp_path_factory: pytest.TempPathFactory) -> Path:
             "--out",
             str(root / f"{name}.private"),
         ]
-        assert main(["by-hand", "private", *flags]) == 0
+        # With the system's noise the single picture would now and then count as a class.
+        with mock.patch("os.urandom", random.bytes):
+            assert main(["by-hand", "private", *flags]) == 0
     return root
 
 
