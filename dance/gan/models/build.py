@@ -122,9 +122,10 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
         return f"images of {width} x {height} pixels train slowly; --image-size 32 or 64 makes them smaller"
     if (config.generator or config.model) != "mlp" or channels == 1 or min(height, width) < _PHOTO:
         return None
+    better = "painter or dcgan" if painter.suits(image_shape) else "dcgan or sngan"
     return (
         f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
-        f"colours; --model {'painter' if painter.suits(image_shape) else 'dcgan or sngan'} suits them"
+        f"colours; --model {better} suits them"
     )
 
 
