@@ -106,12 +106,12 @@ class Generator(nn.Module):
         first, *grains = torch.split(noise @ self.projection, self.numels, 1)
         rows, columns = self.sizes[0]
         given = [F.pixel_unshuffle(resized(sketches, (4 * rows, 4 * columns)), 4)]
-        given.append(0.5 * first.unflatten(1, (_FIRST_NOISE, rows, columns)))
+        given.append(0.5 * torch.unflatten(first, 1, (_FIRST_NOISE, rows, columns)))
         if labels is not None:
             given.append(one_hot(labels, self.shape.classes)[:, :, None, None].expand(-1, -1, rows, columns))
         maps = self.layers[0](_last(torch.cat(given, 1)))
         for number, (size, grain) in enumerate(zip(self.sizes[1:], grains, strict=True), 1):
-            hint = torch.cat([2 * resized(sketches, size), grain.unflatten(1, (1, *size))], 1)
+            hint = torch.cat([2 * resized(sketches, size), torch.unflatten(grain, 1, (1, *size))], 1)
             maps = self.layers[number](torch.cat([resized(maps, size), _last(hint.to(maps.dtype))], 1))
         # Means of 2 x 2 pixels have no chequerboard pattern.
         detail = F.avg_pool2d(
