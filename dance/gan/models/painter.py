@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import copy
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from itertools import pairwise
 
 import torch
@@ -157,21 +157,32 @@ class Sketched(nn.Module):
         return by_expert(self.painters, numbers, *given).clamp(-1, 1)
 
 
+def painting(shape: NetShape, painter: nn.Module, fits: Sequence[Fit]) -> Callable[[Tensor], Tensor]:
+    """Returns a function from noise to paintings of these sketches, of all their classes."""
+    gaussians = Gaussians(layout(shape), fits)
+
+    def paint(noise: Tensor) -> Tensor:
+        clusters = gaussians.to(noise.device).choose(noise)
+        labels = gaussians.labels[clusters] if shape.classes else None
+        images: Tensor = painter(noise, gaussians.draw(noise, clusters), labels)
+        return images
+
+    return paint
+
+
 @torch.no_grad()
 def _settled(shape: NetShape, painter: nn.Module, fits: Sequence[Fit]) -> nn.Module:
     """Returns a copy on the CPU whose BatchNorm has the statistics of its paintings of these sketches.
 
     They follow from the weights, so that nodes need not send, average or save them.
     """
-    painter, gaussians = copy.deepcopy(painter).cpu(), Gaussians(layout(shape), fits)
+    painter = copy.deepcopy(painter).cpu()
     for norm in (each for each in painter.modules() if isinstance(each, nn.BatchNorm2d)):
         norm.track_running_stats, norm.momentum = True, 1.0
         norm.running_mean, norm.running_var = torch.zeros(norm.num_features), torch.ones(norm.num_features)
         norm.num_batches_tracked = torch.tensor(0)
     noise = torch.randn(_MEASURED, shape.latent, generator=torch.Generator().manual_seed(0))
-    clusters = gaussians.choose(noise)
-    labels = gaussians.labels[clusters] if shape.classes else None
-    painter.train()(noise, gaussians.draw(noise, clusters), labels)
+    painting(shape, painter.train(), fits)(noise)
     return painter.eval()
 
 

@@ -27,7 +27,7 @@ from dance.gan.algorithms.experts.summary import (
 )
 from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
-from dance.gan.models.painter import Fit
+from dance.gan.models.painter import Fit, Generator, painting
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 from dance.gan.nodes.painting import CriticNode
@@ -89,7 +89,9 @@ class Expert:
             spread_out(
                 net, config.latent, variance(self.data.images, batches.weights), config.experts.spread, seed
             )
-        return rounded(net, first, codec, config.latent, seed).cpu()
+        module = net.module
+        paint = painting(module.shape, module, [self.fitted]) if isinstance(module, Generator) else None
+        return rounded(net, first, codec, config.latent, seed, paint).cpu()
 
 
 def variance(images: Tensor, weights: Tensor | None = None) -> float:

@@ -1,6 +1,6 @@
 """Quantization of a generator's weights to an integer codec that preserves its samples.
 
-Rounded one by one, the weights of a linear layer change its output by the sum of all errors. Here they are
+Rounded one by one, the weights of a layer change its output by the sum of all errors. Here they are
 rounded a column at a time, and the columns that are left make up for the error as well as they can (Frantar
 et al. 2023, GPTQ, after Hassibi and Stork 1992):
 
@@ -12,38 +12,48 @@ What is rounded is the difference to weights that the receiver has. The codec th
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 import torch
+import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
 from dance.codecs import Codec
 from dance.codecs.dense import Int2, Int4, Int8
 from dance.gan.models import FlatModule
 
-_IMAGES = 4000
+_IMAGES, _PAINTINGS = 4000, 128
+_PATCHES = 8192  # of a convolution's input, at most
 # Added to the diagonal of H, as a part of its mean: inputs that are always 0 have no H^-1.
 _DAMPING = 0.01
 
+Paint = Callable[[Tensor], Tensor]  # from noise to images
 
-def rounded(net: FlatModule, known: Tensor, codec: Codec, latent: int, seed: int) -> Tensor:
+
+def rounded(
+    net: FlatModule, known: Tensor, codec: Codec, latent: int, seed: int, paint: Paint | None = None
+) -> Tensor:
     """Returns the difference of a generator's weights to `known`, on the steps of `codec` where it has steps.
 
-    Weights of linear layers are rounded together, others are left to the codec. The net's own change.
+    Weights of linear layers are rounded together, or of convolutions if `paint` runs the net, a painter.
+    Others are left to the codec. The net's own change.
     """
     change = net.theta - known
     if not isinstance(codec, Int2 | Int4 | Int8) or not bool(torch.isfinite(change).all()):
         return change
-    noise = torch.randn(_IMAGES, latent, generator=torch.Generator().manual_seed(seed)).to(change.device)
+    count, kind = (_IMAGES, nn.Linear) if paint is None else (_PAINTINGS, nn.Conv2d)
+    noise = torch.randn(count, latent, generator=torch.Generator().manual_seed(seed)).to(change.device)
     steps, largest = _steps(change, codec)
     views = [net.parts(flat) for flat in (change, steps, largest)]
     for name, layer in net.module.named_modules():
-        if type(layer) is not nn.Linear:
+        if type(layer) is not kind or not isinstance(layer, nn.Linear | nn.Conv2d):
             continue
-        inputs = _inputs(net.module, layer, noise)
+        inputs = _inputs(paint or net.module, layer, noise)
         names = [f"{name}.weight"] if layer.bias is None else [f"{name}.weight", f"{name}.bias"]
-        own = [torch.cat([view[each].view(layer.out_features, -1) for each in names], 1) for view in views]
+        own = [torch.cat([view[each].view(len(layer.weight), -1) for each in names], 1) for view in views]
         wanted, step, pinned = own
         found = _by_columns(wanted, step, pinned, inputs[:, : wanted.shape[1]], codec.levels)
-        sizes = [layer.in_features, 1][: len(names)]
+        sizes = [layer.weight[0].numel(), 1][: len(names)]
         for each, columns in zip(names, torch.split(found, sizes, 1), strict=True):
             views[0][each].copy_(columns.reshape(views[0][each].shape))
         with torch.no_grad():
@@ -62,15 +72,25 @@ def _steps(change: Tensor, codec: Int2 | Int4 | Int8) -> tuple[Tensor, Tensor]:
 
 
 @torch.no_grad()
-def _inputs(module: nn.Module, layer: nn.Linear, noise: Tensor) -> Tensor:
-    """Returns the layer's inputs while the module samples images, (n, in_features + 1), ending in ones."""
+def _inputs(module: Paint, layer: nn.Linear | nn.Conv2d, noise: Tensor) -> Tensor:
+    """Returns the layer's inputs while the module samples images, a row for each output, and a 1."""
     given: list[Tensor] = []
-    hook = layer.register_forward_pre_hook(lambda _, inputs: given.append(inputs[0].flatten(0, -2)))
+    hook = layer.register_forward_pre_hook(lambda _, inputs: given.append(_rows(layer, inputs[0])))
     for part in torch.split(noise, 500):
         module(part)
     hook.remove()
-    rows = torch.cat(given) if given else noise.new_zeros(1, layer.in_features)
+    rows = torch.cat(given) if given else noise.new_zeros(1, layer.weight[0].numel())
     return torch.cat([rows, rows.new_ones(len(rows), 1)], 1)
+
+
+def _rows(layer: nn.Linear | nn.Conv2d, inputs: Tensor) -> Tensor:
+    if isinstance(layer, nn.Linear):
+        return inputs.flatten(0, -2)
+    random, (height, width) = torch.Generator().manual_seed(0), layer.kernel_size
+    patches = (F.unfold(x[None], (height, width), padding=(height // 2, width // 2))[0].T for x in inputs)
+    return torch.cat(
+        [x[torch.randperm(len(x), generator=random)[: _PATCHES // len(inputs)]] for x in patches]
+    )
 
 
 def _by_columns(wanted: Tensor, steps: Tensor, largest: Tensor, inputs: Tensor, levels: int) -> Tensor:
