@@ -14,12 +14,14 @@ import tiny_resnet
 import torch
 from PIL import Image
 
+import dance
 from dance.errors import UnavailableError
 from dance.gan import RunConfig, by_hand, load_generator, run
+from dance.gan.algorithms.experts.rounding import rounded
 from dance.gan.config import AcganConfig, ExpertsConfig
 from dance.gan.config.validation import validate
-from dance.gan.models import NetShape, painter
-from dance.gan.models.build import check_models
+from dance.gan.models import FlatModule, NetShape, gaussians, painter
+from dance.gan.models.build import check_models, net_shape
 from dance.gan.nodes.node import Batches, GNode, build_discriminator
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import for_images, resolve
@@ -237,3 +239,18 @@ def test_what_the_painter_cannot_do_is_refused() -> None:
     for side in 27, 129:
         with pytest.raises(ValueError, match=r"28 to 128 pixels.*--image-size 64"):
             check_models(PAINTER, (3, 64, side))
+
+
+def test_a_painter_is_rounded_so_that_its_paintings_stay() -> None:
+    shape, codec = net_shape(PAINTER, (3, 32, 32)), dance.codec("int4")
+    torch.manual_seed(0)
+    net = FlatModule(painter.Generator(shape))
+    size, wanted = painter.layout(shape), net.theta.clone()
+    paint = painter.painting(shape, net.module, [gaussians.fit(torch.rand(60, *size.shape) - 0.5, size, 0)])
+    noise, errors = torch.randn(64, shape.latent), []
+    with torch.no_grad():
+        expected = paint(noise)
+        for change in rounded(net, torch.zeros_like(wanted), codec, shape.latent, 1, paint), wanted:
+            dance.decode(dance.encode(change, codec), out=net.theta)
+            errors.append((paint(noise) - expected).square().mean().item())
+    assert errors[0] < 0.7 * errors[1]  # equal if columns did not make up for each other

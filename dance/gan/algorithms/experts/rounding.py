@@ -23,7 +23,7 @@ from dance.codecs.dense import Int2, Int4, Int8
 from dance.gan.models import FlatModule
 
 _IMAGES, _PAINTINGS = 4000, 128
-_PATCHES = 8192  # of a convolution's input, at most
+_PATCHES = 4096  # of a convolution's input, at most
 # Added to the diagonal of H, as a part of its mean: inputs that are always 0 have no H^-1.
 _DAMPING = 0.01
 
