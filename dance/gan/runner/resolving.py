@@ -157,8 +157,9 @@ def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     gossips = config.layout == "model-parallel" and config.aggregation == "parameters"
     if gossips and "acgan.period" not in given and not config.follows_recipes:
         own["acgan"] = replace(config.acgan, period=_GOSSIP_EVERY)
-    if config.spec.codecs.get("image") == "int4" and not given & {"codec", "image_codec"}:
-        own["codecs"] = {"image": "int8", **config.codecs}  # the heads would tell images by the steps of int4
+    if config.spec.codecs.get("image") == "int4" and not given & {"codec", "image_codec", "feedback_codec"}:
+        # The heads would see the steps of int4, and with signs as feedback the painter draws frames.
+        own["codecs"] = {"image": "int8", "feedback": "int8", **config.codecs}
     return replace(config, **own)
 
 
