@@ -99,12 +99,12 @@ def test_generators_share_all_but_their_first_layer(model: str) -> None:
     ids=lambda config: config.algorithm + " " + config.layout,
 )
 def test_every_algorithm_trains_them_and_a_last_number_chooses(config: RunConfig, tmp_path: Path) -> None:
-    config = replace(config, mixture=3, simulate=True, d_nodes=2, rounds=8, latent=5, g_widths=(7,))
+    config = replace(config, mixture=3, simulate=True, d_nodes=2, rounds=8, latent=32, g_widths=(7,))
     run(replace(config, evaluate_images=64, out=str(tmp_path)))
     made = load_generator(tmp_path)
-    assert made.noise_size == 6
-    noise = torch.randn(1, 6).repeat(4, 1)
-    noise[:, 5] = torch.tensor([-0.5, 0.0, 0.4, 0.5])  # thirds of the normal distribution end at +-0.431
+    assert made.noise_size == 33
+    noise = torch.randn(1, 33).sign().repeat(4, 1)  # the last number counts relative to the others
+    noise[:, 32] = torch.tensor([-0.5, 0.0, 0.4, 0.5])  # thirds of Student's t distribution end at +-0.435
     images = made(noise)
     assert torch.equal(images[1], images[2])
     assert not torch.equal(images[0], images[1])
