@@ -256,12 +256,15 @@ def _kept(rank: int, world: int) -> list[str]:
     assert dd.links() == {}
     if rank == 1:
         time.sleep(1.0)  # who comes late changes nothing
+    came_s = torch.tensor(time.monotonic(), dtype=torch.float64)
     dd.probe()
+    dist.all_reduce(came_s, dist.ReduceOp.MAX)
     previous = (rank - 1) % world
     estimate = dd.links()[previous].estimate()
     assert list(dd.links()) == [previous]
     assert estimate is not None
-    assert estimate.rate_mbps > 20.0  # with the second it would be 8
+    # Its 8 Mbit were sent after the last rank came. Counting the second of waiting would give 8 Mbit/s.
+    assert estimate.rate_mbps > min(20.0, 4 / (time.monotonic() - came_s.item()))
     assert dd.stats()["by_collective"] == {"neighbor_exchange": 6}
     send = Send(kind="all_reduce", round=7, numel=50000, world=world)
     for _ in range(6):

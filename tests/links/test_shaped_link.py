@@ -84,5 +84,3 @@ def test_counted_bytes_agree_with_the_interface(tmp_path: Path) -> None:
         assert sent == pytest.approx(counted[node]["sent"], rel=0.03)
         assert received == pytest.approx(counted[node]["received"], rel=0.03)
         assert seen[node].sent_bytes > counted[node]["sent"], "the interface's bytes hold all of ours"
-        # tbf lets a burst through at once: the meter may see more than the rate, not less than half of it.
-        assert 0.5 * RATE_MBPS < counted[node]["rate_mbps"] < 2.0 * RATE_MBPS

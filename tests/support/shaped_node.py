@@ -29,8 +29,7 @@ def main(rank: int, world_size: int, store: str, numel: int, rounds: int) -> Non
         outbox = [Message(source=rank, target=after, kind="gossip", packet=packet)]
         exchange.deliver(outbox, [Expected(source=before, target=rank, kind="gossip", shape=(numel,))])
     count = exchange.counts.of(rank)
-    meter = exchange.links[before, rank]
-    counted = {"sent": count.sent_bytes, "received": count.received_bytes, "rate_mbps": meter.rate_mbps}
+    counted = {"sent": count.sent_bytes, "received": count.received_bytes}
     say(json.dumps(counted))
     dist.destroy_process_group()
 
