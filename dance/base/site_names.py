@@ -46,6 +46,12 @@ def named(text: str) -> str:
     return _NODES.sub(with_names, text) if ranks else text
 
 
+def sites_of(ranks: Sequence[int]) -> list[str]:
+    """Returns the site of each rank that the run has."""
+    known = dict(enumerate(_plan().get("ranks", ())))
+    return [known[rank] for rank in ranks if rank in known]
+
+
 def withdrawn() -> frozenset[int]:
     """Returns the ranks whose invitations were withdrawn; nobody waits for them."""
     plan = _plan()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import os
 import socket
 import time
@@ -77,11 +78,12 @@ class Hub(End):
             door.connection.close()
         await super().close()
 
-    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
+    async def reach(self, rank: str, port: int, factory: Callable[[], Pipe], caller: str = HUB) -> object:
         door = self.doors.get((self.site_of(rank), DATA))
         if door is None:
             raise ConnectionRefusedError
-        return await door.connection.create_connection(factory, CALLBACK, 1, rank, port, **CHANNEL)
+        call = json.dumps([caller, rank])
+        return await door.connection.create_connection(factory, CALLBACK, 1, call, port, **CHANNEL)
 
     def site_of(self, rank: str) -> str:
         return {str(number): name for number, name in enumerate(self.plan.ranks)}.get(rank, "")
@@ -239,9 +241,9 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
         if dest_host == STORE:
             pipe = hub.to_socket("127.0.0.1", hub.store_port)
         elif hub.site_of(dest_host) in (HUB, ""):
-            pipe = hub.inward(dest_host, dest_port)
+            pipe = hub.inward(self.name, dest_host, dest_port)
         else:
-            pipe = Pipe(hub, partial(hub.reach, dest_host, dest_port))
+            pipe = Pipe(hub, partial(hub.reach, dest_host, dest_port, caller=self.name))
         return self.connection.create_tcp_channel(**CHANNEL), pipe
 
     async def answers(self) -> bool:

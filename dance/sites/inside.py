@@ -13,16 +13,18 @@ import signal
 import socket
 import sys
 import threading
+from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
 from datetime import timedelta
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named
+from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named, sites_of
 from dance.distributed.members.interface import tcp_sockets
 from dance.errors import DanceError
 
@@ -35,6 +37,7 @@ def tunnel_gloo(network: int, own: int) -> None:
     gloo: Any = dist.ProcessGroupGloo
     plain, address = gloo.__init__, address_of(network, own)
 
+    @wraps(plain)
     def tunnelled(self: Any, store: Any, rank: int, size: int, timeout: Any = _TIMEOUT) -> None:
         options = gloo._Options() if isinstance(timeout, timedelta) else timeout
         if options is not timeout:
@@ -53,11 +56,31 @@ def tunnel_gloo(network: int, own: int) -> None:
             _tell(tunnel, ports[:rank] + ports[rank + 1 :])
             earlier = _connections()
             plain(self, store, rank, size, options)
-        called = {peer for _, peer in _connections() - earlier}
+            callers = Counter(json.loads(_tell(tunnel, None)))
+        ranks, called = [each for each, _ in ports], {peer for _, peer in _connections() - earlier}
         is_direct = {(address_of(network, each), port) for each, port in ports if each > own} <= called
-        _check_ranks(self, [each for each, _ in ports], is_direct)
+        _check_ranks(self, ranks, is_direct and callers <= Counter(sites_of([r for r in ranks if r < own])))
 
     gloo.__init__ = tunnelled
+
+
+def note_members() -> None:
+    """Makes the ranks of each group of torch.distributed known while it is formed; gloo is told only later."""
+    c10d: Any = dist.distributed_c10d
+    plain = c10d._new_process_group_helper
+    world: list[int] = []  # the invited rank of each rank of the default group; none if they are unknown
+
+    @wraps(plain)
+    def noted(size: int, rank: int, members: Sequence[int], *more: Any, **named: Any) -> Any:
+        if not dist.is_initialized():
+            world[:] = FORMING.get(range(size) if str(size) == os.environ["WORLD_SIZE"] else ())
+        before = FORMING.set([world[each] for each in members if world] if members else FORMING.get(world))
+        try:
+            return plain(size, rank, members, *more, **named)
+        finally:
+            FORMING.reset(before)
+
+    c10d._new_process_group_helper = noted
 
 
 def meet_at_hub() -> None:
@@ -73,13 +96,13 @@ def meet_at_hub() -> None:
 
 
 def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
-    """Raises RuntimeError unless each later rank is the one of its invitation, whatever the store says.
+    """Raises RuntimeError unless each rank is the one of its invitation, whatever the store says.
 
-    The hub forwards the address of a rank to its authenticated site only. So a rank that was called at that
-    address (``is_direct``) is genuine, and the number that it sends shows in which place gloo has put it.
+    The hub forwards the address of a rank to its authenticated site only, and names the site of each caller.
+    So all connections are genuine if each later rank was called at its address, and no site has called more
+    often than it has earlier ranks (``is_direct``). The number that a rank sends shows where gloo has put it.
     """
-    rank, is_default = group.rank(), not dist.is_initialized() and str(len(ranks)) == os.environ["WORLD_SIZE"]
-    expected = [*FORMING.get(range(len(ranks)) if is_default else ranks)]
+    rank, expected = group.rank(), [*(FORMING.get(()) or ranks)]
     heard = torch.full((len(ranks), 1), ranks[rank], dtype=torch.int64, device="cpu")
     others = [other for other in range(len(ranks)) if other != rank]
     works = [group.recv([heard[other]], other, 0) for other in others]
@@ -105,10 +128,12 @@ def _listening(address: str) -> set[int]:
     return {port for host, port, *_ in (each.getsockname() for each in listeners) if host == address}
 
 
-def _tell(tunnel: socket.socket, ports: object) -> None:
+def _tell(tunnel: socket.socket, ports: object) -> bytes:
     tunnel.sendall(json.dumps(ports).encode() + b"\n")
-    if not tunnel.recv(1):
-        raise RuntimeError("the tunnel to the hub cannot forward the ports of this group")
+    with tunnel.makefile("rb") as answers:
+        if not (answer := answers.readline()):
+            raise RuntimeError("the tunnel to the hub cannot forward the ports of this group")
+    return answer
 
 
 def _name_sites(record: logging.LogRecord) -> bool:
@@ -118,6 +143,7 @@ def _name_sites(record: logging.LogRecord) -> bool:
 
 def main(network: str, program: Sequence[str]) -> None:
     tunnel_gloo(int(network), int(os.environ["RANK"]))
+    note_members()
     meet_at_hub()
     for name in ("members", "recovery", "elastic", "gossip", "gan"):
         logging.getLogger(f"dance.{name}").addFilter(_name_sites)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import getpass
+import json
 import os
 import time
 from collections.abc import Callable
@@ -91,6 +92,10 @@ class Site(End):
     def is_needed(self) -> bool:
         return self._up.is_set() and super().is_needed()
 
+    def _called(self, call: str, port: int) -> Pipe:
+        caller, rank = json.loads(call)  # as the hub has authenticated it
+        return self.inward(caller, rank, port)
+
     async def _to_store(self, factory: Callable[[], Pipe]) -> object:
         await asyncio.wait_for(self._up.wait(), _CONNECT_S)
         return await self._lanes[CONTROL].create_connection(factory, STORE, 1)
@@ -137,7 +142,7 @@ class Site(End):
                 raise ConnectionResetError("it has closed the connection")
             raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
         self._lanes[DATA] = data = await connect(self.invitation, DATA)
-        await data.create_server(self.inward, CALLBACK, 1, **CHANNEL)
+        await data.create_server(self._called, CALLBACK, 1, **CHANNEL)
         writer.write(b"\n")
         self.spawn(_end_together(data, control))
         with suppress(*FAILURES):

@@ -146,7 +146,8 @@ class End:
         self.error: Exception | None = None
         self.store_port = 0
         self.pipes: set[Pipe] = set()
-        self._offered: set[tuple[str, int]] = set()  # ranks and ports that other sites may reach
+        # The ranks and ports that other sites may reach, and the site of each connection to them.
+        self._offered: dict[tuple[str, int], list[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
 
     async def open(self) -> None:
@@ -186,28 +187,33 @@ class End:
         temporary.replace(self.folder / PLAN)
         self.plan = plan
 
-    def inward(self, rank: str, port: int) -> Pipe:
+    def inward(self, caller: str, rank: str, port: int) -> Pipe:
         """Returns a pipe to a port that a rank of this site has offered. No other port can be reached."""
         if (rank, port) not in self._offered:
             raise asyncssh.ChannelOpenError(asyncssh.OPEN_ADMINISTRATIVELY_PROHIBITED, "no port of this run")
+        self._offered[rank, port].append(caller)
         return self.to_socket(address_of(self.invitation.network, int(rank)), port)
 
     def to_socket(self, host: str, port: int) -> Pipe:
         return Pipe(self, partial(asyncio.get_running_loop().create_connection, host=host, port=port))
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        """Serves a rank that forms a group: its first line has its own port, the second those of others."""
-        own, mirrors = None, list[asyncio.Server]()
+        """Serves a rank that forms a group.
+
+        Its first line has its own port, the second those of others, and the third asks who has called it.
+        """
+        own, callers, mirrors = ("", 0), list[str](), list[asyncio.Server]()
         try:
             with suppress(OSError, OverflowError, ValueError):  # the rank was killed, or has given up
                 rank, port = json.loads(await reader.readline())
-                self._offered.add(own := (str(rank), port))
+                self._offered[own := (str(rank), port)] = callers
                 writer.write(b"\n")
                 for rank, port in json.loads(await reader.readline()):
                     mirrors += await self._mirror(rank, port)
                 writer.write(b"\n")
-                await reader.read()
-            self._offered -= {own}
+                await reader.readline()
+                writer.write(json.dumps(callers).encode() + b"\n")
+            self._offered.pop(own, None)
             writer.close()
             await asyncio.sleep(_MIRRORED_S)
         finally:

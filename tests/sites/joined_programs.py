@@ -14,13 +14,16 @@ import torch
 import torch.distributed as dist
 
 import dance
-from dance.base.site_names import FORMING
+from dance.base.site_names import FORMING, INVITATION
 from dance.distributed.hierarchy import hierarchy_of
 from dance.distributed.members import Members
 from dance.patches import Follower, Publisher
+from dance.sites import invitation
+from dance.sites.inside import tunnel_gloo
 
 RANK, WORLD = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
 MEAN = (WORLD - 1) / 2  # of the ranks
+default_store = dist.distributed_c10d._get_default_store
 
 
 def zeros() -> torch.nn.Linear:
@@ -82,17 +85,43 @@ def patches() -> None:
 
 def places_of_others() -> None:
     """Ranks 1 and 2 take each other's places in a group whose nodes are known, as those of `Members` are."""
-    store = dist.PrefixStore("swapped", dist.distributed_c10d._get_default_store())
+    store = dist.PrefixStore("swapped", default_store())
     before = FORMING.set(range(WORLD))
     with pytest.raises(RuntimeError, match="taken the rank of another"):
         dist.ProcessGroupGloo(store, {1: 2, 2: 1}.get(RANK, RANK), WORLD, timedelta(seconds=180))
     FORMING.reset(before)
 
 
+def stranger_in_a_subgroup() -> None:
+    """Rank 2 comes to the group of ranks 0 and 1 in the place of rank 1."""
+    if RANK:
+        dist.new_group([0, 2])
+        return
+    with pytest.raises(RuntimeError, match=r"taken the rank of another in the group of nodes \[0, 1\]"):
+        dist.new_group([0, 1])
+
+
+def call_under_another_name() -> None:
+    """Rank 0 does all that rank 1 would in a group with the last rank: only its invitation differs."""
+    if os.environ.get("SITES_ARE_APART") is None:  # on one machine, calls do not pass through the hub
+        return
+    if RANK == WORLD - 1:
+        with pytest.raises(RuntimeError, match="taken the rank of another"):
+            dist.ProcessGroupGloo(dist.PrefixStore("posed", default_store()), 1, 2, timedelta(seconds=180))
+    elif RANK == 0:
+        honest = dist.ProcessGroupGloo.__init__
+        dist.ProcessGroupGloo.__init__ = honest.__wrapped__
+        tunnel_gloo(invitation.read(Path(os.environ[INVITATION])).network, 1)
+        dist.ProcessGroupGloo(dist.PrefixStore("posed", default_store()), 0, 2, timedelta(seconds=180))
+        dist.ProcessGroupGloo.__init__ = honest
+
+
 assert len({*resource.getrlimit(resource.RLIMIT_NOFILE)}) == 1
 dist.init_process_group("gloo", "tcp://unused.invalid:1", rank=RANK, world_size=WORLD)  # the hub replaces it
 for program in (ddp, subgroup, two_levels, local_sgd, gossip, patches, places_of_others):
     program()
+stranger_in_a_subgroup()
+call_under_another_name()
 members = Members.from_env(timeout_s=180.0)
 local_sgd(members=members)
 dist.barrier()

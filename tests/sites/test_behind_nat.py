@@ -21,7 +21,8 @@ def _available() -> None:
         pytest.skip(reason)
 
 
-def test_any_program_runs_with_a_site_of_two_ranks() -> None:
+def test_any_program_runs_with_a_site_of_two_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("SITES_ARE_APART", "1")
     programs = str(Path(__file__).with_name("joined_programs.py"))
     with sites.running(NatTestbed(3, rate_mbps=100.0), [programs, "0"], ranks=2) as run:
         run.finish()
