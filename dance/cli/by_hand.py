@@ -15,7 +15,7 @@ from dance.gan.config.settings import BY_HAND
 
 
 @dataclass(frozen=True, kw_only=True)
-class SummaryConfig:
+class NodeConfig:
     data: str = ""
     """Folder of images, a file of arrays, or the name of a dataset."""
     name: str = ""
@@ -30,6 +30,13 @@ class SummaryConfig:
     """Convert images of a folder to 1 (grey) or 3 (colour) channels, the same at every node."""
     image_range: tuple[float, float] | None = None
     """Values of black and white in images of more than 8 bits, the same at every node."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class SummaryConfig(NodeConfig):
+    conditional: bool = False
+    """Name the classes of the images, so that they can be sampled; the same at every node. The plan then
+    needs --model painter."""
 
 
 def _summary(arguments: list[str]) -> int:
@@ -107,7 +114,7 @@ example:
 
 
 @dataclass(frozen=True, kw_only=True)
-class PrivateConfig(SummaryConfig):
+class PrivateConfig(NodeConfig):
     out: str | None = None
     """File to write; None: NAME.private."""
     epsilon: float = 1.0
@@ -133,7 +140,7 @@ example:
 
 
 @dataclass(frozen=True, kw_only=True)
-class GaussiansConfig(SummaryConfig):
+class GaussiansConfig(NodeConfig):
     out: str | None = None
     """File to write; None: NAME.gaussians."""
     conditional: bool = False
@@ -221,7 +228,7 @@ def _needs(config: Any, **wanted: str) -> None:
             raise ValueError(f"--{name}: give {what}")
 
 
-def _out_and_settings(config: SummaryConfig, suffix: str) -> tuple[str, RunConfig]:
+def _out_and_settings(config: NodeConfig, suffix: str) -> tuple[str, RunConfig]:
     settings = {name: value for name, value in vars(config).items() if name not in ("data", "name", "out")}
     return config.out or f"{file_name(config.name, fallback='node')}.{suffix}", RunConfig(**settings)
 

@@ -65,7 +65,7 @@ def tunnel_gloo(network: int, own: int) -> None:
 
 
 def note_members() -> None:
-    """Makes the ranks of each group of torch.distributed known while it is formed; gloo is told only later."""
+    """Makes the ranks of each group known while it is formed; torch tells them to gloo only later."""
     c10d: Any = dist.distributed_c10d
     plain = c10d._new_process_group_helper
     world: list[int] = []  # the invited rank of each rank of the default group; none if they are unknown

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -15,7 +16,7 @@ import torch
 from PIL import Image
 
 import dance
-from dance.errors import UnavailableError
+from dance.errors import DanceError, UnavailableError
 from dance.gan import RunConfig, by_hand, load_generator, run
 from dance.gan.algorithms.experts.rounding import rounded
 from dance.gan.config import AcganConfig, ExpertsConfig
@@ -24,7 +25,7 @@ from dance.gan.models import FlatModule, NetShape, gaussians, painter
 from dance.gan.models.build import check_models, net_shape
 from dance.gan.nodes.node import Batches, GNode, build_discriminator
 from dance.gan.runner.engine import train
-from dance.gan.runner.resolving import for_images, resolve
+from dance.gan.runner.resolving import decided, for_images, resolve
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 PAINTER = RunConfig(model="painter", algorithm="experts", d_nodes=2, rounds=2, batch_size=2, simulate=True)
@@ -145,6 +146,36 @@ def test_painters_travel_as_files(photos: Path, tmp_path: Path) -> None:
     assert has_both_nodes(by_hand.join(files, tmp_path / "joined").folder)
 
 
+@pytest.mark.slow
+def test_labels_travel_as_files_although_each_node_has_another_class(photos: Path, tmp_path: Path) -> None:
+    names, labelled = ["node-1", "node-2"], RunConfig(conditional=True)
+    summaries = [by_hand.summary(photos / name, name, tmp_path / name, labelled) for name in names]
+    assert "classes   red\n" in by_hand.show(summaries[0])
+    with pytest.raises(DanceError, match="add --model painter"):
+        by_hand.plan(summaries, tmp_path)
+    config, plain = (
+        RunConfig(model="painter", rounds=1),
+        by_hand.summary(photos / "node-1", "x", tmp_path / "x"),
+    )
+    with pytest.raises(DanceError, match=r"has labels, and .*x has none"):
+        by_hand.plan([*summaries, plain], tmp_path, config)
+    plans, files = (
+        by_hand.plan(summaries, tmp_path, config),
+        [tmp_path / f"{name}.generator" for name in names],
+    )
+    shutil.copytree(photos / "node-1" / "red", tmp_path / "renamed" / "rot")
+    shutil.copytree(photos / "node-2" / "blue", tmp_path / "renamed" / "blue")
+    with pytest.raises(DanceError, match="the plan has no class rot"):
+        by_hand.train(plans["node-1"], tmp_path / "renamed", files[0])
+    for name, file in zip(names, files, strict=True):
+        by_hand.train(plans[name], photos / name, file)
+    assert "classes   red, blue" in by_hand.show(files[0])
+    generator = load_generator(by_hand.join(files, tmp_path / "joined", data=photos / "node-2").folder)
+    assert generator.class_names == ("red", "blue")
+    images = generator(torch.randn(4, generator.noise_size), torch.tensor([0, 1, 1, 0]))
+    assert are_red(images).tolist() == [True, False, False, True]
+
+
 @pytest.mark.parametrize("image", [(1, 28, 28), (3, 33, 47), (1, 128, 29), (3, 128, 128)])
 def test_any_size_is_painted_and_judged(image: tuple[int, int, int]) -> None:
     shape, images = NetShape(latent=64, image=image), torch.rand(10, *image)
@@ -210,6 +241,14 @@ def test_the_algorithm_for_photographs(
     config = resolve(RunConfig(image_size=64, **settings), settings, choose=True).config
     validate(config)
     assert (config.algorithm, config.layout, config.acgan.period) == (algorithm, layout, period)
+
+
+@pytest.mark.parametrize("settings", [{"d_nodes": 1}, {"conditional": True}, {"d_nodes": 1, "rounds": 7}])
+def test_photographs_of_unknown_size_get_the_same_algorithm(settings: dict[str, Any]) -> None:
+    before = resolve(RunConfig(**settings), settings, choose=True)
+    config = decided(before, (3, 64, 64)).config
+    assert (config.algorithm, config.model, config.mirror) == ("experts", "painter", True)
+    assert decided(before, (3, 16, 16)).config.algorithm == "ac-gan"
 
 
 def test_named_settings_are_kept_even_at_their_defaults() -> None:

@@ -51,7 +51,7 @@ def _transfer(bed: Testbed, receiver: int, senders: list[int], num_bytes: int) -
 
 
 def _assert_limited(log: list[tuple[float, int]], rate_mbps: float) -> None:
-    """A token bucket passes at most its rate and its size. A busy machine passes less, so that is no bound."""
+    """A token bucket passes at most its rate and its size. A busy machine may pass any less."""
     per_second = rate_mbps * 1e6 / 8
     bucket = max(6144, 0.002 * per_second)
     for time_s, count in log:

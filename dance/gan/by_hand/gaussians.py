@@ -18,7 +18,7 @@ from dance.errors import DanceError
 from dance.gan.algorithms.gaussians import RANK, Hub, fitted
 from dance.gan.by_hand.container import File, writable, write
 from dance.gan.by_hand.node import images_in
-from dance.gan.by_hand.terms import check_name, described, shape_of
+from dance.gan.by_hand.terms import check_name, class_names, described, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.gaussians import CODECS, Layout
@@ -61,13 +61,11 @@ def gaussians(
     images = images_in(data, config)
     say(f"{visible(name)}: {in_a_line(images)}")
     check_labels(images)
-    if config.conditional and images.labels is None:
-        raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
+    classes = [*class_names(images)] if config.conditional else []
     with torch_threads(1):
         own = NodeData(images=images.images, labels=images.labels)
         found = fitted(replace(config, num_classes=images.num_classes), own, 1)
     clusters, rank, _ = found["directions"].shape
-    classes = list(images.class_names or map(str, range(images.num_classes))) if config.conditional else []
     about = {
         "name": name,
         **described(images, config),

@@ -34,6 +34,7 @@ from dance.gan.by_hand.terms import (
     IMAGES,
     NodePlan,
     check,
+    classes_in,
     images_of,
     name_of,
     plan_in,
@@ -95,7 +96,8 @@ def plan(
         )
     shape, span = alike(files)
     config = _planned_config(config or RunConfig(), len(files))
-    config = with_painter(config, named)
+    classes = _classes_of(files, config)
+    config = with_painter(replace(config, conditional=bool(classes), num_classes=len(classes)), named)
     check(config, shape)
     if warning := doubt(config, shape):
         say(warning)
@@ -120,6 +122,7 @@ def plan(
             weights = hub.plan({number: Summary(*map(content, came[number])) for number in came})
     run = hashlib.sha256("".join(file.digest for file in files).encode())
     terms = NodePlan(run="", names=names, number=1, share=0.0, shape=shape, value_range=span, config=config)
+    terms = replace(terms, classes=classes)
     run.update(json.dumps(terms.about(), sort_keys=True).encode())
     plain = [file_name(name, fallback="node") for name in names]
     written = {}
@@ -132,6 +135,23 @@ def plan(
         write(path, "plan", about, [packet, *came[number]])
         written[name] = path
     return written
+
+
+def _classes_of(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
+    """Returns the classes of all summaries. Raises DanceError unless all or none can train with labels."""
+    found = {file.path: classes_in(file) for file in files}
+    if labelled := next((path for path, own in found.items() if own), None):
+        if other := next((path for path, own in found.items() if not own), None):
+            raise DanceError(
+                f"{visible(labelled)} has labels, and {visible(other)} has none; make all summaries with "
+                "--conditional, or all without"
+            )
+        if config.model != PAINTER:
+            raise DanceError(
+                f"{visible(labelled)} has labels, which --model {config.model} cannot learn at a node that "
+                "lacks some classes; add --model painter, or make the summaries without --conditional"
+            )
+    return tuple(dict.fromkeys(name for own in found.values() for name in own))
 
 
 def _planned_config(config: RunConfig, num_nodes: int) -> RunConfig:
@@ -270,10 +290,9 @@ def _join(
         names, share = _plan_of(given, new[0]) if planned else tuple(given), 0.0
         shape, span = alike([*given.values()])
         real = None if data is None else _real(data, new[0], shape)
-        classes: tuple[str, ...] = ()
         hub: Hub | PrivateGenerator | gaussians.Hub
         if planned:
-            hub, share = _experts(given, new[0])
+            (hub, share), classes = _experts(given, new[0]), classes_in(new[0])
         else:
             hub, classes = (merged if private else merged_gaussians)([*given.values()])
         config = replace(

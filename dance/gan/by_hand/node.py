@@ -33,7 +33,16 @@ from dance.gan.algorithms.experts.summary import (
 from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.standalone import local_round
 from dance.gan.by_hand.container import File, read, writable, write
-from dance.gan.by_hand.terms import IMAGES, NodePlan, check_name, described, images_of, plan_in
+from dance.gan.by_hand.terms import (
+    IMAGES,
+    NodePlan,
+    check_name,
+    described,
+    held_classes,
+    images_of,
+    plan_in,
+    relabelled,
+)
 from dance.gan.config import RunConfig
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import ExpertsConfig
@@ -42,7 +51,7 @@ from dance.gan.models.build import doubt
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
-from dance.gan.nodes.parts import RunData, fit_of
+from dance.gan.nodes.parts import NodeData, RunData, fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE
@@ -66,7 +75,8 @@ def summary(
         data: The images: a path, the name of a dataset, or loaded ones.
         name: The name of the node.
         out: The file to write.
-        config: How images are converted (`image_size` and the like); other settings are ignored.
+        config: How images are converted (`image_size` and the like), and `conditional`, which adds the names
+            of their classes. Other settings are ignored.
 
     Returns:
         The path of the file.
@@ -82,7 +92,7 @@ def summary(
     check_name(name)
     out = writable(out)
     config = config or RunConfig()
-    validate(config, world_size=False)
+    validate(replace(config, conditional=False), world_size=False)
     images = images_in(data, config)
     say(f"{visible(name)}: {in_a_line(images)}")
     if warning := doubt(replace(config, model="dcgan"), images.shape):  # the hub chooses the model
@@ -90,6 +100,7 @@ def summary(
     with torch_threads(1):
         centres, counts = summarise(thumbnails(images.images), CLUSTERS, SUMMARY_SEED)
     about = {"name": name, "images": len(images.images), **described(images, config)}
+    about |= {"classes": held_classes(images)} if config.conditional else {}
     write(out, "summary", about, [dance.encode(centres, CENTRES), dance.encode(counts, NONE)])
     return out
 
@@ -150,6 +161,7 @@ def train(
     terms = replace(terms, config=replace(terms.config, device=device))
     images = images_in(data, images_of(file, terms.shape))
     say(f"{visible(terms.name)}: {in_a_line(images)}")
+    images = relabelled(images, terms.classes) if terms.classes else images
     out = writable(out)
     home = Path(folder).expanduser() if folder is not None else out.with_suffix(".run")
     if home == out:
@@ -159,7 +171,7 @@ def train(
     own = replace(own, d_optimizer=terms.config.choose_d_optimizer())
     session = os.urandom(7).hex()
     with claimed(home, session, say), torch_threads(1):
-        expert = Expert(terms.config, images.images, terms.number)
+        expert = Expert(terms.config, NodeData(images=images.images, labels=images.labels), terms.number)
         _check(images, expert.summary, file, terms)
         if terms.config.experts.plan != "none":
             expert.follow(weights_in(file))
@@ -168,7 +180,7 @@ def train(
         if saved is not None and checkpoint.load(saved, 0).meta["algorithm"].get("plan") == file.digest:
             start, own = Start(saved), replace(own, resume=str(home))
         run_data, node = (
-            RunData(parts=[expert.data], real=images, num_classes=0),
+            RunData(parts=[expert.data], real=images, num_classes=len(terms.classes)),
             _Node(own, expert, file.digest),
         )
         with Stop() as stop, torch_threads(threads):

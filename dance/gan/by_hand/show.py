@@ -16,7 +16,7 @@ from dance.gan.by_hand.container import File, read, writable
 from dance.gan.by_hand.gaussians import merged
 from dance.gan.by_hand.node import summary_in, weights_in
 from dance.gan.by_hand.private import drawn
-from dance.gan.by_hand.terms import NodePlan, name_of, plan_in, shape_of, sketches_in
+from dance.gan.by_hand.terms import NodePlan, classes_in, name_of, plan_in, shape_of, sketches_in
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.models.torch_defaults import plain_torch, rng
@@ -68,6 +68,8 @@ def show(path: str | Path, picture: str | Path | None = None) -> str:
         ]
         more, images = _plan(file, terms) if file.kind == "plan" else _generator(file, terms)
         lines += more
+    if file.kind in ("summary", "plan", "generator") and (names := classes_in(file)):
+        lines.append(f"  classes   {visible(', '.join(names))}")
     lines.append(f"  size      {len(file.raw):,} bytes")
     if images is not None:
         columns = columns_for(len(classes)) if classes else None
@@ -107,11 +109,16 @@ def _generator(file: File, terms: NodePlan) -> tuple[list[str], Tensor]:
     change = content(file.packet(0, terms.codec, (len(node.net.theta),)))
     node.net.theta.add_(change)
     node.fits = {0: sketches_in(file, terms)}
+    given = []
+    if terms.classes:  # those that this node has
+        counts, labels = node.fits[0]["clusters"].T
+        held = torch.tensor(sorted({*labels[counts > 0].long().tolist()}))
+        given.append(held[torch.arange(_DRAWN) % len(held)])
     noise = torch.randn(
         _DRAWN, terms.config.latent, generator=rng(terms.config.seed, 0, 0, "noise", "sample")
     )
     with torch.no_grad():
-        images: Tensor = node.network()(noise)
+        images: Tensor = node.network()(noise, *given)
     return [f"  weights   {len(change):,} in {terms.codec}"], images
 
 

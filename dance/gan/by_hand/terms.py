@@ -7,10 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
+import torch
+
 from dance.base.write_text import visible
 from dance.codecs import Codec
 from dance.data import ImageData
 from dance.data.images import shape_text
+from dance.errors import DanceError
 from dance.gan.by_hand.container import File
 from dance.gan.config import MODELS, PAINTER, RunConfig
 from dance.gan.config.settings import BY_HAND
@@ -19,10 +22,11 @@ from dance.gan.models.build import count_parameters, discriminator, generator, n
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.painter import Fit, layout
 from dance.gan.nodes.network import codec_named, content
+from dance.gan.nodes.parts import check_labels
 
 # Those that bring images of a folder to one shape. A node's summary has them, and its plan brings them back.
 IMAGES = ("image_size", "image_fit", "image_channels", "image_range")
-LONGEST_NAME, MOST_NODES = 100, 10_000
+LONGEST_NAME, MOST_NODES, MOST_CLASSES = 100, 10_000, 1000
 LARGEST_SIDE = 4096
 _MOST_PARAMETERS = 1 << 27
 _STRANGE = (TypeError, ValueError, AttributeError, RuntimeError, OverflowError, MemoryError)
@@ -33,6 +37,7 @@ class NodePlan:
     """The plan of node `number`, from 1, which its generator repeats.
 
     share: its part of all images. value_range: as of ImageData. run: equal in all files of one plan.
+    classes: the names of those of all nodes; none without labels.
     """
 
     run: str
@@ -42,6 +47,7 @@ class NodePlan:
     shape: tuple[int, int, int]
     value_range: tuple[float, float] | None
     config: RunConfig
+    classes: tuple[str, ...] = ()
 
     @property
     def name(self) -> str:
@@ -64,7 +70,7 @@ class NodePlan:
             "shape": list(self.shape),
             "range": None if self.value_range is None else list(self.value_range),
             "settings": {name: settings[name] for name in BY_HAND},
-        }
+        } | ({"classes": list(self.classes)} if self.classes else {})
 
 
 def plan_in(file: File) -> NodePlan:
@@ -72,12 +78,13 @@ def plan_in(file: File) -> NodePlan:
     names = tuple(name_of(file, text) for text in file.value("names", list))
     if not 2 <= len(names) <= MOST_NODES or len(set(names)) < len(names):
         raise file.wrong(f"names are {names!r}")
-    shape = shape_of(file)
+    shape, classes = shape_of(file), classes_in(file)
     settings = file.value("settings", dict)
     if set(settings) != set(BY_HAND):
         raise file.wrong(f"settings that differ are {sorted(set(settings) ^ set(BY_HAND))}")
     try:
         config = RunConfig.from_json({**settings, "algorithm": "experts", "d_nodes": len(names)})
+        config = replace(config, conditional=bool(classes), num_classes=len(classes))
         default = RunConfig()
         for name in BY_HAND:
             value, usual = getattr(config, name), getattr(default, name)
@@ -95,6 +102,48 @@ def plan_in(file: File) -> NodePlan:
         shape=shape,
         value_range=range_of(file, "range"),
         config=config,
+        classes=classes,
+    )
+
+
+def classes_in(file: File) -> tuple[str, ...]:
+    """Returns the names of the classes in a summary, a plan or a generator; none without labels."""
+    found = file.value("classes", list) if "classes" in file.about else []
+    if not all(isinstance(each, str) for each in found) or not len(found) == len({*found}) <= MOST_CLASSES:
+        raise file.wrong(f"its classes are not up to {MOST_CLASSES:,} different names")
+    return tuple(found)
+
+
+def class_names(images: ImageData) -> tuple[str, ...]:
+    """Returns the names of the classes of images. Raises DanceError if they have no labels."""
+    check_labels(images)
+    if images.labels is None:
+        raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
+    return images.class_names or tuple(map(str, range(images.num_classes)))
+
+
+def held_classes(images: ImageData) -> list[str]:
+    """Returns the names of the classes that have training images."""
+    names = class_names(images)
+    assert images.labels is not None
+    return [names[label] for label in sorted({*images.labels.tolist()})]
+
+
+def relabelled(images: ImageData, classes: tuple[str, ...]) -> ImageData:
+    """Returns images whose labels are places in `classes`. Test images of other classes lose all labels."""
+    if unknown := [name for name in held_classes(images) if name not in classes]:
+        raise DanceError(
+            f"the plan has no class {visible(unknown[0])}; give the same --data as for `dance by-hand "
+            "summary`, or start again with a summary of these images"
+        )
+    places = torch.tensor([classes.index(name) if name in classes else -1 for name in class_names(images)])
+    tests = None if images.test_labels is None else places[images.test_labels]
+    return replace(
+        images,
+        labels=places[images.labels],
+        test_labels=None if tests is None or bool((tests < 0).any()) else tests,
+        num_classes=len(classes),
+        class_names=classes,
     )
 
 
@@ -106,6 +155,8 @@ def sketches_in(file: File, terms: NodePlan) -> Fit:
     found = {name: content(file.packet(number, CODECS[name], shape)) for number, (name, shape) in shapes}
     if found["clusters"].min() < 0 or not found["clusters"][:, 0].any():
         raise file.wrong("its sketches count no images")
+    if not {*found["clusters"][:, 1].tolist()} <= {0, *range(len(terms.classes))}:
+        raise file.wrong("its sketches have unknown classes")
     return found
 
 

@@ -51,7 +51,7 @@ from dance.gan.output.trained import PROGRAM
 from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
-from dance.gan.runner.resolving import Resolution, for_gaussians, for_images, resolve
+from dance.gan.runner.resolving import Resolution, decided, for_images, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop
@@ -151,13 +151,11 @@ def _train(
         if config.tensorboard and os.environ.get("RANK", "0") == "0":
             check_tensorboard()
         found = None
-        if (
-            resolution.undecided is not None
-        ):  # before the folder is claimed, which is named after the algorithm
+        if resolution.undecided is not None:  # before the folder, named after the algorithm, is claimed
             found = None if apart else run_data(config, given)
-            resolution = for_gaussians(resolution, None if g or d else gaussians.shape_for(config, found))
+            resolution = decided(resolution, None if g or d else gaussians.shape_for(config, found))
             _announce(resolution)
-            if resolution.config.spec.one_round:
+            if resolution.config.algorithm != config.algorithm:
                 config = dataclasses.replace(resolution.config, data=config.data)
                 found = None if config.resume else found
         if apart:

@@ -60,17 +60,22 @@ class Resolution:
     named: Collection[str] | None = None
     """The explicit settings, where `for_images` is still to choose the networks; else None."""
     undecided: RunConfig | None = None
-    """The given settings, where `for_gaussians` may still choose another algorithm by the images."""
+    """The given settings, where `decided` may still choose another algorithm by the images."""
+    quick: bool = False
+    """Whether these settings fit the Gaussians."""
 
 
-def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = False) -> Resolution:
+def resolve(
+    config: RunConfig, named: Collection[str] = (), *, choose: bool = False, shape: Sequence[int] = ()
+) -> Resolution:
     """Returns the settings of the run that `config` starts or resumes.
 
     Args:
         config: The settings as they were given.
         named: The settings that were given explicitly, even at their defaults; those of groups dotted.
         choose: Apply the defaults of the command line to a new run. Unless "algorithm" is named, that is
-            the first algorithm of `SPECS` that all given settings fit, or see `for_gaussians`.
+            the first algorithm of `SPECS` that all given settings fit, or see `decided`.
+        shape: That of the images, (c, h, w), if they have been read.
 
     Raises:
         ValueError: A setting contradicts the resumed run, or a promise of privacy.
@@ -82,7 +87,7 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
     found, given = begun(config), config
     if choose and found.resume is None:
         size = config.image_size or 0  # separate machines must agree before they read their images
-        config, why = _with_model(config, named, (config.image_channels, size, size))
+        config, why = _with_model(config, named, shape or (config.image_channels, size, size))
         if "algorithm" not in named:
             config, reason = _chosen(config, named)
         reason = "\n".join(filter(None, (reason, why)))
@@ -94,22 +99,35 @@ def resolve(config: RunConfig, named: Collection[str] = (), *, choose: bool = Fa
     found, explicit = with_painter(found, named), named if choose else None
     result = Resolution(config=found, reason=reason, warnings=warnings, auto=auto, named=explicit)
     unused = {*_QUICK.ignores, "algorithm", "epsilon", *_OVER_ROUNDS} & {*named, *_changed(given)}
-    if not choose or unused or _misfits(_QUICK, given, named):
+    if not choose or shape:
         return result
-    result = replace(result, undecided=given)
+    quick = not unused and not _misfits(_QUICK, given, named)
+    painted = "algorithm" not in named and _chosen(replace(given, model=PAINTER), named)[0].algorithm
+    if not quick and painted in (False, found.algorithm):
+        return result
+    result = replace(result, undecided=given, quick=quick)
     if given.image_size is None or given.image_channels is None or given.conditional:
         return result
-    return for_gaussians(result, (given.image_channels, given.image_size, given.image_size))
+    return decided(result, (given.image_channels, given.image_size, given.image_size))
 
 
-def for_gaussians(resolution: Resolution, shape: Sequence[int] | None) -> Resolution:
-    """Returns the resolution of an undecided run: Gaussians for small grey images. shape: None if unknown."""
-    given, named = resolution.undecided, {*(resolution.named or ()), "algorithm"}
-    if given is None or shape is None or shape[0] != 1 or not 1 < min(shape[1:]) <= max(shape) <= _SMALL:
+def decided(resolution: Resolution, shape: Sequence[int] | None) -> Resolution:
+    """Returns the resolution of an undecided run for its images. shape: None if unknown, or if too few.
+
+    Small grey images get the Gaussians, and photographs the first algorithm that fits with a painter.
+    """
+    given, named = resolution.undecided, {*(resolution.named or ())}
+    if given is None or shape is None:
         return replace(resolution, undecided=None)
-    found = resolve(replace(given, algorithm="gaussians"), named, choose=True)
-    reason = "algorithm: gaussians, the default for small grey images; --algorithm experts trains networks"
-    return replace(found, reason="" if found.config.resume else reason)
+    if resolution.quick and shape[0] == 1 and 1 < min(shape[1:]) <= max(shape) <= _SMALL:
+        found = resolve(replace(given, algorithm="gaussians"), {*named, "algorithm"}, choose=True)
+        reason = (
+            "algorithm: gaussians, the default for small grey images; --algorithm experts trains networks"
+        )
+        return replace(found, reason="" if found.config.resume else reason)
+    if resolution.config.model != PAINTER and resolution.config.algorithm != DEFAULT:
+        return resolve(given, named, choose=True, shape=shape)
+    return replace(resolution, undecided=None)
 
 
 def for_images(config: RunConfig, named: Collection[str], shape: Sequence[int]) -> tuple[RunConfig, str]:
