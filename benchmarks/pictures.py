@@ -1,17 +1,20 @@
 """Generators of photographs and clothes, trained and scored by the commands that users run.
 
     python -m benchmarks.pictures --flowers FOLDER --cars cars.npz              all cases: hours
-    python -m benchmarks.pictures --flowers FOLDER --cases flower --seeds 0 --flags="--rounds 3000"
+    python -m benchmarks.pictures --flowers FOLDER --cases flower --seeds 0 --flags="--rounds 800"
     python -m benchmarks.pictures --cases fashion --flags="--algorithm gaussians"
 
 FOLDER has train/KIND and val/KIND, as made from TensorFlow's flower_photos. The cases are
 
     flower   one node with one kind, at 64 pixels
     kinds    each kind alone, then three nodes with one kind each and one joined generator
+    small    one node with 60 photographs of that kind
+    few      8 nodes with 30 photographs each: alone, and together by AC-GAN, MD-GAN and FL-GAN
     cars     one node with the cars of CIFAR-10
     fashion  Fashion-MNIST, 8 nodes of two classes, the default algorithm
-    ac-gan   the same by AC-GAN, with 10 MB a node
+    ac-gan   the same by AC-GAN with the painter
 
+The first has rows for the Gaussians, and for real images as WebP at equal bytes, as have few and cars.
 Scores are those of `dance evaluate`. CPU seconds are of the whole `dance train`, with its start and export.
 Finished runs in --out are not trained again; a sheet of unchosen images lies beside them.
 """
@@ -28,20 +31,24 @@ import sys
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, get_args
 
+import numpy as np
 import tyro
 
 from benchmarks.markdown import table
 from dance.base.write_text import digest
+from dance.data import Fit, load
+from dance.gan.compare.references import as_webp
 
-Case = Literal["flower", "kinds", "cars", "fashion", "ac-gan"]
+Case = Literal["flower", "kinds", "small", "few", "cars", "fashion", "ac-gan"]
 Row = list[str]
 COLUMNS = ("", "kB a node", "CPU s", "KID", "coverage", "recall", "copies", "in features")
 SCORES = {"kid": ".2f", "coverage": ".2f", "recall": ".2f", "copies": ".3f", "feature_copies": ".3f"}
 # The built-in scores are not wanted, so they should cost little.
 QUIET = "--simulate --evaluate-every 0 --evaluate-images 100 --evaluate-accuracy off --resume auto"
-EXPERTS = "--algorithm", "experts"  # the default, but for a single node
+# Rounds of the painter within the CPU seconds that a case is allowed: 400 for a flower, and 150 for cars.
+ROUNDS = {"flower": 3300, "kinds": 700, "small": 1600, "few": 400, "cars": 1200, "ac-gan": 120}
 FASHION = "--data fashion-mnist --partition classes:2 --d-nodes 8"
 
 
@@ -55,10 +62,12 @@ class Config:
     """Pixels a side of the flowers."""
     cars: Path | None = None
     """The images of one class of CIFAR-10 with a test split, in any form that dance reads."""
-    cases: tuple[Case, ...] = ("flower", "kinds", "cars", "fashion", "ac-gan")
+    cases: tuple[Case, ...] = get_args(Case)
     seeds: tuple[int, ...] = (0, 1, 2)
+    methods: tuple[str, ...] = ("experts", "ac-gan", "md-gan", "fl-gan")
+    """The algorithms of the case few."""
     flags: str = ""
-    """Further flags of every `dance train`, such as its rounds."""
+    """Further flags of every `dance train`, such as other rounds."""
     out: Path = Path("runs/pictures")
 
 
@@ -128,19 +137,54 @@ def nodes(config: Config, kinds: Sequence[str]) -> list[object]:
         for part, place in places:
             shutil.copytree(config.flowers / part / kind, place, dirs_exist_ok=True)
     images = "--image-size", config.image_size, "--image-channels", 3
-    return ["--data", root, "--partition", "folders", "--d-nodes", len(kinds), *images, *EXPERTS]
+    return ["--data", root, "--partition", "folders", "--d-nodes", len(kinds), *images]
 
 
-def alone(config: Config, kind: str) -> tuple[Row, Row, float]:
-    return judged(f"{kind} alone", trained(config, kind, nodes(config, [kind])), config.out / "data" / kind)
+def alone(config: Config, kind: str, case: Case) -> tuple[Row, Row, float]:
+    runs = trained(config, kind, [*nodes(config, [kind]), "--rounds", ROUNDS[case]])
+    return judged(f"{kind} alone, {ROUNDS[case]} rounds", runs, config.out / "data" / kind)
+
+
+def subset(config: Config, count: int) -> Path:
+    """Returns a folder with `count` evenly spaced training photographs of the kind, and all held out."""
+    assert config.flowers is not None
+    root = config.out / "data" / f"{config.kind}-{count}"
+    files = sorted((config.flowers / "train" / config.kind).iterdir())
+    shutil.copytree(config.flowers / "val" / config.kind, root / "val", dirs_exist_ok=True)
+    (root / "train").mkdir(exist_ok=True)
+    for number in range(count):
+        shutil.copy(files[number * len(files) // count], root / "train")
+    return root
+
+
+def rivals(config: Config, data: Path, size: int | None, d_nodes: int, count: int = 1000) -> Iterator[Row]:
+    """Yields the rows of the Gaussians, and of as many real images as fit into their bytes as WebP."""
+    flags = ["--data", data, "--d-nodes", d_nodes, "--algorithm", "gaussians", "--mirror"]
+    runs = trained(config, f"{data.stem}-gaussians", [*flags, *(["--image-size", size] if size else [])])
+    yield judged(f"{data.stem}: Gaussians", runs, data, count=count)[1]
+    images, nbytes = as_webp(load(data, Fit(size=size)).images, 250_000 * d_nodes)
+    (folder := config.out / f"{data.stem}-webp" / "all").mkdir(parents=True, exist_ok=True)
+    np.savez(folder / "images.npz", images=((images + 1) * 127.5).round().byte().permute(0, 2, 3, 1).numpy())
+    (folder / "cost.json").write_text(json.dumps({"kB": nbytes / d_nodes / 1e3, "cpu_s": None}))
+    name = f"{data.stem}: {len(images)} images as WebP"
+    yield judged(name, [folder], data, sources=[folder / "images.npz"], count=count)[1]
+
+
+def few(config: Config) -> Iterator[Row]:
+    data = subset(config, 8 * 30)
+    for algorithm in config.methods:
+        flags = ["--data", data, "--image-size", config.image_size, "--d-nodes", 8, "--rounds", ROUNDS["few"]]
+        runs = trained(config, f"few-{algorithm}", [*flags, "--algorithm", algorithm])
+        yield from judged(f"8 nodes of 30: {algorithm}", runs, data)[:2]
+    yield from rivals(config, data, config.image_size, 8)
 
 
 def joined(config: Config) -> Iterator[Row]:
     assert config.flowers is not None
     kinds = sorted(path.name for path in (config.flowers / "train").iterdir() if path.is_dir())[:3]
-    runs = trained(config, "joined", [*nodes(config, kinds), "--conditional"])
+    runs = trained(config, "joined", [*nodes(config, kinds), "--conditional", "--rounds", ROUNDS["kinds"]])
     for kind in kinds:
-        *rows, kid_alone = alone(config, kind)
+        *rows, kid_alone = alone(config, kind, "kinds")
         samples = [run / f"{kind}.npz" for run in runs]
         for run, file in zip(runs, samples, strict=True):
             if not file.exists():
@@ -151,18 +195,24 @@ def joined(config: Config) -> Iterator[Row]:
 
 def rows_of(case: Case, config: Config) -> Sequence[Row]:
     if case == "flower":
-        return alone(config, config.kind)[:2]
-    if case == "kinds":
-        return [*joined(config)]
+        rows = alone(config, config.kind, case)[:2]
+        return [*rows, *rivals(config, config.out / "data" / config.kind, config.image_size, 1)]
+    if case in ("kinds", "few"):
+        return [*(joined if case == "kinds" else few)(config)]
+    if case == "small":
+        data = subset(config, 60)
+        flags = ["--data", data, "--image-size", config.image_size, "--d-nodes", 1, "--rounds", ROUNDS[case]]
+        return judged("one node of 60", trained(config, case, flags), data)[:2]
     if case == "cars":
-        runs = trained(config, case, ["--data", config.cars, "--d-nodes", 1, *EXPERTS])
-        return judged(case, runs, config.cars, count=500)[:2]
-    own = " --algorithm ac-gan --model painter --megabytes 10" if case == "ac-gan" else ""
+        assert config.cars is not None
+        runs = trained(config, case, ["--data", config.cars, "--d-nodes", 1, "--rounds", ROUNDS[case]])
+        return [*judged(case, runs, config.cars, count=500)[:2], *rivals(config, config.cars, None, 1, 500)]
+    own = f" --algorithm ac-gan --model painter --rounds {ROUNDS[case]}" if case == "ac-gan" else ""
     return judged(case, trained(config, case, (FASHION + own).split()), "fashion-mnist")[:2]
 
 
 def main(config: Config) -> None:
-    for flag, cases in (("flowers", {"flower", "kinds"}), ("cars", {"cars"})):
+    for flag, cases in (("flowers", {"flower", "kinds", "small", "few"}), ("cars", {"cars"})):
         if getattr(config, flag) is None and (asked := cases & {*config.cases}):
             raise SystemExit(f"the case {min(asked)} needs --{flag}; give it, or choose other --cases")
     rows: dict[str, Row] = {}

@@ -14,8 +14,9 @@ import pytest
 pytest.importorskip("torch")
 
 import simulated_gpu
+import tiny_resnet
 import torch
-from short_training import CONVOLUTIONS, RUNS, found, states_of, trained
+from short_training import CONVOLUTIONS, PAINTERS, RUNS, found, states_of, trained
 from torch._subclasses import FakeTensorMode
 
 from dance.gan import RunConfig
@@ -50,6 +51,17 @@ def differences(name: str) -> list[str]:
         for key in one
         if not torch.allclose(one[key].double(), other[key].double(), rtol=0, atol=most)
     ]
+
+
+def painted(name: str) -> list[str]:
+    """What is wrong with a painter's images. A CPU may train it in bfloat16, so that its bits differ."""
+    with TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
+        tiny_resnet.write(Path(folder), width=64)
+        patch.setenv("DANCE_PRETRAINED", folder)
+        on_gpu = trained(name, GPU, states_of(trained(name, "cpu")))
+        assert {d.net.theta.device for d in on_gpu.discriminators.values()} == {torch.device(GPU)}
+        on_cpu = trained(name, "cpu", states_of(on_gpu), rounds=0)
+        return [] if torch.allclose(on_gpu.sample(8), on_cpu.sample(8), atol=1e-3) else ["images"]
 
 
 def whole_run() -> list[str]:
@@ -119,7 +131,7 @@ def fakes() -> list[str]:
 def work(library: str) -> dict[str, list[str]]:
     torch.set_num_threads(1)
     simulated_gpu.start(Path(library))
-    results = {name: differences(name) for name in RUNS}
+    results = {name: differences(name) for name in RUNS} | {name: painted(name) for name in PAINTERS}
     return {
         **results,
         WHOLE: whole_run(),
@@ -139,6 +151,11 @@ def ran() -> dict[str, list[str]]:
 
 @pytest.mark.parametrize("name", [*RUNS, WHOLE, "fakes", "faults"])
 def test_a_gpu_trains_with_the_bits_of_the_cpu(name: str) -> None:
+    assert ran()[name] == []
+
+
+@pytest.mark.parametrize("name", PAINTERS)
+def test_a_painter_resumes_on_a_gpu_and_draws_there_what_it_draws_on_the_cpu(name: str) -> None:
     assert ran()[name] == []
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
@@ -16,6 +18,8 @@ import torch
 from PIL import Image
 
 import dance
+from dance.cli import main
+from dance.data import from_dataset
 from dance.errors import DanceError, UnavailableError
 from dance.gan import RunConfig, by_hand, load_generator, run
 from dance.gan.algorithms.experts.rounding import rounded
@@ -131,6 +135,39 @@ def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) ->
     for name, simulate in ("real", False), ("simulated", True):
         train(on(photos, tmp_path / name, simulate=simulate, **settings))
     assert torch.equal(*(load_generator(tmp_path / name).sample(4) for name in ("real", "simulated")))
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_torchrun_trains_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
+    flags = ["train", "--data", str(photos), "--partition", "folders", "--d-nodes", "2", "--image-size", "28"]
+    flags += ["--image-channels", "3", "--rounds", "2", "--evaluate-images", "16", "--out"]
+    torchrun = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "3"]
+    subprocess.run([*torchrun, "-m", "dance", *flags, str(tmp_path / "real")], check=True)
+    assert main([*flags, str(tmp_path / "simulated"), "--simulate"]) == 0
+    assert json.loads((tmp_path / "real" / "config.json").read_text())["model"] == "painter"
+    assert torch.equal(*(load_generator(tmp_path / name).sample(4) for name in ("real", "simulated")))
+
+
+@pytest.mark.usefixtures("no_pictures")
+@pytest.mark.parametrize(
+    ("count", "spread", "settings"),
+    [(10, 1.0, {}), (30, 0.0, {}), (30, 1.0, {"batch_size": 1}), (30, 1.0, {"conditional": True})],
+    ids=["fewest images", "equal images", "batch of one", "one class"],
+)
+def test_odd_runs_resume_and_draw_one_image_as_among_many(
+    count: int, spread: float, settings: dict[str, Any], tmp_path: Path
+) -> None:
+    images = spread * torch.rand(count, 1, 28, 28, generator=torch.Generator().manual_seed(0))
+    data = from_dataset(torch.utils.data.TensorDataset(images, torch.zeros(count, dtype=torch.int64)))
+    train(replace(PAINTER, d_nodes=1, evaluate_images=16, out=str(tmp_path), **settings), data=data)
+    resumed = RunConfig(resume=str(tmp_path), rounds=3, simulate=True)
+    with pytest.raises(ValueError, match="got 4; drop that flag"):
+        train(replace(resumed, batch_size=4), data=data)
+    assert train(resumed, data=data).rounds == 3
+    generator = load_generator(tmp_path)
+    noise = torch.randn(9, generator.noise_size)
+    torch.testing.assert_close(generator(noise[:1]), generator(noise)[:1], atol=1e-4, rtol=0)
 
 
 @pytest.mark.slow

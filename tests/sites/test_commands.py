@@ -14,10 +14,12 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import tiny_resnet
 from PIL import Image
 from processes import HANGS_S, wait_for
 
 from dance.cli import main
+from dance.gan import load_generator
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -39,11 +41,11 @@ class Sites:
             self.running[name] = subprocess.Popen(command, stdout=log, stderr=log)
         self._stack.callback(self.running[name].kill)
 
-    def train(self, name: str, *flags: str, images: int = 40) -> None:
+    def train(self, name: str, *flags: str, images: int = 40, shape: tuple[int, ...] = (8, 8)) -> None:
         if images and not Path(name).exists():
             for number in range(images):
                 Path(name, str(number % 2)).mkdir(parents=True, exist_ok=True)
-                pixels = np.random.default_rng([*name.encode(), number]).integers(256, size=(8, 8))
+                pixels = np.random.default_rng([*name.encode(), number]).integers(256, size=shape)
                 Image.fromarray(pixels.astype(np.uint8)).save(f"{name}/{number % 2}/{number}.png")
         data = ["--data", name] * bool(images)
         self.start(name, "train", "--invitation", f"{name}.invitation", "--out", f"at-{name}", *data, *flags)
@@ -110,6 +112,31 @@ def test_secure_sums_with_a_hub_that_has_images(sites: Sites) -> None:
     assert sites.codes("a", "b", "hub") == [0, 0, 0], logs()
     assert json.loads(Path("at-hub/sites.json").read_text()) == ["hub", "hub", "a", "b"]
     assert json.loads(Path("at-hub/summary.json").read_text())["epsilon"] == 8
+
+
+@pytest.mark.parametrize(
+    ("flags", "chosen"),
+    [
+        ("--rounds 2", {"algorithm": "experts", "model": "painter", "mirror": True}),
+        ("--rounds 2 --algorithm ac-gan", {"model": "painter", "mirror": True}),
+        ("--algorithm gaussians", {}),
+    ],
+)
+def test_sites_with_labelled_photographs(
+    sites: Sites, flags: str, chosen: dict[str, object], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    tiny_resnet.write(Path(), width=64)
+    monkeypatch.setenv("DANCE_PRETRAINED", str(Path.cwd()))
+    main(["invite", sites.address, "a", "b"])
+    sites.train(
+        "hub", *flags.split(), "--image-size", "28", "--image-channels", "3", "--conditional", images=0
+    )
+    for name in "ab":
+        sites.train(name, shape=(30, 40, 3))
+    assert sites.codes("a", "b", "hub") == [0, 0, 0], logs()
+    assert json.loads(Path("at-hub/config.json").read_text()).items() >= chosen.items()
+    generator = load_generator("at-hub")
+    assert (generator.class_names, generator.sample(2).shape) == (("0", "1"), (2, 3, 28, 28))
 
 
 @pytest.mark.parametrize("flags", ["", "--layout model-parallel"], ids=["experts", "ac-gan"])

@@ -10,10 +10,12 @@ from frozen_runs import RUNS as SHORT
 from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
+from dance.gan import RunConfig
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.parts import NodeData
 from dance.gan.runner.engine import build
+from dance.gan.runner.resolving import with_painter
 
 CONVOLUTIONS = "convolutions, few photos"
 RUNS = {
@@ -33,22 +35,29 @@ RUNS = {
     "two discriminators": replace(SHORT["md-gan"], loss="d2gan"),
     "gradient penalty, stacked": replace(SHORT["md-gan"], loss="wgan-gp", stack="on"),
 }
+PAINTERS = {
+    f"painter, {algorithm}": with_painter(
+        RunConfig(algorithm=algorithm, model="painter", d_nodes=2, simulate=True, mirror=True, **more)
+    )
+    for algorithm, more in (("ac-gan", {"conditional": True}), ("experts", {"codecs": {"model": "none"}}))
+}
 ROUNDS = 4
 CLASSES = 4
 States = list[tuple[dict[str, Tensor], dict[str, Any]]]
 
 
 @plain_torch()
-def trained(name: str, device: str, states: States | None = None) -> Algorithm:
-    """Trains the run of that name for `ROUNDS`, from the beginning or from the `states` of all its nodes."""
-    config = replace(RUNS[name], device=device, batch_size=5, num_classes=CLASSES)
+def trained(name: str, device: str, states: States | None = None, rounds: int = ROUNDS) -> Algorithm:
+    """Trains the run of that name for `rounds`, from the beginning or from the `states` of all its nodes."""
+    config = replace((RUNS | PAINTERS)[name], device=device, batch_size=5, num_classes=CLASSES)
     if config.algorithm == "ac-gan" and config.layout == "adaptive":  # switches within these rounds
         config = replace(config, acgan=replace(config.acgan, sync_period=1, switch_after=1))
     random = torch.Generator().manual_seed(0)
     count = 15 if config.algorithm == "standalone" else 5  # an epoch is a round
+    count, shape = (10 * CLASSES, (3, 28, 28)) if name in PAINTERS else (count, (1, 8, 8))
     parts = [
         NodeData(
-            images=torch.rand(count, 1, 8, 8, generator=random) * 2 - 1, labels=torch.arange(count) % CLASSES
+            images=torch.rand(count, *shape, generator=random) * 2 - 1, labels=torch.arange(count) % CLASSES
         )
         for _ in range(1 if config.algorithm == "standalone" else config.d_nodes)
     ]
@@ -56,9 +65,11 @@ def trained(name: str, device: str, states: States | None = None) -> Algorithm:
     for node, (tensors, meta) in enumerate(states or []):
         nodes.restore(node, {each: tensor.cpu() for each, tensor in tensors.items()}, meta)
     first = ROUNDS if states else 0
-    for round_index in range(first, first + ROUNDS):
+    if nodes.begins(first):
+        nodes.introduce(nodes.network.d_ids)
+    for round_index in range(first, first + rounds):
         nodes.round(round_index)
-    nodes.collect(first + ROUNDS, "end")
+    nodes.collect(first + rounds, "end")
     nodes.finish(str)
     return nodes
 

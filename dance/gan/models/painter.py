@@ -24,6 +24,7 @@ Fit = Mapping[str, Tensor]  # the Gaussians of one node, as `gaussians.fit` retu
 # The settings of a new run, in place of the defaults of `RunConfig`.
 SETTINGS = {
     "batch_size": 8,
+    "latent": 256,
     "loss": "hinge",
     "d_optimizer": "adam",
     "g_optimizer": "muon",
@@ -35,8 +36,8 @@ SETTINGS = {
 }
 SIDES = range(28, 129)  # pixels, of height and width
 THUMBNAIL = 16  # pixels on a side of the image that the first head sees
-_SKETCH_NUMEL, _SKETCH_NBYTES, _RANK = 1024, 90_000, 12
-_WIDTHS = (124, 92, 60, 32)  # at a sixteenth of the image's side, an eighth, ...
+_SKETCH_NUMEL, _SKETCH_NBYTES, _RANK = 1024, 90_000, 5
+_WIDTHS, _DEPTHS = (64, 64, 48, 32), (1, 3, 3, 1)  # at a sixteenth of the image's side, an eighth, ...
 _FIRST_NOISE = 16  # channels
 _FEATURES = (64, 128, 256)  # of ResNet-18; a node without a discriminator needs no weights to know them
 _HEAD = 64
@@ -69,10 +70,27 @@ def _last(maps: Tensor) -> Tensor:
     return maps.contiguous(memory_format=torch.channels_last)
 
 
+def _convolution(before: int, after: int, side: int = 3) -> nn.Conv2d:
+    return nn.Conv2d(before, after, side, padding=side // 2, bias=False)
+
+
+def _activation(width: int) -> tuple[nn.Module, nn.Module]:
+    return nn.BatchNorm2d(width, track_running_stats=False), nn.SiLU()  # `Sketched` measures them
+
+
+class _Residual(nn.Sequential):
+    """A pre-activation residual block (He et al. 2016) of one convolution."""
+
+    def forward(self, input: Tensor) -> Tensor:
+        change: Tensor = super().forward(input)
+        return input + change
+
+
 class Generator(nn.Module):
     """Noise (n, latent), sketches (n, c, y, x), perhaps labels (n,) -> images (n, c, h, w), unclipped.
 
     The sketch and a channel of noise enter at every size. All noise is a fixed projection of the given one.
+    It is deep and narrow: with one wide layer a size it paints textures where the sketch has no shapes.
     """
 
     projection: Tensor
@@ -91,12 +109,15 @@ class Generator(nn.Module):
         random = torch.Generator().manual_seed(_PROJECTION_SEED)
         projection = F.normalize(torch.randn(shape.latent, sum(self.numels), generator=random), dim=0)
         self.register_buffer("projection", projection, persistent=False)
-        inputs = [16 * channels + _FIRST_NOISE + shape.classes, *(each + channels + 1 for each in _WIDTHS)]
-        self.layers = nn.ModuleList()
-        for before, after in zip(inputs, _WIDTHS, strict=False):
-            norm = nn.BatchNorm2d(after, track_running_stats=False)  # `Sketched` measures them
-            conv = nn.Conv2d(before, after, 3, padding=1, bias=False)
-            self.layers.append(nn.Sequential(conv, norm, nn.LeakyReLU(0.2, inplace=True)))
+        inputs = 16 * channels + _FIRST_NOISE + shape.classes
+        self.first = nn.Sequential(_convolution(inputs, _WIDTHS[0]), *_activation(_WIDTHS[0]))
+        self.narrowings = nn.ModuleList(_convolution(*pair, 1) for pair in pairwise(_WIDTHS))
+        self.hints = nn.ModuleList(_convolution(channels + 1, width) for width in _WIDTHS[1:])
+        self.blocks = nn.ModuleList(
+            nn.Sequential(*(_Residual(*_activation(width), _convolution(width, width)) for _ in range(depth)))
+            for width, depth in zip(_WIDTHS, _DEPTHS, strict=True)
+        )
+        self.before_last = nn.Sequential(*_activation(_WIDTHS[-1]))
         self.last = nn.Conv2d(_WIDTHS[-1], 4 * channels, 3, padding=1)
         with torch.no_grad():  # the four pixels of a cell begin alike, and close to the sketch
             self.last.weight.copy_(0.3 * self.last.weight[:channels].repeat_interleave(4, 0))
@@ -109,14 +130,16 @@ class Generator(nn.Module):
         given.append(0.5 * torch.unflatten(first, 1, (_FIRST_NOISE, rows, columns)))
         if labels is not None:
             given.append(one_hot(labels, self.shape.classes)[:, :, None, None].expand(-1, -1, rows, columns))
-        maps = self.layers[0](_last(torch.cat(given, 1)))
-        for number, (size, grain) in enumerate(zip(self.sizes[1:], grains, strict=True), 1):
-            hint = torch.cat([2 * resized(sketches, size), torch.unflatten(grain, 1, (1, *size))], 1)
-            maps = self.layers[number](torch.cat([resized(maps, size), _last(hint.to(maps.dtype))], 1))
+        maps = self.blocks[0](self.first(_last(torch.cat(given, 1))))
+        for number, (size, grain) in enumerate(zip(self.sizes[1:], grains, strict=True)):
+            hint = _last(torch.cat([2 * resized(sketches, size), torch.unflatten(grain, 1, (1, *size))], 1))
+            maps = resized(self.narrowings[number](maps), size) + self.hints[number](hint)
+            maps = self.blocks[number + 1](maps)
+        detail = F.pixel_shuffle(self.last(self.before_last(maps)).float(), 2)
         # Means of 2 x 2 pixels have no chequerboard pattern.
-        detail = F.avg_pool2d(
-            F.pad(F.pixel_shuffle(self.last(maps).float(), 2), (0, 1, 0, 1), "replicate"), 2, 1
-        )
+        detail = F.pad(detail, (0, 1, 0, 1), "replicate")
+        detail = detail[..., 1:] + detail[..., :-1]
+        detail = 0.25 * (detail[:, :, 1:] + detail[:, :, :-1])
         _, height, width = self.shape.image
         detail = detail[:, :, :height, :width]
         if sketches.shape[2] == height:  # a sketch of full size knows where the plain background is
@@ -195,8 +218,8 @@ class _Spectral(nn.Conv2d):
             power = matrix.detach() @ matrix.detach().mT
             for _ in range(5):
                 power = torch.matrix_power(power / power.trace().clamp_min(1e-20), 2)
-            weight = self.weight / (F.normalize(power.sum(1), dim=0) @ matrix).norm().clamp_min(1e-12)
-        return F.conv2d(input, weight, self.bias, self.stride, self.padding)
+            largest = (F.normalize(power.sum(1), dim=0) @ matrix).norm().clamp_min(1e-12)
+        return F.conv2d(input, self.weight * largest.reciprocal(), self.bias, self.stride, self.padding)
 
 
 class Discriminator(nn.Module):

@@ -29,7 +29,7 @@ from dance.gan.nodes.node import DNode, GNode, drawn_labels, fits_in, fits_state
 
 _LOG = logging.getLogger("dance.gan")
 
-_ANCHOR, _CELLS = 10.0, 4  # weight of the squared distance to the sketch, over so many cells a side
+_ANCHOR, _CELLS = 5.0, 4  # weight of the squared distance to the sketch, over so many cells a side
 _OUTSIDE = 10.0  # weight of what lies outside of [-1, 1]
 _SEEN = 64  # pixels, to which the shorter side of smaller images is enlarged for ResNet
 _MEASURED = 64  # images by which features are standardised
