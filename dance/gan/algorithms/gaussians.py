@@ -52,9 +52,11 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
 
 
 def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
-    """Returns the shape of a run's images; None if a class is too rare, or unread data has no known name."""
+    """Returns the shape of a run's images; None if a class or node is too small, or unread data is unknown."""
     if data is None:
         return None if config.partition == FOLDERS else _NAMED.get(config.data)
+    if min(map(len, data.parts)) < LEAST:
+        return None
     if config.conditional:
         labels = (part.labels for part in data.parts if part.labels is not None)
         counts = torch.stack([each.bincount(minlength=data.num_classes) for each in labels])

@@ -99,7 +99,7 @@ class PainterNode(GNode):
         assert images is not None
         slopes = torch.cat([feedback[key] for key in self._keys]).to(self.device)
         cells = [F.adaptive_avg_pool2d(each, _CELLS) for each in (images, self._drawn)]
-        own = _ANCHOR * F.mse_loss(cells[0], cells[1]) + _OUTSIDE * F.relu(images.abs() - 1).mean()
+        own = _ANCHOR * (cells[0] - cells[1]).square().mean() + _OUTSIDE * F.relu(images.abs() - 1).mean()
         self.net.backward((images * slopes).sum() / num_images + own)
 
     def network(self) -> nn.Module:

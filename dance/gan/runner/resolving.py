@@ -98,9 +98,9 @@ def resolve(
     warnings = tuple(_without_effect(found))
     found, explicit = with_painter(found, named), named if choose else None
     result = Resolution(config=found, reason=reason, warnings=warnings, auto=auto, named=explicit)
-    unused = {*_QUICK.ignores, "algorithm", "epsilon", *_OVER_ROUNDS} & {*named, *_changed(given)}
     if not choose or shape:
         return result
+    unused = {*_QUICK.ignores, "algorithm", "epsilon", *_OVER_ROUNDS} & {*named, *_changed(given)}
     quick = not unused and not _misfits(_QUICK, given, named)
     painted = "algorithm" not in named and _chosen(replace(given, model=PAINTER), named)[0].algorithm
     if not quick and painted in (False, found.algorithm):
@@ -126,7 +126,9 @@ def decided(resolution: Resolution, shape: Sequence[int] | None) -> Resolution:
         )
         return replace(found, reason="" if found.config.resume else reason)
     if resolution.config.model != PAINTER and resolution.config.algorithm != DEFAULT:
-        return resolve(given, named, choose=True, shape=shape)
+        found = resolve(given, named, choose=True, shape=shape)
+        if found.config.algorithm != resolution.config.algorithm:
+            return found
     return replace(resolution, undecided=None)
 
 
