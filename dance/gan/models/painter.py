@@ -78,12 +78,15 @@ def _activation(width: int) -> tuple[nn.Module, nn.Module]:
     return nn.BatchNorm2d(width, track_running_stats=False), nn.SiLU()  # `Sketched` measures them
 
 
-class _Residual(nn.Sequential):
+class _Residual(nn.Module):
     """A pre-activation residual block (He et al. 2016) of one convolution."""
 
-    def forward(self, input: Tensor) -> Tensor:
-        change: Tensor = super().forward(input)
-        return input + change
+    def __init__(self, width: int) -> None:
+        super().__init__()
+        self.change = nn.Sequential(*_activation(width), _convolution(width, width))
+
+    def forward(self, maps: Tensor) -> Tensor:
+        return torch.add(maps, self.change(maps))
 
 
 class Generator(nn.Module):
@@ -114,7 +117,7 @@ class Generator(nn.Module):
         self.narrowings = nn.ModuleList(_convolution(*pair, 1) for pair in pairwise(_WIDTHS))
         self.hints = nn.ModuleList(_convolution(channels + 1, width) for width in _WIDTHS[1:])
         self.blocks = nn.ModuleList(
-            nn.Sequential(*(_Residual(*_activation(width), _convolution(width, width)) for _ in range(depth)))
+            nn.Sequential(*(_Residual(width) for _ in range(depth)))
             for width, depth in zip(_WIDTHS, _DEPTHS, strict=True)
         )
         self.before_last = nn.Sequential(*_activation(_WIDTHS[-1]))
