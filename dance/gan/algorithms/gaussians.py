@@ -52,7 +52,7 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
 
 
 def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
-    """Returns the shape of a run's images; None if a class or node is too small, or unread data is unknown."""
+    """Returns the shape of a run's images; None for too small a class or node, or unknown unread data."""
     if data is None:
         return None if config.partition == FOLDERS else _NAMED.get(config.data)
     if min(map(len, data.parts)) < LEAST:
