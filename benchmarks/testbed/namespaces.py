@@ -25,6 +25,9 @@ LOWEST_MBPS = 0.01  # a rate of zero would stall TCP until its retransmission ti
 # beside four busy loops on two cores.
 _BUCKET_S = 0.002
 _LEAST_BUCKET_BYTES = 6144  # four packets
+# tbf cuts a segment only when it arrives, and one that outgrows a smaller bucket while it waits is never sent
+# and blocks all behind it. So TCP makes none that the least bucket could not hold.
+_SEGMENTS = "gso_max_segs 4"
 _QUEUE_S = 0.2
 _LEAST_QUEUE_BYTES = 262_144
 _MOST_NODES = 200
@@ -156,6 +159,7 @@ class Testbed:
         )
         for command in (
             ["link", "set", "lo", "up"],
+            ["link", "set", DEVICE, *_SEGMENTS.split()],
             ["address", "add", address, "dev", DEVICE, "noprefixroute"],
             # The hardware address is how a switch knows a node. No IPv6, and none of its chatter.
             ["link", "set", DEVICE, "address", f"02:00:00:00:00:{node:02x}", "addrgenmode", "none", "up"],
@@ -221,7 +225,7 @@ class NatTestbed(Testbed):
                     echo 1 > /proc/sys/net/ipv4/ip_forward; nft -f -"""
                 _run(self.at_router(node, ["sh", "-ec", outside]), _NAT_RULES % self.port)
                 inside = f"""ip link set lo up; ip address add 192.168.0.2/24 dev {DEVICE}
-                    ip link set {DEVICE} up
+                    ip link set {DEVICE} {_SEGMENTS} up
                     ip route add 10.77.0.0/24 via 192.168.0.1 {" ".join(_congestion_control())}"""
                 _run(self.command(node, ["sh", "-ec", inside]))
         except BaseException:

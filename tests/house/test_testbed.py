@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import shutil
 import signal
 import subprocess
 import sys
@@ -19,7 +20,7 @@ ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
 from benchmarks.testbed import namespaces  # noqa: E402
-from benchmarks.testbed.namespaces import Testbed, why_unavailable  # noqa: E402
+from benchmarks.testbed.namespaces import NatTestbed, Testbed, why_unavailable  # noqa: E402
 from benchmarks.testbed.ranks import Loopback, Ranks  # noqa: E402
 from benchmarks.testbed.replay import Replay, parse_steps  # noqa: E402
 from dance.bandwidth import Trace  # noqa: E402
@@ -90,6 +91,25 @@ def test_set_rate_changes_every_link() -> None:
             _assert_limited(_transfer(bed, node, [1 - node], 1_000_000), 20.0)
         with pytest.raises(ValueError, match=r"expected a rate of at least 0\.01 Mbit/s, got 0"):
             bed.set_rate(0.0)
+
+
+@pytest.mark.shaped
+@pytest.mark.usefixtures("links")
+@pytest.mark.parametrize("kind", [Testbed, NatTestbed])
+def test_packets_queued_at_a_high_rate_pass_at_a_low_one(kind: type[Testbed]) -> None:
+    """A queued packet that is larger than the new token bucket would block its link for ever."""
+    if kind is NatTestbed and shutil.which("nft") is None:
+        pytest.skip("needs nftables")
+    with kind(2, rate_mbps=300.0) as bed, contextlib.ExitStack() as stack:
+        for node, words in enumerate((["receive", "1"], ["send", bed.address(0), "1000000000"])):
+            command = bed.command(node, [*TRANSFER, *words])
+            process = stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE))
+            stack.callback(process.kill)
+            assert node or (process.stdout and process.stdout.readline())
+        for rate_mbps in (300.0, 20.0) * 3:
+            bed.set_rate(rate_mbps)
+            goal = bed.counters(0).received_bytes + 1_000_000
+            _until(lambda goal=goal: bed.counters(0).received_bytes > goal, f"stalled at {rate_mbps} Mbit/s")
 
 
 @pytest.mark.shaped

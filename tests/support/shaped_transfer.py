@@ -15,7 +15,7 @@ import socket
 import sys
 import time
 
-PORT = 5000
+PORT = 29500  # the one that the routers of a NatTestbed forward
 
 
 def receive(senders: int) -> None:
