@@ -65,5 +65,5 @@ def _node(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], A
 def test_nobody_waits_for_the_rest_of_a_message_from_a_lost_node(operation: Callable[..., None]) -> None:
     with nodes(_node, 0, 1) as run:
         run.tell(operation.__name__, 0, 1)
-        assert run.next(0) == ["node 1 is lost: no sign of life"]
+        assert run.next(0) == ["node 1 is lost: no heartbeat"]
         assert run.next(0) == [(0,)]

@@ -61,7 +61,7 @@ def test_a_frozen_node_is_left_out_and_returns() -> None:
         run.signal(SIGSTOP, 1)
         for answer in run.next(0, 2, 3):
             assert answer[:3] == ((0, 2, 3), (), 5.0)
-            assert answer[3].startswith("node 1 is lost: no sign of life for ")
+            assert answer[3].startswith("node 1 is lost: no heartbeat for ")
         run.signal(SIGCONT, 1)
         assert [answer[:3] for answer in run.next(*ALL)] == [(ALL, (1,), 6.0)] * 4
 
@@ -140,7 +140,7 @@ def _hosts_or_comes_twice(port: int, node: int, say: Callable[[Any], None], hear
     with suppress(PeerError):
         members.regroup(unless=is_moving)
     members.close()
-    time.sleep(1.0)  # in which a thread that is left over would give signs of life
+    time.sleep(1.0)  # in which a thread that is left over would give heartbeats
     with closing(Members(store, node, (0, 1))) as again:
         say(again.alive())
 

@@ -1,4 +1,4 @@
-"""A node whose link has become slow is not lost, although its signs of life wait behind its messages."""
+"""A node whose link has become slow is not lost, although its heartbeats wait behind its messages."""
 
 from __future__ import annotations
 

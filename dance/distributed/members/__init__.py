@@ -1,8 +1,8 @@
 """Members of a run that survives the loss of some: who is alive, and a process group of those who are there.
 
 members      `Members`: all that others use
-beats        signs of life in the store, written and read by a thread
-arrivals     data that comes from a node whose signs of life are late
+beats        heartbeats in the store, written and read by a thread
+arrivals     data that comes from a node whose heartbeats are late
 watch        idle connections that show at once when a process ends
 generation   who takes part, decided by one compare_set in the store
 groups       process groups that are made and ended while a run goes on

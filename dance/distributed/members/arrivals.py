@@ -1,4 +1,4 @@
-"""What has moved over TCP: signs of life of a node whose own signs wait behind its messages."""
+"""What has moved over TCP: heartbeats of a node whose own heartbeats wait behind its messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Signs of life of all processes of a run, which a thread writes to the store and reads there."""
+"""Heartbeats of all processes of a run, which a thread writes to the store and reads there."""
 
 from __future__ import annotations
 
@@ -19,13 +19,13 @@ from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.quiet import quiet
 
-_PER_TIMEOUT = 10  # signs of life within the timeout
+_PER_TIMEOUT = 10  # heartbeats within the timeout
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have gone on without a node that is cut off
 _TRIES = 5  # connections within the timeout to a store that does not answer
-_WAITS = 2  # intervals for an answer, before signs of life are sent without one
-_UNHEARD = 3  # signs of life, without which others look whether data comes
+_WAITS = 2  # intervals for an answer, before heartbeats are sent without one
+_UNHEARD = 3  # heartbeats, without which others look whether data comes
 _LONG_CUT_OFF = 12.0  # timeouts without an answer of the store, while other machines send
-# A closed connection means that a process has ended, unless two more signs of life come: then it was reset.
+# A closed connection means that a process has ended, unless two more heartbeats come: then it was reset.
 # Both ends give them every _HURRIED_S, and wait _DOUBT_S for them.
 _DOUBT_S, _HURRIED_S = 0.4, 0.02
 _ALIVE = 2
@@ -37,7 +37,7 @@ class Process:
 
     node: int
     address: str = ""  # of its machine
-    sign: bytes = b""
+    heartbeat: bytes = b""
     silent_s: float = 0.0
     patience_s: float = 0.0  # for which it may be silent, because its messages fill its link
     slow_s: float = 0.0  # that its link took for the last messages, if that is far more than usual
@@ -45,19 +45,19 @@ class Process:
     joins: bool = False
     has_left: bool = False
     closed_s: float = math.inf  # when the connection to it has closed, unless it has outlived that
-    signs_since: int = 0
+    heartbeats_since: int = 0
     was_reset: bool = False
-    last_sign: bytes = b""  # that the store knows as the last one of a process that has ended
+    last_heartbeat: bytes = b""  # that the store knows as the last one of a process that has ended
 
     @property
     def has_ended(self) -> bool:
         return time.monotonic() > self.closed_s + _DOUBT_S
 
-    def hear_sign(self, asked_s: float) -> None:
-        """Notes a new sign of life in the answer to a question of the time ``asked_s``."""
-        self.signs_since += asked_s > self.closed_s
-        if self.signs_since >= _ALIVE:
-            self.closed_s, self.signs_since, self.was_reset = math.inf, 0, True
+    def hear_heartbeat(self, asked_s: float) -> None:
+        """Notes a new heartbeat in the answer to a question of the time ``asked_s``."""
+        self.heartbeats_since += asked_s > self.closed_s
+        if self.heartbeats_since >= _ALIVE:
+            self.closed_s, self.heartbeats_since, self.was_reset = math.inf, 0, True
 
     def hear_ready(self, text: bytes) -> None:
         number, joins = text.split()
@@ -65,7 +65,7 @@ class Process:
 
 
 class Beats:
-    """Writes signs of life of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
+    """Writes heartbeats of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
 
     ``number`` is that of this process in the run. ``changed`` is called on the thread after each reading, and
     when the store has long been silent. The thread goes on while others wait or compute in C++. Raises
@@ -83,11 +83,11 @@ class Beats:
         self._wake = threading.Event()
         self._read_s = time.monotonic()
         self._silent_s = 0.0  # of the store
-        self._hurried_s = 0.0  # until when signs of life are frequent
+        self._hurried_s = 0.0  # until when heartbeats are frequent
         self.patience_s = 0.0  # of others with this process
         self.slow_s = 0.0  # see `Process`
         self._arrivals = Arrivals(meeting.root)
-        # Processes without signs of life, and how long ago data has come from them.
+        # Processes without heartbeats, and how long ago data has come from them.
         self._heard: dict[int, float] = {}
         self._known: set[int] = set()  # numbers of the processes that have ever said which node they are
         self.replaced: frozenset[int] = frozenset()  # those whose node has a later process
@@ -112,15 +112,15 @@ class Beats:
     def _wait_until_free(self, store: Store, node: int) -> None:
         """Waits until an earlier process of ``node`` is known to be lost. Raises ValueError if it lives."""
         self._read(store)
-        signs = set()
+        heartbeats = set()
         while (earlier := next((n for n, p in self.processes.items() if p.node == node), None)) is not None:
             process, key = self.processes[earlier], f"last/{earlier}"
             if process.has_left or process.silent_s >= self._timeout_s:
                 return
-            if store.check([key]) and store.get(key) == process.sign:
+            if store.check([key]) and store.get(key) == process.heartbeat:
                 return
-            signs.add(process.sign)
-            if len(signs) > _ALIVE:
+            heartbeats.add(process.heartbeat)
+            if len(heartbeats) > _ALIVE:
                 raise ValueError(
                     f"members: node {node} is running already, at {process.address or 'this machine'}; give "
                     "this process another RANK, or stop that one first"
@@ -131,7 +131,7 @@ class Beats:
     def hear_closed(self, number: int) -> None:
         """Notes that the connection to a process has closed: it has ended, or the connection was reset."""
         if (process := self.processes.get(number)) is not None:
-            process.closed_s, process.signs_since = time.monotonic(), 0
+            process.closed_s, process.heartbeats_since = time.monotonic(), 0
             self._hurried_s = process.closed_s + 2.0 * _DOUBT_S
             self.hurry()
 
@@ -164,7 +164,7 @@ class Beats:
         """Writes and reads until the end, or until another thread has taken over."""
         answer_s = 0.0
         while True:
-            # On a slow link signs of life leave room for messages.
+            # On a slow link heartbeats leave room for messages.
             interval_s = _HURRIED_S if time.monotonic() < self._hurried_s else self._interval_s
             self._wake.wait(max(interval_s, min(2.0 * answer_s, self._timeout_s / 4.0)))
             self._wake.clear()
@@ -174,7 +174,7 @@ class Beats:
                 with quiet():
                     store = store or self._meeting.connect(again=True)
                     self._count += 1
-                    store.set(f"sign/{self.number}", self._sign())
+                    store.set(f"sign/{self.number}", self._heartbeat())
                     if threading.current_thread() is not self._talker:
                         return
                     asked_s = time.monotonic()
@@ -192,7 +192,7 @@ class Beats:
             with suppress(RuntimeError), quiet():
                 store.set(f"sign/{self.number}", "left")
 
-    def _sign(self) -> str:
+    def _heartbeat(self) -> str:
         heard = " ".join(f"{number}:{silent_s:.1f}" for number, silent_s in self._heard.items())
         return f"{self._count} {self.patience_s:.1f} {self.slow_s:.1f} {heard}".rstrip()
 
@@ -208,7 +208,7 @@ class Beats:
             # Counted, not measured: a process that was stopped itself has missed no answer.
             self._silent_s += self._interval_s
             if self._silent_s > _WAITS * self._interval_s:
-                self._sign_meanwhile()
+                self._heartbeat_meanwhile()
             if self._silent_s <= self._interval_s:
                 next_s = self._timeout_s / _TRIES
             elif self._silent_s >= next_s and not is_invited():
@@ -217,18 +217,18 @@ class Beats:
             if self.unanswered():
                 self._changed()
 
-    def _sign_meanwhile(self) -> None:
-        """Gives a sign of life while an answer is late: writing needs none."""
+    def _heartbeat_meanwhile(self) -> None:
+        """Gives a heartbeat while an answer is late: writing needs none."""
         try:
             if self._spare is not None and not self._closed:
                 self._count += 1
                 with quiet():
-                    self._spare.set(f"sign/{self.number}", self._sign())
+                    self._spare.set(f"sign/{self.number}", self._heartbeat())
         except RuntimeError:
             self._spare = None
 
     def _read(self, store: Store) -> None:
-        """Reads the generation and the signs of life of all processes.
+        """Reads the generation and the heartbeats of all processes.
 
         Silence counts only while this process reads: one that was stopped itself for a while, or that had no
         connection, must not think that all others were silent.
@@ -237,7 +237,7 @@ class Beats:
             known, asked_s = dict(self.processes), time.monotonic()
             # One question: on a slow link each takes long.
             keys = ["starts", generation.KEY, "called", *(f"sign/{each}" for each in known)]
-            starts, now, called, *signs = store.multi_get([*keys, *(f"ready/{each}" for each in known)])
+            starts, now, called, *values = store.multi_get([*keys, *(f"ready/{each}" for each in known)])
             if not self._add_started(store, int(starts)):
                 break
         self.generation = generation.parse(now)
@@ -246,21 +246,22 @@ class Beats:
         now_s = time.monotonic()
         passed_s = min(now_s - self._read_s, 2.0 * self._interval_s)
         self._read_s, self._silent_s = now_s, 0.0
-        fresh = []  # signs that are new
-        for process, sign, ready in zip(known.values(), signs, signs[len(known) :], strict=False):
-            process.silent_s = 0.0 if sign != process.sign else process.silent_s + passed_s
-            if sign != process.sign:
-                fresh.append(sign)
-                process.hear_sign(asked_s)
-            process.sign, process.has_left = sign, sign == b"left"
+        fresh = []  # heartbeats that are new
+        for process, heartbeat, ready in zip(known.values(), values, values[len(known) :], strict=False):
+            process.silent_s = 0.0 if heartbeat != process.heartbeat else process.silent_s + passed_s
+            if heartbeat != process.heartbeat:
+                fresh.append(heartbeat)
+                process.hear_heartbeat(asked_s)
+            process.heartbeat, process.has_left = heartbeat, heartbeat == b"left"
             if not process.has_left:
-                process.patience_s, process.slow_s = map(float, sign.split()[1:3])
+                process.patience_s, process.slow_s = map(float, heartbeat.split()[1:3])
             process.hear_ready(ready)
         self._hear_data(known, fresh)
         for number, process in known.items():
-            if process.has_ended and process.last_sign != process.sign:  # its successor need not wait
-                store.set(f"last/{number}", process.sign.decode())
-                process.last_sign = process.sign
+            # So that its successor need not wait.
+            if process.has_ended and process.last_heartbeat != process.heartbeat:
+                store.set(f"last/{number}", process.heartbeat.decode())
+                process.last_heartbeat = process.heartbeat
 
     def _add_started(self, store: Store, starts: int) -> bool:
         """Adds processes that have started since; returns whether there are any."""
@@ -277,8 +278,8 @@ class Beats:
             self._known.add(number)
         return bool(keys)
 
-    def _hear_data(self, processes: dict[int, Process], signs: list[bytes]) -> None:
-        """Takes data from a silent node, received here or by others, for a sign of life.
+    def _hear_data(self, processes: dict[int, Process], heartbeats: list[bytes]) -> None:
+        """Takes data from a silent node, received here or by others, for a heartbeat.
 
         Where several nodes share a machine it is not known which of them has sent it.
         """
@@ -290,7 +291,7 @@ class Beats:
             heard = {n: data[p.address] for n, p in silent.items() if p.address in data}
             heard = {n: s for n, s in heard.items() if addresses.count(processes[n].address) == 1}
         self._heard = heard
-        told = [each.split(b":") for sign in signs for each in sign.split()[3:]]
+        told = [each.split(b":") for heartbeat in heartbeats for each in heartbeat.split()[3:]]
         for number, silent_s in [*heard.items(), *((int(number), float(text)) for number, text in told)]:
             if number in processes:
                 processes[number].silent_s = min(processes[number].silent_s, silent_s)

@@ -21,7 +21,7 @@ from dance.distributed.members.connection import Meeting
 
 _CONNECT = timedelta(minutes=5)  # machines may start one after the other
 _LOOK_S = 5.0
-_ENDED_S = 15.0  # without a sign of life after a member has left
+_ENDED_S = 15.0  # without a heartbeat after a member has left
 _IDLE_S = 600.0  # where none has: all may have lost their power
 
 
@@ -45,13 +45,16 @@ def serve(port: int) -> None:
             return
         raise
     store = Meeting(server, _LOOK_S).connect()
-    signs: list[bytes] = []
+    heartbeats: list[bytes] = []
     idle_s = 0.0
-    while idle_s < (_ENDED_S if b"left" in signs else _IDLE_S):
+    while idle_s < (_ENDED_S if b"left" in heartbeats else _IDLE_S):
         time.sleep(_LOOK_S)
         numbers = range(1, store.add("starts", 0) + 1)
-        before, signs = signs, store.multi_get([f"sign/{number}" for number in numbers]) if numbers else []
-        idle_s = idle_s + _LOOK_S if signs == before else 0.0
+        before, heartbeats = (
+            heartbeats,
+            store.multi_get([f"sign/{number}" for number in numbers]) if numbers else [],
+        )
+        idle_s = idle_s + _LOOK_S if heartbeats == before else 0.0
 
 
 if __name__ == "__main__":

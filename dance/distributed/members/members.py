@@ -80,10 +80,10 @@ class Members:
     the others admit it, as every node does that finds a run going on. A second process of a node that is
     alive raises ValueError.
 
-    A node whose process ends is lost after 0.4 s, one that gives no sign of life for ``timeout_s`` is lost,
+    A node whose process ends is lost after 0.4 s, one that gives no heartbeat for ``timeout_s`` is lost,
     too. Operations of the present group then end with an error, also those that wait for other nodes, and
     `explain` names the lost one. They also end when a connection is reset, which loses no node. A node that
-    is only slow is not lost: a thread gives its signs of life, and `allow` says where these may be late.
+    is only slow is not lost: a thread gives its heartbeats, and `allow` says where these may be late.
 
     ``group_timeout`` is that of the groups' operations; None takes that of torch.distributed.
     """
@@ -235,9 +235,9 @@ class Members:
             time.sleep(_POLL_S)
 
     def allow(self, seconds: float) -> None:
-        """Lets the others wait so long for a sign of life of this node, if that is longer than the timeout.
+        """Lets the others wait so long for a heartbeat of this node, if that is longer than the timeout.
 
-        Call it after each exchange with twice its duration: signs of life wait behind messages on a slow
+        Call it after each exchange with twice its duration: heartbeats wait behind messages on a slow
         link. Later calls lower it by half at most.
         """
         self._beats.patience_s = max(seconds, 0.5 * self._beats.patience_s)
@@ -300,7 +300,7 @@ class Members:
         if process.has_left:
             return "it has left"
         limit_s = max(self._timeout_s, process.patience_s)
-        return f"no sign of life for {process.silent_s:.1f} s" if process.silent_s >= limit_s else ""
+        return f"no heartbeat for {process.silent_s:.1f} s" if process.silent_s >= limit_s else ""
 
     def _asking(self) -> list[int]:
         """Returns the numbers of the processes that wait for a generation that would include them."""
