@@ -221,8 +221,7 @@ examples:
         "evaluate": evaluate.EvaluateConfig,
         "invite": sites.InviteConfig,
         "join": sites.JoinConfig,
-        "by-hand": NoConfig,
-        **{f"by-hand {word}": kind for word, (_, _, kind) in by_hand.COMMANDS.items()},
+        **dict.fromkeys(("by-hand", "offline"), NoConfig),
         "compare": command.CompareConfig,
         "race": RaceConfig,
         "data": NoConfig,
@@ -233,7 +232,9 @@ examples:
     }
     summaries = {word: entry.summary for word, entry in COMMANDS.items()}
     summaries |= {f"data {word}": entry.summary for word, entry in _DATA_COMMANDS.items()}
-    summaries |= {f"by-hand {word}": text for word, (text, _, _) in by_hand.COMMANDS.items()}
+    for group in ("by-hand", "offline"):
+        for word, (text, _, kind) in by_hand.COMMANDS.items():
+            summaries[f"{group} {word}"], kinds[f"{group} {word}"] = text, kind
     print(completion(config.shell, kinds, summaries))
     return 0
 
@@ -267,6 +268,7 @@ COMMANDS = {
     "invite": Command(summary="write invitations for a hub and sites behind NAT", run=sites.invite),
     "join": Command(summary="run a torch.distributed program with an invitation", run=sites.join),
     "by-hand": Command(summary="train offline, by exchanging files", run=_by_hand),
+    "offline": Command(summary="another name for by-hand", run=_by_hand),
     "compare": Command(summary="train several algorithms and compare their results", run=gans.compare),
     "race": Command(summary="simulate training strategies over a slow link", run=_race),
     "data": Command(

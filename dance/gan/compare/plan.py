@@ -6,12 +6,13 @@ import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, get_args
 
 from dance.base.read_text import located, read_json, read_toml
 from dance.base.write_text import digest, file_name
 from dance.gan.config import ALGORITHMS, RunConfig
 from dance.gan.config.named_settings import flat, kinds_by_name, unknown, value_of
+from dance.gan.config.specs import ALIASES, Algorithm
 from dance.gan.config.validation import validate
 
 _MOST = 1000
@@ -112,7 +113,7 @@ def parse_methods(texts: Sequence[str]) -> list[Method]:
     """
     methods: list[Method] = []
     for text in texts:
-        if text.partition(":")[0] in ALGORITHMS or not Path(text).suffix:
+        if text.partition(":")[0] in get_args(Algorithm) or not Path(text).suffix:
             methods.append(_from_text(text))
             continue
         if Path(text).suffix.lower() not in (".toml", ".json"):
@@ -166,11 +167,11 @@ def _from_table(table: object, place: str) -> Method:
 
 
 def _method(algorithm: str, changes: Mapping[str, Any], place: str) -> Method:
-    if algorithm not in ALGORITHMS:
+    if algorithm not in get_args(Algorithm):
         raise ValueError(
             f"compare: {place!r}: unknown algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
         )
-    known, good = kinds_by_name(), {}
+    algorithm, known, good = ALIASES.get(algorithm, algorithm), kinds_by_name(), {}
     for name, value in changes.items():
         if name == "label":
             continue

@@ -18,9 +18,10 @@ from dance.gan.config.settings import (
     FlganConfig,
     GossipganConfig,
     MdganConfig,
+    choices_of,
     one_of,
 )
-from dance.gan.config.specs import SPECS, Algorithm, AlgorithmSpec, Optimizer
+from dance.gan.config.specs import ALIASES, SPECS, Algorithm, AlgorithmSpec, Optimizer
 
 Layout = Literal["model-parallel", "data-parallel", "adaptive"]
 Loss = Literal["non-saturating", "minimax", "lsgan", "hinge", "wgan-gp", "d2gan"]
@@ -28,7 +29,7 @@ Norm = Literal["none", "spectral", "layer"]
 Stack = Literal["off", "on", "auto"]
 Change = Literal["colour", "shift", "cutout"]
 
-ALGORITHMS = get_args(Algorithm)
+ALGORITHMS = choices_of(Algorithm)
 LOSSES = get_args(Loss)
 CONVOLUTIONAL = ("dcgan", "sngan")
 PAINTER = "painter"
@@ -81,9 +82,9 @@ class RunConfig:
     """
 
     algorithm: Algorithm = "ac-gan"
-    """Training algorithm: gaussians (no networks; seconds), experts (a generator per node), moments
-    (differentially private), ac-gan, the baselines md-gan, fl-gan and gossip-gan, or standalone (all data in
-    one place). `dance train` defaults to gaussians for small grey images, else to experts with
+    """Training algorithm: gaussians (no networks; seconds), experts (a generator per node), moments or
+    private (differentially private), ac-gan, the baselines md-gan, fl-gan and gossip-gan, or standalone (all
+    data in one place). `dance train` defaults to gaussians for small grey images, else to experts with
     --experts.previews, unless a given setting needs another one; Python to ac-gan."""
     d_nodes: int = 4
     """Discriminator nodes, each with a private part of the data; standalone multiplies its batch by them."""
@@ -286,6 +287,8 @@ class RunConfig:
     """Earlier name of --codecs feedback=CODEC, for ac-gan."""
 
     def __post_init__(self) -> None:
+        if self.algorithm == "private":
+            object.__setattr__(self, "algorithm", ALIASES[self.algorithm])
         for name in _PATHS:  # no shell has seen those of a file or of a program
             if isinstance(path := getattr(self, name), (str, Path)):
                 object.__setattr__(self, name, os.path.expanduser(path))

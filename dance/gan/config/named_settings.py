@@ -15,7 +15,8 @@ from typing import Any
 
 from dance.base.read_text import read_json, read_toml
 from dance.gan.config import RunConfig
-from dance.gan.config.specs import CODEC_KINDS
+from dance.gan.config.settings import choices_of
+from dance.gan.config.specs import ALIASES, CODEC_KINDS
 
 _KINDS = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
 _OWN_FILE = "config.json"  # that a run writes
@@ -63,8 +64,8 @@ def value_of(name: str, value: Any, kind: Any, place: str) -> Any:
         return value_of(name, value, kind, place)
     if origin is typing.Literal:
         if value not in inside:
-            raise ValueError(f"{place}: {name}: unknown {value!r}; choose from {', '.join(map(str, inside))}")
-        return value
+            raise ValueError(f"{place}: {name}: unknown {value!r}; choose from {', '.join(choices_of(kind))}")
+        return ALIASES.get(value, value)
     if origin is tuple:
         items = value.split() if isinstance(value, str) else value if isinstance(value, list) else [value]
         return [value_of(name, item, inside[0], place) for item in items]

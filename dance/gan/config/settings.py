@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
-from dance.gan.config.specs import SPECS, Optimizer
+from dance.gan.config.specs import ALIASES, SPECS, Optimizer
 
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
@@ -194,9 +194,9 @@ class GossipganConfig(AlgorithmSettings):
 class ExpertsConfig(AlgorithmSettings):
     """Settings of experts, as in ``RunConfig(algorithm="experts", experts=ExpertsConfig(distil=6000))``."""
 
-    plan: Literal["features", "kinds", "none"] = "features"
+    plan: Literal["features", "kinds", "thumbnails", "none"] = "features"
     """How the hub assigns clusters of images to nodes: by a small network's features and the classes
-    (features), or by thumbnails (kinds); none: every node trains on all its images."""
+    (features), or by thumbnails (kinds or thumbnails); none: every node trains on all its images."""
     least_images: int = 300
     """With a plan: the minimum number of images that a node trains on, if it has that many."""
     batches: int = 4
@@ -207,6 +207,10 @@ class ExpertsConfig(AlgorithmSettings):
     """Also send generators at every evaluation, for pictures and scores; a simulated run need not."""
     spread: float = 2.0
     """Largest factor on a trained generator's noise, to match the variance of the node's images; 1: none."""
+
+    def __post_init__(self) -> None:
+        if self.plan == "thumbnails":
+            object.__setattr__(self, "plan", ALIASES[self.plan])
 
 
 def refusal(name: str, text: str) -> ValueError:
@@ -233,7 +237,7 @@ def check_fields(settings: Any, least: Mapping[str, int], prefix: str = "") -> N
 
 
 def choices_of(hint: Any) -> tuple[str, ...]:
-    """Returns the words that a type admits, for example those of `Literal["a", "b"] | None`."""
+    """Returns the allowed values of a type such as `Literal["a", "b"] | None`, without aliases."""
     if get_origin(hint) is Literal:
-        return get_args(hint)
+        return tuple(word for word in get_args(hint) if word not in ALIASES)
     return tuple(word for part in get_args(hint) for word in choices_of(part))

@@ -7,8 +7,10 @@ from dataclasses import dataclass, field
 from typing import Any, Literal
 
 Algorithm = Literal[
-    "ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians"
+    "ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians", "private"
 ]
+# Other names of an algorithm and of a plan. They are replaced on input; files and messages use the values.
+ALIASES = {"private": "moments", "thumbnails": "kinds"}
 Optimizer = Literal["block-adam", "adam", "sgd"]
 
 
