@@ -1,4 +1,4 @@
-"""`python -m dance`, also under torchrun: the command line."""
+"""The command line as `python -m dance`, which also works under torchrun."""
 
 from __future__ import annotations
 

@@ -18,8 +18,8 @@ class FrameError(DanceError, ValueError):
 class NonFiniteError(DanceError, ValueError):
     """An input with NaN or infinity.
 
-    ``index`` is the first such element of the flattened input. ``packet``, from an encode, holds everything
-    else: send it, or restore the state that was updated.
+    ``index`` is the first such element of the flattened input. If an encode raised it, ``packet`` holds all
+    other elements: send it, or restore the state that was updated.
     """
 
     def __init__(self, message: str, index: int = -1, packet: Any = None) -> None:
@@ -29,7 +29,7 @@ class NonFiniteError(DanceError, ValueError):
 
 
 class PictureError(DanceError, ValueError):
-    """A picture, or a set of pictures, that cannot be read."""
+    """An image, or a set of images, that cannot be read."""
 
 
 class UnavailableError(DanceError):
@@ -37,14 +37,14 @@ class UnavailableError(DanceError):
 
 
 class DeviceError(DanceError):
-    """A failure of a GPU; results of the stream since the last success are undefined."""
+    """A GPU failure; results on the stream since the last successful call are undefined."""
 
 
 class PeerError(DanceError):
-    """A wrong message from a peer, or none at all."""
+    """A peer sent an invalid message, or did not respond."""
 
 
-# Module: its package, and the extra of pyproject.toml that installs it; "" is installed always.
+# By module: its package, and the extra of pyproject.toml that installs it ("" for a required dependency).
 PACKAGES = {
     "numpy": ("numpy", ""),
     "tyro": ("tyro", ""),
@@ -72,7 +72,7 @@ PACKAGES = {
 
 
 def remedy(who: str, error: ImportError) -> str | None:
-    """Returns what ``who`` needs and how to install it, or None for a module that is not in `PACKAGES`."""
+    """Returns an install hint for the module that ``who`` lacks, or None if it is not in `PACKAGES`."""
     package, extra = PACKAGES.get((error.name or "").partition(".")[0], ("", ""))
     if not package:
         return None
@@ -83,7 +83,7 @@ def remedy(who: str, error: ImportError) -> str | None:
 
 @contextmanager
 def needed_by(who: str) -> Iterator[None]:
-    """Names the remedy in errors for missing packages, within a block or a decorated function."""
+    """Adds an install hint to errors about missing packages, within a block or a decorated function."""
     try:
         yield
     except ModuleNotFoundError as error:

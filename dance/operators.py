@@ -1,9 +1,9 @@
 """Operators `torch.ops.dance.*`, which torch.compile keeps in its graphs; this import registers them.
 
-Payloads are uint8 tensors without a header, and codecs are texts, so pass codec, shape, dtype and seed again
-to decode. An operator takes several microseconds longer than `dance.encode` and its siblings: use those in
-code that is not compiled. Another shape compiles again. Codecs whose packets vary in size (threshold, dgc)
-raise ValueError, because a graph needs the size of a payload in advance.
+Payloads are uint8 tensors without a header, and codecs are strings, so pass codec, shape, dtype and seed
+again to decode. An operator takes several microseconds longer than the plain function, such as
+`dance.encode`: use those in eager code. A new shape triggers recompilation. Codecs whose packets vary in size
+(threshold, dgc) raise ValueError, because a graph needs the size of a payload in advance.
 
 Seeds are int64 here; a negative one means seed + 2^64. With nonfinite="raise" an encode on CUDA waits for its
 kernel.
@@ -186,7 +186,7 @@ def decode_add(
     seed: int = 0,
     weight: float = 1.0,
 ) -> None:
-    """Adds ``weight`` times the decoded array to ``out``; ``dtype`` of the encoded one, None: as out."""
+    """Adds ``weight`` times the decoded array to ``out``; the encoded ``dtype`` defaults to out's."""
     dtype = out.dtype if dtype is None else dtype
     coding.decode(_packet(payload, codec, out.shape, dtype, seed), out=out, add=True, weight=weight)
 
@@ -239,5 +239,5 @@ def reduce_encode(
 
 @_operator("(Tensor(a!) x, Tensor neighbour_sum, Tensor reference, float step_size) -> ()", lambda *_: None)
 def mix(x: Tensor, neighbour_sum: Tensor, reference: Tensor, step_size: float) -> None:
-    """Does `dance.mix`: x += step_size * (neighbour_sum - reference), in place."""
+    """Runs `dance.mix`: x += step_size * (neighbour_sum - reference), in place."""
     coding.mix(x, neighbour_sum, reference, step_size)

@@ -1,13 +1,13 @@
-"""Plans of collectives: the algorithm, the parts of a tensor, and the bytes and elements that it costs.
+"""Plans of collectives: the algorithm, how a tensor is split, and the cost in bytes and elements.
 
-Policies predict with a plan, and `dance.distributed` cuts tensors with the same functions. All is a pure
-function of what every rank knows, so that all ranks make the same plan.
+Policies predict costs with a plan, and `dance.distributed` splits tensors with the same functions. These
+depend only on arguments that every rank knows, so all ranks make the same plan.
 
-Direct: torch's own collective, uncompressed. One-shot: every rank sends its packets to all others, which add
-them up in order of rank. Two-shot: rank r owns shard r, adds up what all ranks send for it, and sends the
-encoded sum to all (reduce-scatter, then all-gather): 2 / N of the bytes of one-shot, but two phases and two
-roundings. Small packets and sparse ones go one-shot, except where bytes matter most (``two_hops``): in
-`dance.local_sgd`, and in `dance.ddp` with feedback, which keeps what the second rounding loses.
+Direct: torch's own collective, uncompressed. One-shot: every rank sends its packets to all others, which sum
+them in rank order. Two-shot: rank r owns shard r, sums all ranks' packets for it, and sends the encoded sum
+to all (reduce-scatter, then all-gather): 2 / N of the bytes of one-shot, but two phases and two roundings.
+Small packets and sparse ones go one-shot, except where bytes matter most (``two_hops``): in
+`dance.local_sgd`, and in `dance.ddp` with feedback, which keeps the error of the second rounding.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from functools import lru_cache
 from dance.codecs import SPARSE, Codec, Like, Uncompressed, codec
 from dance.codecs.sparse import Dgc, TopK
 
-SHARD_ALIGN = 256  # shards and chunks start at multiples of it, whatever the codec: residuals outlive codecs
+SHARD_ALIGN = 256  # shards and chunks start at multiples of it, so residuals stay valid if the codec changes
 CHUNK_NUMEL = 1 << 19  # 2 MiB of float32, 4 ms of int8 at 1 Gbit/s
 MAX_CHUNKS = 64  # of one shard; larger shards have larger chunks
 TWO_HOP = (TopK, Dgc)  # sparse codecs whose sums can be encoded again
-ONE_SHOT_NBYTES = 8192  # up to this size of a packet a second phase costs more than it saves
+ONE_SHOT_NBYTES = 8192  # up to this packet size a second phase costs more than it saves
 
 COLLECTIVES = ("all_reduce", "all_gather", "reduce_scatter", "broadcast", "all_to_all", "neighbor_exchange")
 _ITEM_NBYTES = {"float32": 4, "float16": 2, "bfloat16": 2}
@@ -33,9 +33,9 @@ Span = tuple[int, int]  # of elements: first, and one past the last
 class Plan:
     """Cost of a collective, for the busiest rank.
 
-    bytes_sent: headers included (for codecs of varying size: the most). phases: how often ranks wait for each
-    other's messages. encoded, decoded: elements that pass an encoder and a decoder. chunks: parts of a
-    message, which let coding overlap the wire.
+    bytes_sent: headers included (an upper bound for codecs of varying size). phases: how often ranks wait for
+    each other's messages. encoded, decoded: elements that pass an encoder and a decoder. chunks: parts of a
+    message, which let encoding and decoding overlap with the transfer.
     """
 
     algorithm: str
@@ -74,11 +74,11 @@ def plan(
     dtype: str = "float32",
     two_hops: bool = False,
 ) -> Plan:
-    """Returns what ``collective`` of ``numel`` elements of ``dtype`` (the input of a rank) costs.
+    """Returns the cost of ``collective`` if each rank's input has ``numel`` elements of ``dtype``.
 
-    ``two_hops``: owners of shards add up sparse and small packets, too, as for `dance.ddp` and
-    `dance.local_sgd`; it changes nothing for other collectives and two ranks. ValueError
-    for an unknown collective. A neighbor_exchange is planned with world - 1 neighbours.
+    With ``two_hops`` an all_reduce is two-shot for sparse and small packets, too, as in `dance.ddp` and
+    `dance.local_sgd`; other collectives and two ranks are not affected. A neighbor_exchange is planned with
+    world - 1 neighbours. Raises ValueError for an unknown collective.
     """
     if collective not in COLLECTIVES:
         raise ValueError(f"plan: unknown collective {collective!r}; there is {', '.join(COLLECTIVES)}")
@@ -121,7 +121,7 @@ def _aligned(numel: int) -> int:
 
 
 def adds_again(c: Codec, world: int) -> bool:
-    """Returns whether sums of ``c`` can be encoded again, and more than two ranks gain from it."""
+    """Returns whether sums of ``c`` can be encoded again, which pays only with more than two ranks."""
     return world > 2 and isinstance(c, TWO_HOP)
 
 
@@ -132,7 +132,7 @@ def for_two_hops(c: Codec, world: int) -> Codec:
 
 
 def two_shot(c: Codec, numel: int, world: int, dtype: str, *, two_hops: bool = False) -> bool:
-    """Returns whether an all_reduce sends shards; with two ranks both ways send the same bytes."""
+    """Returns whether an all_reduce is two-shot; with two ranks both algorithms send the same bytes."""
     if world <= 2 or (isinstance(c, SPARSE) and not (two_hops and isinstance(c, TWO_HOP))):
         return False
     return two_hops or c.packet_nbytes(numel, dtype) > ONE_SHOT_NBYTES

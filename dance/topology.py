@@ -17,19 +17,19 @@ Matrix = npt.NDArray[np.float64]
 Adjacency = npt.NDArray[np.bool_]
 
 _SUM_TOLERANCE = 1e-9
-_DRAWS = 1000  # tries to draw a connected random graph before giving up
+_DRAWS = 1000  # attempts to sample a connected random graph
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Topology:
-    """A mixing matrix, or a periodic sequence of them; the functions of this module make them.
+    """A mixing matrix, or a periodic sequence of them, as made by the functions of this module.
 
     Args:
-        name: Names it in messages.
-        matrices: Position i takes ``weights(step)[i, j]`` of position j.
+        name: Its name in messages.
+        matrices: Position i gives the weight ``weights(step)[i, j]`` to position j.
 
     Raises:
-        ValueError: There is no matrix, shapes differ, or one is not doubly stochastic, as the mean requires.
+        ValueError: There is no matrix, shapes differ, or one is not doubly stochastic (mean-preserving).
 
     Example:
         >>> dance.topology.ring(4).neighbors(0)
@@ -77,8 +77,8 @@ class Topology:
     def spectral_gap(self) -> float:
         """Returns one minus the second largest eigenvalue in magnitude of W, the product of one period.
 
-        It is exactly 0 if nodes never agree, because a part of their differences never shrinks, and 1 if one
-        period averages exactly. For a symmetric matrix, differences shrink by at least this part per step.
+        It is exactly 0 if the nodes never reach consensus, and 1 if one period averages exactly. For a
+        symmetric matrix, differences between nodes shrink by at least this fraction per step.
         """
         product = np.eye(self.num_nodes)
         for matrix in self.matrices:
@@ -89,8 +89,8 @@ class Topology:
     def restricted(self, nodes: Sequence[int]) -> Topology:
         """Returns the connected graph over ``nodes``: this one without lost nodes, and with added ones.
 
-        Where it falls apart, an edge joins two components at their nodes of the lowest degree; in a sequence
-        that edge gets a step of its own.
+        If that is disconnected, an edge joins two components at their nodes of the lowest degree; in a
+        sequence that edge gets an extra step.
         """
         if tuple(nodes) == tuple(range(self.num_nodes)):
             return self
@@ -245,10 +245,10 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
 
 
 def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0) -> Topology:
-    """Draws random pairings.
+    """Samples random pairings.
 
     Args:
-        num_nodes: Number of nodes; if it is odd, one rests in each step.
+        num_nodes: Number of nodes; if it is odd, one is idle in each step.
         period: Number of pairings; None: 2 ceil(log2 num_nodes).
         seed: Seed of the pairings.
 
@@ -277,7 +277,7 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
 
 
 def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topology:
-    """Draws a random graph.
+    """Samples a random graph.
 
     Args:
         num_nodes: Number of nodes.
@@ -288,7 +288,7 @@ def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topolog
         A connected graph.
 
     Raises:
-        ValueError: ``probability`` is outside [0, 1], or too low to draw a connected graph.
+        ValueError: ``probability`` is outside [0, 1], or too low to give a connected graph.
 
     Example:
         >>> graph = dance.topology.erdos_renyi(8, 0.3)
@@ -346,7 +346,7 @@ def named(name: str, num_nodes: int, *, seed: int = 0) -> Topology:
         seed: Seed of random graphs.
 
     Returns:
-        What the function of that name returns.
+        The topology that the function of that name returns.
 
     Raises:
         ValueError: The name is unknown.

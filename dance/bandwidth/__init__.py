@@ -1,4 +1,4 @@
-"""Links with a rate, a delay or a trace of rates, and a meter that estimates a link from deliveries."""
+"""Links with a rate, a delay or a trace of rates, and a meter that estimates a link from timed messages."""
 
 from dance.bandwidth.link import Link, Links, parse_link, parse_links
 from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, Measured

@@ -21,13 +21,13 @@ _WIDE = 0.1
 # Prior of a level's noise: inverse gamma of shape 2 around a deviation of 0.15 (a Student t of 4 degrees).
 _SHAPE = 2.0
 _SCALE = _SHAPE * 0.15**2
-_SURE = 0.9  # probability from which a change is declared
-_MOST = 40  # hypotheses; beyond it the less likely half is dropped
+_SURE = 0.9  # probability at which a change is declared
+_MOST = 40  # most hypotheses; beyond this the less likely half is dropped
 
 _GAINS = (0.2, 0.5)  # of the exponential smoothing
 _FEW = 4  # least number of values for a drift
-_BETTER = 0.95  # smoothing must reduce the errors by this factor, so that noise is not taken for drift
-_MOST_ERROR = 0.3  # distances above this are outliers
+_BETTER = 0.95  # smoothing must reduce the errors by this factor, so that noise is not mistaken for drift
+_MOST_ERROR = 0.3  # errors are clipped to this, which limits the effect of outliers
 
 
 class ChangeDetector:
@@ -101,8 +101,8 @@ class ChangeDetector:
 def drift(values: Sequence[float]) -> float:
     """Returns the present level of ``values``, whose mean is about 0; 0 if they do not drift.
 
-    It is that of the exponential smoothing with the least sum of one-step prediction errors, each counted up
-    to 0.3, if smoothing predicts better than the constant 0.
+    It is the last level of the exponential smoothing with the smallest sum of one-step prediction errors,
+    each clipped to 0.3, provided that smoothing predicts better than the constant 0.
     """
     if len(values) < _FEW:
         return 0.0

@@ -1,9 +1,9 @@
-"""Robust regression of a line through deliveries: seconds = intercept + bytes x slope.
+"""Robust linear regression of delivery times: seconds = intercept + bytes x slope.
 
 Theil (1950) and Sen (1968) in the weighted form of Sievers (1978): the slope is the weighted median of the
 slopes of all pairs, the intercept that of the residuals. It copes with:
 
-- Stalls of the scheduler, which lengthen a few deliveries: by medians.
+- Scheduler stalls, which lengthen a few deliveries: medians ignore them.
 - Noise that grows with the size: a pair has the weight |x - y| / sqrt(max(x, y)), between |x - y|, which
   suits constant noise, and |x - y| / max(x, y), which suits proportional noise; a residual has 1 / seconds.
 - A token bucket, which sends the first bytes at line speed, so that small deliveries lie far below the line
@@ -55,7 +55,7 @@ class LinearTimeModel:
 
 
 def fit(sizes: Sequence[int], times: Sequence[float], latency_s: float = 0.0) -> LinearTimeModel:
-    """Fits deliveries of ``sizes`` bytes in ``times`` seconds, all above 0; ``latency_s`` is known so far."""
+    """Fits deliveries of ``sizes`` bytes in ``times`` seconds, all above 0; ``latency_s`` is the prior."""
     ratios = [seconds / num_bytes for num_bytes, seconds in zip(sizes, times, strict=True)]
     least_s = min(ratios)
     latency_s = min(latency_s, 0.5 * min(times))

@@ -1,4 +1,4 @@
-"""Access links of nodes, and the texts that describe them."""
+"""Access links of nodes, and parsers of their descriptions."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _BETWEEN_RATES = re.compile(r"/(?!\s*s(?:ec|$|/))")  # not the slash in Mbit/s
 _SOME = r"\d+\s*(?:-\s*\d*\s*)?"
 _CLAUSE = re.compile(rf"(?P<nodes>{_SOME}(?:,\s*{_SOME})*):(?P<value>.*)")
 _HERE = "{node}"
-_LARGEST = 10**6  # most bytes of a file of clauses
+_LARGEST = 10**6  # size limit of a file of clauses, in bytes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -145,13 +145,13 @@ def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
 
 
 def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, T]:
-    """Returns the value of each node in ``text``; ``parse`` makes a value from its text.
+    """Returns the value of each node in ``text``, converted by ``parse``.
 
     Clauses are separated by ``;``: ``10mbit,5ms; 0: 1gbit; 3,5-7: 1mbit; 8-: 2mbit``. A clause without nodes
     is for all nodes, later clauses replace earlier ones, and ``8-`` includes the last node. ``{node}`` in a
-    value becomes the node's number, for seeds or files of its own: ``cellular:20,seed={node}``. ``@FILE``
-    reads the clauses from the lines of a file, where # begins a comment. Nodes with equal texts share one
-    value. Raises ValueError for nodes that do not exist, and for a value that ``parse`` refuses.
+    value becomes the node's number, for per-node seeds or files: ``cellular:20,seed={node}``. ``@FILE`` reads
+    the clauses from the lines of a file, where # begins a comment. Nodes with equal strings share one value.
+    Raises ValueError for nodes that do not exist, and for a value that ``parse`` rejects.
     """
     texts: dict[int, tuple[str, str]] = {}  # place for error messages, and value
     for place, clause in _clauses(text):
@@ -169,7 +169,7 @@ def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, 
 
 
 def _clauses(text: str) -> list[tuple[str, str]]:
-    """Returns the clauses, each with its place as the beginning of an error message."""
+    """Returns the clauses, each with its location as a prefix for error messages."""
     text = text.strip()
     parts = [("", part) for part in text.split(";")]
     if text.startswith("@"):

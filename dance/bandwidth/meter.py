@@ -13,15 +13,15 @@ from dance.bandwidth.changes import ChangeDetector, drift
 from dance.bandwidth.line import LinearTimeModel, deviations, fit
 from dance.bandwidth.units import mbps_of, seconds_per_byte
 
-_WINDOW = 24  # deliveries in a fit: more would hardly be more exact, and slower to follow drifts
-# The reference line is fitted again every 8 deliveries, and at the start after these, because of new sizes.
+_WINDOW = 24  # deliveries in a fit: more would add little accuracy, and follow drift more slowly
+# The reference line is refitted every 8 deliveries, and at these counts after a change, as sizes may be new.
 _REVIEW = 8
 _REVIEWS = (2, 3, 4, 6)
 _CHANGE = 7.0  # minus the log odds of a change, as in dance.bandwidth.changes
 _OUTLIER = 5.0  # the same for an outlier
 _TICK_S = 1e-9  # least time of a delivery
 _GRAIN_S = 1e-4  # shorter differences come from the scheduler, not from the link
-_BENT = 0.1  # logarithmic difference between lines from which deliveries are judged again
+_BENT = 0.1  # if the new line's shape differs by this log ratio, change detection is rerun
 
 
 class LinkInfo(Protocol):
@@ -92,7 +92,7 @@ class LinkMeter:
     Args:
         window: Number of recent deliveries to fit; at least 2.
         backlog: If positive, deliveries are processed only when an estimate is needed, and only this many of
-            the latest. Most links of a large simulation are never asked for one.
+            the latest. Most links of a large simulation never need an estimate.
 
     Raises:
         ValueError: ``window`` is below 2.
@@ -245,7 +245,7 @@ class LinkMeter:
         return [_surprise(b, seconds, line) for b, seconds in zip(self._sizes, self._times, strict=True)]
 
     def _replay(self, line: LinearTimeModel) -> int:
-        """Makes ``line`` the reference and returns the number of deliveries since the last change by it."""
+        """Reruns change detection relative to ``line``; returns the deliveries since the last change."""
         self._reference = line
         self._detector = ChangeDetector()
         for value in self._surprises(line):

@@ -1,4 +1,4 @@
-"""Numbers and times in the notations of tables: 1,234.5 or 1.234,5, 12:30:05, 2024-05-03T12:30:05Z."""
+"""Parses numbers and times in tables: 1,234.5 or 1.234,5, 12:30:05, 2024-05-03T12:30:05Z."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ _YEAR_LAST = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _NAMED = re.compile(rf"(\d{{1,2}})[ -]({'|'.join(_MONTHS)})[a-z]*[ -](\d{{4}})", re.IGNORECASE)
 _DAY_S = 86400.0
-_LONGEST = 60  # most characters of a cell
+_LONGEST = 60  # longest cell, in characters
 
 
 class UnclearError(ValueError):
-    """A cell that cannot be read: its index ``at``, and the reason, if there is more to say."""
+    """A cell that cannot be parsed; ``at`` is its index, and the message is the reason or empty."""
 
     def __init__(self, at: int, why: str) -> None:
         super().__init__(why)
@@ -36,7 +36,7 @@ class UnclearError(ValueError):
 
 
 class Numbers:
-    """Reads the numbers of one file, with the decimal mark of the first number that shows it.
+    """Reads the numbers of one file, taking the decimal mark from the first unambiguous number.
 
     may_group: whether 1.234 may mean 1234, as in tables with semicolons.
     """
@@ -70,7 +70,7 @@ class Numbers:
         return values
 
     def find_decimal_mark(self, cells: Sequence[str]) -> None:
-        """Finds the decimal mark: it occurs once and not before three digits, or after the other mark.
+        """Finds the decimal mark: one that occurs once and not before three digits, or after the other mark.
 
         Raises UnclearError for the first ambiguous number if no number shows the mark.
         """
@@ -106,7 +106,7 @@ class Clock:
 
     def __init__(self) -> None:
         self._days: dict[str, float] = {}
-        self._unclear = ""  # a date whose day may be its month
+        self._unclear = ""  # a date whose order of day and month is ambiguous
         self._before, self._midnights = -1.0, 0
 
     def read(self, cells: Sequence[str]) -> Floats:
@@ -165,7 +165,7 @@ class Clock:
 
 
 def is_clock(cell: str) -> bool:
-    """Returns whether a time is written as on a clock, not as a number."""
+    """Returns whether a cell holds a clock time, not a number."""
     return ":" in cell or _DOTTED.match(cell.strip()) is not None
 
 

@@ -98,7 +98,7 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
 
 
 class _FileError(ValueError):
-    """An error in the contents of a file; the text begins with the line or with a colon."""
+    """An error in the contents of a file; the message starts with ", line N" or with a colon."""
 
 
 def _rows(path: str | Path) -> Iterator[_Rows]:
@@ -321,7 +321,7 @@ def _mahimahi(blocks: Iterable[_Rows], bin_s: float) -> Trace:
 class Columns:
     """Positions and units of the times and rates in a table.
 
-    ``to_s`` None: times of a clock, or numbers whose size shows their unit. ``separator`` None: spaces.
+    ``to_s`` None: clock times, or numbers whose magnitude implies their unit. ``separator`` None: spaces.
     """
 
     separator: str | None

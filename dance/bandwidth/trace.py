@@ -19,7 +19,7 @@ from dance.base.read_text import located
 
 @dataclass(frozen=True, kw_only=True, eq=False)
 class Trace:
-    """A rate that changes with time, repeated without end.
+    """A rate that changes with time, and repeats periodically.
 
     Args:
         times_s: When each rate begins. The attribute begins at 0 and has one more entry: the end.
@@ -107,13 +107,13 @@ def steps(mbps: Sequence[float], *, hold_s: float = 30.0) -> Trace:
 
     Args:
         mbps: The rates in Mbit/s.
-        hold_s: Seconds of each.
+        hold_s: Duration of each rate.
 
     Returns:
-        The rates in turn.
+        A trace that cycles through the rates.
 
     Raises:
-        ValueError: ``hold_s`` is not positive, or `Trace` refuses the rates.
+        ValueError: ``hold_s`` is not positive, or `Trace` rejects the rates.
 
     Example:
         >>> trace = dance.bandwidth.steps([100, 10], hold_s=30)
@@ -130,7 +130,7 @@ def markov(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Draws a trace from a Markov chain.
+    """Samples a trace from a Markov chain.
 
     Args:
         mbps: Its states: two or more rates in Mbit/s.
@@ -139,7 +139,7 @@ def markov(
         seed: Seed of the rates.
 
     Returns:
-        A trace that leaves a rate for any other with equal probability.
+        A trace that switches to each other rate with equal probability.
 
     Raises:
         ValueError: An argument is out of range.
@@ -169,12 +169,12 @@ def walk(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Draws a trace whose log rate is a random walk.
+    """Samples a trace whose log rate is a random walk.
 
     Args:
         mbps: The first rate in Mbit/s.
         volatility: Standard deviation of the log rate after one second (0.1: about 10 %).
-        span: A factor above 1.
+        span: Largest factor between a rate and ``mbps``; above 1.
         duration_s, step_s: Length of the trace, and of each of its 1 to 10^7 steps.
         seed: Seed of the rates.
 
@@ -234,7 +234,7 @@ def cellular(
     step_s: float = 1.0,
     seed: int = 0,
 ) -> Trace:
-    """Draws a trace whose log rate is a Gauss-Markov process, a model of shadow fading (Gudmundson 1991).
+    """Samples a trace whose log rate is a Gauss-Markov process, a model of shadow fading (Gudmundson 1991).
 
     Args:
         mbps: The mean rate in Mbit/s.

@@ -1,7 +1,7 @@
-"""Units of links: texts of rates in 10^6 bits per second, and of times in seconds.
+"""Parses rates into Mbit/s (10^6 bits per second), and times into seconds.
 
 b is a bit and B a byte, k is 1,000 and Ki 1,024 (IEC 80000-13). Units that could mean both, such as MBPS, are
-refused.
+rejected.
 """
 
 from __future__ import annotations
@@ -35,7 +35,7 @@ def mbps_of(seconds_per_byte: float) -> float:
 def rate_unit(text: str) -> float | None:
     """Returns the Mbit/s of a unit such as Mbps, kbit/s, MB/s or KiB/s; None if it is not a unit of a rate.
 
-    Raises ValueError for a unit that could mean bits or bytes, or that is an amount.
+    Raises ValueError for a unit that could mean bits or bytes, or that is a size, not a rate.
     """
     match = _RATE.fullmatch(text.strip())
     if match is None:

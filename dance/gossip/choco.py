@@ -31,8 +31,8 @@ class ChocoGossip(HasRankState):
     Parameters on a GPU are staged through the host, where the gossip state lives and packets are encoded.
     To copy or pickle this object, do so together with the module.
 
-    Without ``members``, three or more processes that met at a TCP address survive the loss of a minority,
-    but none can return. Under torchrun and `dance join` a lost rank ends the run.
+    Without ``members``, three or more processes with a TCP rendezvous survive the loss of a minority, but a
+    lost one cannot rejoin. Under torchrun and `dance join` a lost rank ends the run.
 
     Args:
         parameters: A module, ``module.named_parameters()``, or a mapping of names to float32 tensors, with
@@ -73,7 +73,7 @@ class ChocoGossip(HasRankState):
                 place = f"{parameter.dtype} on {parameter.device}"
                 raise ValueError(f"gossip: expected float32 values, got {place} for {name!r}; cast first")
         options = replace(options or GossipOptions(), codec=codec, step_size=step_size)
-        # Unequal step sizes would move the mean, and "auto" takes them from codec and graph.
+        # Unequal step sizes would move the mean, and "auto" derives the step size from codec and graph.
         settings = {
             "topology": str(topology),
             "step_size": step_size,
@@ -110,7 +110,7 @@ class ChocoGossip(HasRankState):
     def _first_node(
         self, theta: torch.Tensor, topology: Topology, options: GossipOptions, settings: Mapping[str, Any]
     ) -> GossipNode:
-        """Returns this rank's node, of a run that all ranks begin together."""
+        """Returns this rank's node for a run that all ranks start together."""
         if topology.num_nodes != self.exchange.num_nodes:
             raise ValueError(
                 f"gossip: {topology} needs as many ranks, the group has {self.exchange.num_nodes}"
@@ -118,7 +118,7 @@ class ChocoGossip(HasRankState):
         group, on_host = self.exchange.group, replace(self._model, trained=self._views)
         check_same("gossip", settings, group)
         on_host.synchronize(on_host.frozen, on_host.buffers, group=group)
-        # Nodes that start equal, as usual, start from that value, others from zero.
+        # The public copies start from the weights if all nodes have the same ones, as usual, else from zero.
         digest = {"theta": blake2b(theta.numpy().data, digest_size=16).hexdigest()}
         equal = everyones(digest, gather_over(group, theta.device)) is None
         reference = theta if equal else torch.zeros_like(theta)
@@ -128,7 +128,7 @@ class ChocoGossip(HasRankState):
         state = {name: value for name, value in vars(self).items() if name != "_views"}
         if self._crew is None:
             return state
-        return {**state, "_crew": None, "_group": None, "exchange": None}  # a copy loses no nodes
+        return {**state, "_crew": None, "_group": None, "exchange": None}  # a copy is not fault-tolerant
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
         vars(self).update(state)
@@ -153,7 +153,7 @@ class ChocoGossip(HasRankState):
 
     @property
     def members(self) -> Members | None:
-        """The ``members`` that it was made with."""
+        """The ``members`` passed to the constructor."""
         return self._crew.members if self._crew is not None and self._crew.is_explicit else None
 
     def step(self) -> None:
@@ -182,7 +182,7 @@ class ChocoGossip(HasRankState):
                 self._follow(crew)
 
     def _follow(self, crew: Crew) -> None:
-        """Takes over the node and the group of ``crew``, which change when nodes are lost or join."""
+        """Adopts the node and the group of ``crew``, which change when nodes are lost or join."""
         self._node, self._group, self.exchange = crew.node, crew.exchange.group, crew.exchange
         self._scatter()
 
@@ -238,7 +238,7 @@ class ChocoGossip(HasRankState):
         self._node.load_state_dict(loaded)
 
     def _flat(self, state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-        """Returns the vectors of a node's snapshot that have the elements of the parameters."""
+        """Returns the vectors of a node's snapshot that have one element per model weight."""
         vectors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
         shape = self._node.theta.shape
         return {key: each for key, each in vectors.items() if each.shape == shape and "guard" not in key}

@@ -1,7 +1,7 @@
 """Gossip that continues when nodes are lost, return or join.
 
-Both ends of an edge count its packets. What one has sent and the other has not decoded is sent again if it is
-one of the last two packets, else the public copy itself is. So an interrupted round loses nothing.
+Both ends of an edge count its packets. After a failure, up to two missed packets are resent; if more are
+missing, the whole public copy is. So an interrupted round loses nothing.
 """
 
 from __future__ import annotations
@@ -38,10 +38,10 @@ from dance.gossip.vectors import Sums
 from dance.topology import Topology
 
 _LOG = logging.getLogger("dance.gossip")
-_SLOW_S = 1.0  # for a payload, if that is also ten times what the fastest one took
-_REST, _MOST_REST_S = 4.0, 30.0  # times as long as a slow payload took, nodes train alone
+_SLOW_S = 1.0  # a payload is slow if it takes longer than this and than ten times the fastest one
+_REST, _MOST_REST_S = 4.0, 30.0  # nodes then skip rounds for this multiple of its time, up to this limit
 _RESETS = 3  # consecutive steps with non-finite weights after which a node leaves
-_LEAST = 3  # ranks of which more than half are left without one
+_LEAST = 3  # the smallest world size that keeps a majority after losing one rank
 _FOUND: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()  # calls of `found_members`
 _RECENT = 2  # a node is ahead of its neighbours by one round at most, and has sent the next packet
 
@@ -70,13 +70,13 @@ class Crew:
         compared = {**{name: str(value) for name, value in settings.items()}, "model": digest}
         self.recovery = Recovery(members, "gossip", compared, spares=spares, report=_LOG.warning)
         self.node: GossipNode
-        self._loaded = False  # from a checkpoint, since the last group
-        self._sent: dict[int, int] = {}  # by neighbour: packets in the copy that it has of this node
-        self._held: dict[int, int] = {}  # packets in this node's copy of it
+        self._loaded = False  # whether a checkpoint was loaded since the last regrouping
+        self._sent: dict[int, int] = {}  # by neighbour: packets that its copy of this node should include
+        self._held: dict[int, int] = {}  # by neighbour: packets that this node's copy of it includes
         self._recent: list[Packet] = []  # the last two, on a fixed graph
-        self._least_s = math.inf  # that the payloads of a round took
-        self._before_s = 0.0  # that those of the last one took
-        self._ended_s = 0.0  # the last round
+        self._least_s = math.inf  # shortest payload time of any round
+        self._before_s = 0.0  # payload time of the last round
+        self._ended_s = 0.0  # when the last round ended
         self._retried = False
         self._resets = 0
         self.exchange = self._entered()
@@ -98,20 +98,20 @@ class Crew:
         return not roster.statuses and whole
 
     def enter_again(self) -> None:
-        """Waits for another group, after a node was lost at the beginning."""
+        """Waits for a new group, after a node was lost during startup."""
         self._retried, self.exchange = True, self._entered()
 
     def _entered(self) -> ProcessGroupExchange:
         return ProcessGroupExchange(self.recovery.enter().group.process_group, members=self.members)
 
     def begin(self, node: GossipNode) -> None:
-        """Counts from the start of ``node``, whose copies are equal at all nodes."""
+        """Starts counting packets for a new ``node``, whose public copies are equal at all nodes."""
         self.node = node
         self._sent, self._held = dict.fromkeys(_neighbor_ids(node), 0), dict.fromkeys(_neighbor_ids(node), 0)
         self.recovery.attach(self, begun=True)
 
     def join(self, theta: torch.Tensor, options: GossipOptions) -> None:
-        """Takes the model of a neighbour into ``theta``."""
+        """Joins a run in progress, and copies a neighbour's model into ``theta``."""
         graph, position = self._topology.restricted(self.nodes), self.nodes.index(self.members.node)
         self.node = GossipNode(theta, graph, position, options, ids=self.nodes)
         self.recovery.attach(self)
@@ -126,8 +126,8 @@ class Crew:
     def admits(self, parameters: Iterable[torch.Tensor], *, first: bool = False) -> bool:
         """Returns whether ``parameters`` may replace theta, which holds the weights after the last round.
 
-        So theta stays finite, for this node to return to and for others to join from. Raises NonFiniteError
-        and leaves the run if that does not help, or if these are the ``first`` weights.
+        This keeps theta finite, as a fallback for this node and a model for joining ones. Leaves the run and
+        raises NonFiniteError if the fallback does not help, or if these are the ``first`` weights.
         """
         if not self.is_explicit or all(math.isfinite(each.detach().sum()) for each in parameters):
             self._resets = 0
@@ -145,11 +145,11 @@ class Crew:
         return False
 
     def rests(self) -> bool:
-        """Returns whether to train on without a round, because the link of some node has become slow.
+        """Returns whether to skip this round and keep training, because some node's link has become slow.
 
-        All nodes wait for it in each round, so they have fewer of them. How many differs between nodes, so
-        those that torch.distributed has joined do not rest: after their last step they may wait for one
-        another in a collective.
+        Every round waits for that link, so fewer rounds are run. Nodes skip different numbers of calls, so
+        those without explicit ``members`` never skip: after their last step they may wait for one another in
+        a torch.distributed collective.
         """
         members = self.members
         if not self.is_explicit or not (slow_s := members.slowest_s()) or members.lost():
@@ -165,7 +165,7 @@ class Crew:
         for message in outbox:
             self._sent[message.target] += 1
         if node.topology.period == 1:
-            # The next packet takes the memory of the one before this.
+            # The next packet reuses the memory of the previous one.
             self._recent = [*self._recent[1 - _RECENT :], node._packets.pop(node.position)]
             if len(self._recent) == _RECENT:
                 node._packets[node.position] = self._recent[0]
@@ -173,9 +173,9 @@ class Crew:
         received = self._deliver(outbox, expected)
         self._ended_s, payload_s = time.monotonic(), self.exchange.payload_s
         self._least_s = min(self._least_s, payload_s)
-        slow_s, self._before_s = min(payload_s, self._before_s), payload_s  # not after an interruption
+        slow_s, self._before_s = min(payload_s, self._before_s), payload_s  # ignores a single slow round
         self.members.tell_slow(slow_s if slow_s > max(_SLOW_S, 10.0 * self._least_s) else 0.0)
-        # Others may have been late because they trained alone.
+        # Other nodes may have been late because they skipped rounds.
         self.members.allow(2.0 * (payload_s if self.members.slowest_s() else self._ended_s - start_s))
         if node.options.outlier is not None:
             self._refuse_outliers(node, received, node.options.outlier)
@@ -189,7 +189,7 @@ class Crew:
         if node.topology.period == 1:
             sizes[node.node] = size_of(self._recent[-1])
         found = outliers(sizes, most)
-        found.pop(node.node, None)  # its neighbours judge it
+        found.pop(node.node, None)  # only its neighbours may drop this node
         if found:
             raise OutlierError(found)
 
@@ -245,7 +245,7 @@ class Crew:
         self._loaded = False
 
     def _deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
-        """Delivers messages between nodes, which the exchange calls by their ranks in the group."""
+        """Delivers messages, translating node ids to ranks of the group and back."""
         rank = {node: position for position, node in enumerate(self.nodes)}
         received = self.exchange.deliver(
             [replace(each, source=rank[each.source], target=rank[each.target]) for each in outbox],
@@ -258,7 +258,7 @@ class Crew:
         return self._model.frozen | self._model.buffers
 
     def _share_others(self, sources: Mapping[int, int]) -> None:
-        """Sends what is not gossiped to the nodes that have joined, by node, from their sources."""
+        """Sends frozen parameters and buffers to joined nodes; ``sources`` maps each to its sender."""
         others = self._others()
         if not others:
             return
@@ -276,9 +276,9 @@ def guard(node: GossipNode, exchange: ProcessGroupExchange) -> None:
 
 
 def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[Members, Spares] | None:
-    """Returns members for the processes of the default group, where they can continue without one of them.
+    """Returns members for the default process group, or None if it cannot survive the loss of a rank.
 
-    That needs three or more, each started by itself, that met at the TCPStore of rank 0.
+    That needs three or more independently started processes whose rendezvous is the TCPStore of rank 0.
     """
     if not dist.is_initialized() or group not in (None, dist.group.WORLD) or dist.is_torchelastic_launched():
         return None
@@ -297,10 +297,10 @@ def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[
 
 @dataclass(frozen=True, kw_only=True)
 class EdgeCounters:
-    """What a node tells the others after a change of the group.
+    """The state that a node reports to the others after the group has changed.
 
-    It counts the packets on its edges, by neighbour: ``sent`` are in the copy that the neighbour should have
-    of it, ``held`` in its copy of the neighbour. An edge without copies has no entry.
+    It counts packets by neighbour: ``sent``, those that the neighbour's copy of this node should include;
+    ``held``, those that this node's copy of the neighbour includes. An edge without copies has no entry.
     """
 
     round: int
@@ -318,7 +318,7 @@ class EdgeCounters:
 
 @dataclass(frozen=True, kw_only=True)
 class Resend:
-    """What ``source`` sends for the copy that ``target`` has of ``of``: the last ``packets``, or all (0)."""
+    """A repair of ``target``'s copy of node ``of``: ``source`` sends the last ``packets``, or 0: the copy."""
 
     of: int
     source: int
@@ -332,10 +332,10 @@ def _resends(
     facts: Mapping[int, EdgeCounters],
     recent: int,
 ) -> list[Resend]:
-    """Returns what nodes must send each other, so that all copies on the graph of ``neighbors`` are right.
+    """Returns the transfers that bring all public copies on the graph of ``neighbors`` up to date.
 
-    ``joined`` nodes take over the model of a neighbour, and so do the copies that others have of them.
-    ``recent`` is how many packets nodes have kept.
+    ``joined`` nodes, and the copies that others keep of them, start from a neighbour's model. ``recent`` is
+    the number of packets that nodes have kept.
     """
     first = next(node for node in neighbors if node not in joined)
     sources = {new: next((each for each in neighbors[new] if each not in joined), first) for new in joined}
@@ -376,7 +376,7 @@ def _resumed(
 ) -> GossipNode:
     """Returns the node on ``graph`` that continues with the theta and the copies of ``node``.
 
-    ``arrived`` are the packets for it, and ``node`` must not be used any more.
+    ``arrived`` are the packets that were resent to it. ``node`` must not be used afterwards.
     """
     me, theta = node.node, node.theta
     packets: dict[int, list[Packet]] = {}
@@ -412,8 +412,8 @@ def _catch_up(
 ) -> None:
     """Decodes the packets that were missed into the copy ``theirs`` of ``peer``.
 
-    With ``moves`` the peer has finished the interrupted round and was moved by their edge. This end then
-    moves by as much the other way, or the mean would change.
+    With ``moves``, the peer has finished the interrupted round and applied the update of their edge. This
+    node then applies the opposite update, which preserves the mean.
     """
     for packet in packets:
         decode(packet, out=theirs, add=True)

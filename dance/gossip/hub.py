@@ -24,7 +24,7 @@ from dance.gossip.node import NodeBase
 from dance.gossip.step_size import GossipOptions, default_step_size
 from dance.gossip.vectors import Copies, encode_change, load_vectors, start_copy
 
-_CHUNK = 1 << 16  # elements whose mean is taken at a time, in cache
+_CHUNK = 1 << 16  # elements averaged at a time, so that they stay in cache
 
 
 class HubNode(NodeBase):
@@ -61,7 +61,7 @@ class HubNode(NodeBase):
     def encode(self) -> Packet:
         """Returns the packet for the relay and adds its values to the public copy, in place.
 
-        Raises NonFiniteError, with nothing changed, where theta is not finite.
+        Raises NonFiniteError, with nothing changed, if theta is not finite.
         """
         self._check_unsent()
         packet = self._encode_change(self.node, self.reference)

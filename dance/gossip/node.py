@@ -42,8 +42,8 @@ _LOG = logging.getLogger("dance.gossip")
 class NodeBase(Copyable):
     """Base class of `GossipNode` and `HubNode`: theta, codec, step size, guards and snapshots of one node.
 
-    ``default`` gives the step size of a codec where ``options`` say "auto". ``keys`` name the public copies
-    to guard.
+    ``default`` returns a codec's step size if that of ``options`` is "auto". ``keys`` name the public copies
+    that get a `DivergenceGuard`.
     """
 
     _recreated: ClassVar = {"_packets": dict}
@@ -68,7 +68,7 @@ class NodeBase(Copyable):
         self._full_step = default(self._codec) if self._default else float(options.step_size)
         self._backoff = 1.0  # a power of two: the product of all halvings
         self._guards = {key: DivergenceGuard() for key in keys if options.guard}
-        self._packets: dict[int, Packet] = {}  # whose memory is used again
+        self._packets: dict[int, Packet] = {}  # kept to reuse their memory
         self._sent: dict[int, Packet] | None = None  # in this round
 
     @property
@@ -119,7 +119,7 @@ class NodeBase(Copyable):
         check_finite(self.theta, self.node, self.options.nonfinite)
 
     def _probe(self, key: int, reference: torch.Tensor) -> None:
-        """Shows theta to the guard of the public copy ``key`` before it is encoded."""
+        """Lets the guard of the public copy ``key`` measure its distance to theta, before encoding."""
         if key in self._guards:
             self._guards[key].probe(self.theta, reference)
 
@@ -140,7 +140,7 @@ class NodeBase(Copyable):
 
     @contextmanager
     def _guarded(self, keys: Iterable[int]) -> Iterator[None]:
-        """Shows the guards of ``keys`` how the block moves theta; sets the alarm if one fires."""
+        """Lets the guards of ``keys`` measure how the block moves theta; sets the alarm if one fires."""
         guards = [self._guards[key] for key in keys if key in self._guards]
         before = DivergenceGuard.sample(self.theta) if guards else self.theta
         yield
@@ -269,8 +269,8 @@ class GossipNode(NodeBase):
     def encode(self) -> dict[int, Packet]:
         """Returns the packet for each peer (its id) and adds its values to the public copy, in place.
 
-        On a fixed graph all get the same packet. Its memory is used again in the next round. Raises
-        NonFiniteError, with nothing changed, where theta is not finite.
+        On a fixed graph all get the same packet. Its memory is reused in the next round. Raises
+        NonFiniteError, with nothing changed, if theta is not finite.
         """
         self._check_unsent()
         if self.options.order == "overlap" and self.round > 0:
@@ -312,7 +312,7 @@ class GossipNode(NodeBase):
         ]
 
     def expected(self, kind: str = "gossip") -> list[Expected]:
-        """Returns what an `Exchange` must deliver for `receive`. Nodes may differ in codec."""
+        """Returns the messages that an `Exchange` must deliver for `receive`. Nodes may differ in codec."""
         shape, codec = tuple(self.theta.shape), Uncompressed() if self._rebuilds() else None
         return [
             Expected(source=peer, target=self.node, kind=kind, shape=shape, codec=codec, round=self.round)
@@ -344,8 +344,8 @@ class GossipNode(NodeBase):
         reference = self._own[edge]
         if not self._rebuilds():
             return self._encode_change(edge, reference, "" if self._fixed else f"/{self.ids[edge]}")
-        # The public copy itself. If theta were sent and copies started from it, sign would diverge at its
-        # usual step: the rest to send is then sparse, and sign spreads it over the block.
+        # Send the public copy itself. Restarting the copies from theta would make sign diverge at its usual
+        # step size: the remaining difference is then sparse, and sign spreads it over the block.
         self._probe(edge, reference)
         packet = encode(reference, Uncompressed(), seed=packet_seed(self.options, self.round, self.node))
         packet.round, packet.sender = self.round, self.node

@@ -16,7 +16,7 @@ from dance.codecs import Like
 from dance.codecs import codec as to_codec
 from dance.topology import Topology
 
-AGREE_EVERY = 8  # rounds after which nodes ask each other for alarms: one byte each way
+AGREE_EVERY = 8  # rounds between two exchanges of divergence alarms: one byte each way
 
 _ORDERS = ("fresh", "overlap")
 _MEMORIES = ("auto", "copies", "sum")
@@ -32,9 +32,9 @@ _FINE = 0.7  # codecs of at least this contraction are stable at their step size
 _ROUNDS = 3
 _LAG, _HISTORY = 32, 64
 _GROWTH = 1.25
-_FLOOR = 1e-5  # of the norm of theta: smaller distances are the rounding of float32
+_FLOOR = 1e-5  # relative to the norm of theta: smaller distances are float32 rounding
 _DOMINANCE = 2.0
-_STRETCHES, _STRETCH = 16, 1 << 10  # stretches, because single elements would load nearly all cache lines
+_STRETCHES, _STRETCH = 16, 1 << 10  # contiguous runs: strided elements would load nearly all cache lines
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -88,11 +88,11 @@ class GossipOptions:
 
 
 def default_step_size(codec: Like, topology: Topology | None = None) -> float:
-    """Computes the step size that "auto" stands for.
+    """Computes the step size that "auto" selects.
 
-    The weight that a node gives away limits the step, not the spectral gap: top-10 % diverges at 0.3 on the
-    complete graph of 8 (gap 1), but not on a ring of 32 (gap 1/78). Through a hub a node gives away all its
-    weight; sign is an exception there, because steps below 0.9 end in a limit cycle.
+    The limit is a node's total mixing weight on its neighbours, not the spectral gap: top-10 % diverges at
+    0.3 on the complete graph of 8 (gap 1), but not on a ring of 32 (gap 1/78). Through a hub that weight is
+    1; sign is an exception there, because steps below 0.9 end in a limit cycle.
 
     Args:
         codec: The codec of the packets.
@@ -157,11 +157,11 @@ def theory_step_size(codec: Like, topology: Topology) -> float:
 class DivergenceGuard:
     """Detects a step size that is too large: the distance of theta to its public copy keeps growing.
 
-    It fires when the distance has grown for three rounds and exceeds by a quarter all distances of 32 to 64
-    rounds ago, the move that gossip makes exceeds its own by as much, and that move is twice the node's own
-    updates. Growth alone proves nothing: the distance starts at zero and grows for a while in every training
-    run and after a change to a coarser codec; with sign it goes in waves and doubles while the moves shrink.
-    A guard looks at 16 evenly spaced stretches of 1,024 elements at most, which costs next to nothing.
+    It fires when the distance has grown for three rounds, both the distance and the gossip update exceed
+    their maxima of 32 to 64 rounds ago by a quarter, and the gossip update is twice the node's own updates.
+    Growth alone proves nothing: the distance starts at zero and grows for a while in every training run and
+    after a change to a coarser codec; with sign it oscillates and doubles while the gossip updates shrink. A
+    guard samples at most 16 evenly spaced runs of 1,024 elements, at negligible cost.
 
     Per round call `probe` before the encode, `sample` before the mix and `mixed` after it.
     """
@@ -174,7 +174,7 @@ class DivergenceGuard:
 
     @staticmethod
     def sample(theta: torch.Tensor) -> torch.Tensor:
-        """Returns a copy of the elements that guards look at."""
+        """Returns a copy of the elements that guards measure."""
         return _sampled(theta).clone()
 
     def probe(self, theta: torch.Tensor, reference: torch.Tensor) -> None:
@@ -184,8 +184,8 @@ class DivergenceGuard:
     def mixed(self, before: torch.Tensor, theta: torch.Tensor) -> bool:
         """Measures the move from the sample ``before`` the mix; returns whether the step is too large.
 
-        The node's own updates are what moved theta between the last mix and ``before``, with order "overlap"
-        too.
+        The node's own update is the change of theta between the last mix and ``before``, also with order
+        "overlap".
         """
         update = 0.0 if self._last is None else _norm(before - self._last)
         self._last = self.sample(theta)
@@ -201,7 +201,7 @@ class DivergenceGuard:
         return True
 
     def reset(self) -> None:
-        """Drops the history: rounds before and after a change of codec or step size do not compare."""
+        """Drops the history, as rounds before and after a change of codec or step size are not comparable."""
         self._rows.clear()
         self._distance = None
 

@@ -1,4 +1,4 @@
-"""The flat vectors of gossip: their checks, their packets, and two memories of what neighbours sent."""
+"""The flat vectors of gossip: checks, encoding, and two ways to store the neighbours' public copies."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from dance.errors import NonFiniteError
 from dance.gossip.step_size import GossipOptions
 from dance.topology import Matrix
 
-_CHUNK = 1 << 16  # elements whose force is summed at a time, in cache
+_CHUNK = 1 << 16  # elements mixed at a time, so that they stay in cache
 
 
 class Copies:
     """The public copy of each neighbour in ``positions``.
 
-    One end of an edge gains what the other loses, to the bit, so only the rounding of theta moves the mean.
+    The two ends of an edge get exactly opposite updates, so only the rounding of theta moves the mean.
     """
 
     def __init__(self, start: torch.Tensor, positions: Iterable[int]) -> None:
@@ -101,7 +101,7 @@ def encode_change(
 ) -> Packet:
     """Encodes x - reference and adds the decoded packet to ``reference``, in place.
 
-    The packet takes the memory of ``out`` if it fits. ``suffix`` separates the seeds of several packets of
+    The packet reuses the memory of ``out`` if it fits. ``suffix`` separates the seeds of several packets of
     one sender and round.
     """
     fits = out is not None and out.codec == codec and out.shape == tuple(x.shape)
@@ -149,7 +149,7 @@ def check_finite(theta: torch.Tensor, node: int, nonfinite: str) -> None:
 
 
 def load_vectors(vectors: Mapping[str, torch.Tensor], state: Mapping[str, Any]) -> None:
-    """Copies ``state`` into ``vectors``; ValueError where one is missing or has another shape."""
+    """Copies ``state`` into ``vectors``; raises ValueError if one is missing or has another shape."""
     for name, vector in vectors.items():
         if name not in state or state[name].shape != vector.shape:
             raise ValueError(

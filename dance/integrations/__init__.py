@@ -1,4 +1,4 @@
-"""One line that compresses what a trainer sends: transformers, Accelerate or Lightning."""
+"""Compressed communication in one line, for the trainers of transformers, Accelerate and Lightning."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ with needed_by(__name__):
 
 __all__ = ["Attachment", "attach"]
 
-# The module here for each trainer class, by its library and name. No library is imported to find out.
+# The adapter module of each trainer class, keyed by library and class name so that no library is imported.
 _ADAPTERS = {
     ("transformers", "Trainer"): "transformers",
     ("accelerate", "Accelerator"): "accelerate",
@@ -37,7 +37,7 @@ def attach(
     Args:
         trainer: A `transformers.Trainer` or a subclass, an `accelerate.Accelerator`, or a Lightning
             `Trainer`.
-        codec: Text, codec or policy. By default "auto" for gradients, and "int8" for local SGD.
+        codec: A codec, its string or a policy. By default "auto" for gradients, and "int8" for local SGD.
         every: Optimizer steps between two messages of local SGD, or "auto".
         **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`.
 
@@ -45,7 +45,7 @@ def attach(
         The attachment, which counts the bytes and can average the ranks' models on demand.
 
     Raises:
-        ValueError: For another kind of trainer, one that shards the model or is attached already, and for
+        ValueError: For another kind of trainer, one that shards the model or is already attached, and for
             invalid options.
     """
     for kind in type(trainer).__mro__:

@@ -1,4 +1,4 @@
-"""The adapter for `accelerate.Accelerator`, on which that for `transformers.Trainer` builds."""
+"""The adapter for `accelerate.Accelerator`; the adapter for `transformers.Trainer` builds on it."""
 
 from __future__ import annotations
 
@@ -100,9 +100,9 @@ def is_distributed(accelerator: Any) -> bool:
 def prepare_without_traffic(
     accelerator: Any, attachment: Attachment, prepared: Callable[[torch.nn.Module], None]
 ) -> WeakSet[torch.nn.Module]:
-    """Keeps ``accelerator`` from sending models and batches.
+    """Keeps ``accelerator`` from broadcasting models and, under local SGD, batches.
 
-    Calls ``prepared`` once with each trained model, and returns the set that holds these.
+    Calls ``prepared`` once with each trained model, and returns the set of these models.
     """
     if attachment.is_local and accelerator.dataloader_config.dispatch_batches is None:
         accelerator.dataloader_config.dispatch_batches = False  # else rank 0 reads iterable data for all

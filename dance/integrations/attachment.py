@@ -1,4 +1,4 @@
-"""`Attachment`: what all trainers have in common, from wrapping a model to each rank's checkpoint."""
+"""`Attachment`: the logic that all adapters share, from wrapping a model to each rank's checkpoint."""
 
 from __future__ import annotations
 
@@ -29,7 +29,7 @@ from dance.local_sgd.limits import Limits, check_arguments
 
 
 class Attachment:
-    """The compression of one trainer; `dance.integrations.attach` makes it.
+    """The compression state of one trainer, as returned by `dance.integrations.attach`.
 
     Attributes:
         states: For each model that is trained, its `dance.local_sgd.LocalSGD` or
@@ -52,7 +52,7 @@ class Attachment:
                 "torchrun --max-restarts and resume from the last checkpoint"
             )
         self._options = {**options, **({} if codec is None else {"codec": codec})}
-        # Mistakes show now, not after the data has been prepared.
+        # Report invalid options now, not after the data has been prepared.
         if self.is_local:
             self._options["every"] = every
             given = self._options.get
@@ -80,7 +80,7 @@ class Attachment:
 
     @property
     def bytes_sent(self) -> int:
-        """What this rank has sent of models and gradients, the start included."""
+        """Bytes of models and gradients that this rank has sent, startup included."""
         if self.is_local:
             return sum(each.bytes_sent for each in self.states)
         return self._start_nbytes + sum(int(each.stats()["bytes_sent"]) for each in self.states)
@@ -91,7 +91,7 @@ class Attachment:
         return self.is_local and any(each.done for each in self.states)
 
     def sync(self) -> None:
-        """Under local SGD, makes the models of all ranks equal unless they are; all ranks call it."""
+        """Under local SGD, averages the ranks' models if they differ; all ranks call it."""
         for each in self.states if self.is_local else ():
             if not each.in_sync:
                 each.sync()
@@ -100,7 +100,7 @@ class Attachment:
         self.states, self._start_nbytes, self._scale = [], 0, None
 
     def _add(self, model: torch.nn.Module, steps: int | None = None) -> Any:
-        """Starts to compress for ``model``, which is in DDP for gradients only; returns its state."""
+        """Starts compression for ``model``, which is in DDP unless under local SGD; returns its state."""
         self._device = next(model.parameters()).device
         state: Any
         if not self.is_local:
@@ -135,7 +135,7 @@ class Attachment:
             self._scale = scale
 
     def _own_state(self, optimizers: Sequence[Any], scaler: Any) -> dict[str, Any]:
-        """Returns what differs between the ranks, and so is missing from the trainer's checkpoint."""
+        """Returns the state that differs between ranks, which the trainer's checkpoint lacks."""
         own = {"kind": self._kind(), "states": [restored(each.state_dict()) for each in self.states]}
         if self.is_local:
             own["optimizers"] = [each.state_dict() for each in optimizers]
@@ -148,7 +148,7 @@ class Attachment:
     def _resume(
         self, own: Mapping[str, Any] | None, path: object, optimizers: Sequence[Any], scaler: Any
     ) -> None:
-        """Loads what `_own_state` returned, if all ranks have theirs; None: this one has not."""
+        """Loads a result of `_own_state` if every rank has its own; ``own`` is None if this one has not."""
         fits = own is not None and own["kind"] == self._kind() and len(own["states"]) == len(self.states)
         given = everyones({"fits": fits}, gather_over(None, self._device))
         if own is None or not fits or given is not None:
@@ -190,8 +190,8 @@ def _own_file(folder: str) -> Path:
 def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:
     """Returns a decorator that replaces the method ``name`` of the object ``owner``.
 
-    The decorated function gets the former method and the arguments. Trainers have no callbacks for all that
-    is needed here, and a subclass could not be mixed into one of the user's.
+    The decorated function gets the original method and the arguments. Trainers lack callbacks for some of
+    these events, and a subclass could not be combined with the user's own.
     """
     former = getattr(owner, name)
 

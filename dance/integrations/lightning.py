@@ -132,6 +132,6 @@ def _scaler(trainer: Any) -> Any:
 
 
 def _own_file(checkpoint: Any, trainer: Any) -> str:
-    """Returns the path of this rank's own state, beside the checkpoint or the file that this links to."""
+    """Returns the path of this rank's own state, beside the checkpoint or, for a symlink, its target."""
     path = os.path.realpath(checkpoint) if os.path.islink(checkpoint) else os.fspath(checkpoint)
     return f"{path}.dance_rank{trainer.global_rank}"

@@ -38,7 +38,7 @@ def install(trainer: Any, attachment: Attachment) -> None:
 
 
 class DanceCallback(TrainerCallback):  # type: ignore[misc]
-    """Tells the attachment when training begins, steps and ends."""
+    """Notifies the attachment at the start of training, after each step and at the end."""
 
     def __init__(self, trainer: Any, attachment: Attachment) -> None:
         self._trainer, self._attachment = trainer, attachment

@@ -1,4 +1,4 @@
-"""`Averager`: one message of local SGD, from the look at the model to the outer step."""
+"""`Averager`: sends one message of local SGD and applies its outer step."""
 
 from __future__ import annotations
 
@@ -29,11 +29,11 @@ from dance.local_sgd.update import Segment, Update
 from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, sample, whole
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
-SAMPLE_NUMEL = 1 << 12  # elements that stand for a model in warnings
+SAMPLE_NUMEL = 1 << 12  # size of the sample of weights on which warnings are based
 
 
 class Averager(Placed):
-    """The start that all ranks share, and the messages that move it. `LocalSGD` says when they are sent."""
+    """Holds the start (the shared weights of the last outer step) and sends updates when `LocalSGD` asks."""
 
     codec: Any
     decay: float | None
@@ -41,8 +41,8 @@ class Averager(Placed):
     outer_optimizer: torch.optim.Optimizer
     round: int
     raw_bytes: int
-    _since: int  # inner steps of this round
-    _trained: set[str]  # parameters that were not frozen at some step since they were last sent
+    _since: int  # inner steps taken in this round
+    _trained: set[str]  # parameters that were trainable in at least one step since they were last sent
     _has_rule: bool  # whether the outer optimizer is the default one
 
     # Defaults, also for pickles of earlier versions.
@@ -50,12 +50,12 @@ class Averager(Placed):
     _in_lockstep = False  # whether all ranks must have taken equally many steps when they send
     _low_memory = _folds = _owns_feedback = _skipped = _warned = False
     _low_rank: int | None = None
-    _landed = 0  # messages so far
+    _landed = 0  # number of messages applied
     _resumed: tuple[int, int] | None = None  # digest and step of a loaded start, until ranks compare them
-    _room: torch.Tensor | None = None  # for weights that are on their way
+    _room: torch.Tensor | None = None  # buffer for the copy of the weights in a delayed message
 
     def _whole(self) -> Spans:
-        """Returns the spans of the model, which are the same at all ranks: of a sharded one, unsharded."""
+        """Returns the spans of the whole, unsharded model; they are the same at all ranks."""
         spans = self._start_vector.spans
         return {name: (0, self._model.numel(name)) for name in spans} if self._sharded else spans
 
@@ -63,19 +63,19 @@ class Averager(Placed):
         return [math.ceil(stop * self._share()) for _, stop in self._whole().values()]
 
     def _own(self, part: Spans) -> Spans:
-        """Returns the spans of this rank's tensors that stand for a part of `_whole`."""
+        """Returns the spans of this rank's tensors that correspond to a part of `_whole`."""
         if not self._sharded:
             return part
         sizes = {name: (self._start[name].numel(), max(1, self._model.numel(name))) for name in part}
         return {k: (part[k][0] * own // of, part[k][1] * own // of) for k, (own, of) in sizes.items()}
 
     def _make_start(self, values: Mapping[str, torch.Tensor]) -> None:
-        """Makes the start of the trained parameters, as a copy of ``values``."""
+        """Allocates the start of the trained parameters, as a copy of ``values``."""
         weights, dtype = self._model.weights(), torch.bfloat16 if self._low_memory else torch.float32
         self._start_vector = Vector.empty(whole(weights), self._model.device, dtype)
         self._start = {k: v.view(weights[k].shape) for k, v in self._start_vector.by_name().items()}
         copy(self._start, values)
-        self._origin = self._sample(self._start_vector)  # to tell how much was learned since
+        self._origin = self._sample(self._start_vector)  # baseline for measuring how far training has moved
 
     def _sample(self, vector: Vector) -> torch.Tensor:
         return sample(vector.pieces(vector.spans), SAMPLE_NUMEL)
@@ -110,10 +110,10 @@ class Averager(Placed):
         return survey.settled and not loaded and all(v.isfinite().all() for v in survey.buffers.values())
 
     def _send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Any = None) -> Message:
-        """Starts to average what has changed of ``part``, and of the buffers with ``buffers``.
+        """Starts to average the changed tensors of ``part`` and, if ``buffers`` is set, the changed buffers.
 
-        With a ``delay`` the weights are copied and the group's thread does the rest. A ``codec`` replaces the
-        usual one for this message, and sends the residuals in full.
+        With a ``delay`` the weights are copied and sent by the group's background thread. A ``codec``
+        replaces the usual one for this message, which then includes the full residuals.
         """
         survey, device = self._model.survey(buffers=buffers), self._model.device
         ready, update = self._is_ready(survey), self._update()
@@ -127,7 +127,7 @@ class Averager(Placed):
         if self.feedback is not None:
             self.feedback.undo = staged if self._owns_feedback else self.feedback.undo
             self.feedback.begin_step()
-        # A policy is asked about the whole part, which is the same at all ranks whatever has changed.
+        # A policy sees the sizes of the whole part: unlike the changed spans, these are equal at all ranks.
         sizes = {name: stop - start for name, (start, stop) in part.items()}
         options: dict[str, Any] = {"device": device, "feedback": self.feedback, "two_hops": self._is_ruled()}
         options |= {"group": self._everyone(), "levels": self._levels(), "sharded": self._sharded}
@@ -157,7 +157,7 @@ class Averager(Placed):
         return {"round": self.round} | ({"steps into the round": self._since} if self._in_lockstep else {})
 
     def _copy_of(self, update: Update, spans: Spans) -> Vector:
-        """Returns a copy of ``spans`` of the weights, in memory that every message uses again."""
+        """Returns a copy of ``spans`` of the weights, in a buffer that all messages reuse."""
         numel, device = count(spans), self._model.device
         if (
             self._room is None
@@ -215,7 +215,7 @@ class Averager(Placed):
         return Vector(spans, found.values), Vector(spans, found.velocity) if feedback.momentum else None
 
     def _rule(self, codec: Codec) -> tuple[float, float]:
-        """Returns the factors of the means of ``codec``, and of the residuals that it leaves."""
+        """Returns the outer learning rate and the residual decay for ``codec``."""
         if not self._is_ruled() or self._folds:
             return 1.0, 1.0 if self.decay is None else self.decay
         decay, world = decay_of(codec) if self.decay is None else self.decay, self._senders()
@@ -224,7 +224,7 @@ class Averager(Placed):
         return rate_of(codec, decay, hops=1), decay
 
     def _is_ruled(self) -> bool:
-        """Returns whether decay and rate follow from the codec; an older snapshot may bring a momentum."""
+        """Returns whether rate and decay depend on the codec; not if an old snapshot has set a momentum."""
         return self._has_rule and (self.feedback is not None or self._folds) and not self._has_momentum()
 
     def _has_momentum(self) -> bool:
@@ -241,7 +241,7 @@ class Averager(Placed):
             )
 
     def _land(self, message: Message) -> None:
-        """Waits for ``message`` and completes its outer step, unless it was refused.
+        """Waits for ``message`` and completes its outer step, unless the ranks' notes differed (refused).
 
         Raises:
             NonFiniteError: At all ranks, if any rank's weights were not finite.
@@ -278,7 +278,7 @@ class Averager(Placed):
         return (weight.shape, weight.device) == (self._start[name].shape, self._start[name].device)
 
     def _outer_step(self, update: Update, means: Vector) -> None:
-        """Takes the outer step of a message whose ``means`` were kept until all had arrived."""
+        """Takes the outer step of a message whose ``means`` were buffered until it was complete."""
         update.means = None
         if update.outer:
             for some in cut(means.spans, CHUNK_NUMEL):
@@ -308,11 +308,11 @@ class Averager(Placed):
                     own = now[name]
                     with torch.inference_mode(own.is_inference()):
                         own.copy_((own.to(mean) - sent.float()) + mean if late else mean)
-        # With a delay these parameters may have moved on, so the next message compares them again.
+        # These parameters may have changed during a delay, so the next message compares them again.
         self._model.agree([] if late else message.frozen, agreed)
 
     def _realign(self) -> None:
-        """Agrees with the other ranks on the model as it is now, after a refused message."""
+        """Makes the ranks agree on the current parameters and buffers, after a refused message."""
         model, before, update = self._model, self._start, self._update()
         known = {k: span for k, span in update.start.spans.items() if self._fits(update.weights[k], k)}
         position = self._position() | {"start": f"digest {digest(update.start.values):014x}"}
@@ -339,5 +339,5 @@ class Averager(Placed):
 
 
 def as_codec(given: Any) -> Any:
-    """Returns the codec that a text names; "auto", a policy, a codec and None as they are."""
+    """Parses a codec string; returns "auto", a policy, a codec and None unchanged."""
     return to_codec(given) if isinstance(given, str) and given != "auto" else given

@@ -13,8 +13,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.model_tensors import digest
 
-_JUMP = 0.5  # of the weights' norm: no optimizer moves that far in one step
-_UNSENT = 0.1  # of what was learned
+_JUMP = 0.5  # relative to the weights' norm: no optimizer moves that far in one step
+_UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
 
 
 def _warn(text: str) -> None:
@@ -22,7 +22,7 @@ def _warn(text: str) -> None:
 
 
 def all_ddp_modules() -> Iterator[DistributedDataParallel]:
-    """Yields the DDP modules of this process. A parameter does not know the one that wraps it."""
+    """Yields the DDP modules of this process, as a parameter has no reference to its wrapper."""
     kinds: list[type] = [DistributedDataParallel]
     for kind in kinds:
         kinds += kind.__subclasses__()
@@ -43,7 +43,7 @@ def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> Dis
 def check_ddp(
     ddp: DistributedDataParallel | None, group: dist.ProcessGroup | None, *, automatic: bool
 ) -> bool:
-    """Warns, and returns True, if ``ddp``, whose ranks were not taken as a site, defeats local SGD."""
+    """Warns, and returns True, if ``ddp``, whose ranks do not form a site, conflicts with local SGD."""
     replicas = (
         set() if ddp is None else {*dist.get_process_group_ranks(ddp.process_group)} - {dist.get_rank()}
     )
@@ -75,7 +75,7 @@ def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
 
 
 def check_unsent(moved: torch.Tensor, residuals: torch.Tensor) -> bool:
-    """Warns, and returns True, if samples show that much of what was learned is still in the residuals."""
+    """Warns, and returns True, if samples show that much of the learned change is still in the residuals."""
     share = float(residuals.norm() / (moved + residuals).norm())
     if share > _UNSENT:
         _warn(
@@ -99,7 +99,7 @@ class Resumed:
     found_sample: torch.Tensor
 
     def check(self, loaded: dict[str, torch.Tensor], sample: torch.Tensor) -> None:
-        """Warns if the weights are not this rank's; removes those that are from ``loaded``."""
+        """Warns unless the weights are this rank's saved ones; removes matching weights from ``loaded``."""
         later = {name: digest(each) for name, each in loaded.items()}
         for name in [name for name, each in later.items() if self.saved.get(name, each) == each]:
             del loaded[name]

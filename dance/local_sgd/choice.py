@@ -1,8 +1,8 @@
-"""The choice of codec, interval and delay for local SGD: a function of what was measured.
+"""Chooses the codec, interval and delay of local SGD, as a pure function of measurements.
 
-A step costs its own time and what ranks wait for messages in it. With longer intervals and coarser codecs a
-change that one rank learned reaches the others later, and training needs more steps, far more where ranks
-pull in different directions. The least product of both wins.
+A step costs its compute time plus the time that ranks wait for messages. With longer intervals and coarser
+codecs, updates reach other ranks later and training needs more steps, far more if the ranks diverge. The
+choice minimizes the product of the time per step and the number of steps.
 """
 
 from __future__ import annotations
@@ -30,22 +30,22 @@ CANDIDATES = (
     "topk:ratio=0.015625,values=sign",
 )
 _INTERVALS = (1, 2, 4, 8, 12, 16, 24, 32, 48, 64, 96, 128, 192, 256, 384, 512, 768, LONGEST)
-# The logarithm of the factor by which training takes longer, from some 60 short runs on digits: for a change
-# that arrives late by the whole run, of which a step alone counts fully and what a codec leaves by a part;
+# Weights in `setback`, from about 60 short runs on digits. _LATE: staleness as a share of the run. Local
+# steps count fully as staleness, and the part that a codec leaves unsent counts with the factor _REST.
 _LATE, _REST = 5.0, 0.3
-# and where ranks pull apart, that is from a spread of `_APART` on, for coarse codecs, steps alone, and
-# delays, with which ranks never meet.
+# Penalties for divergent ranks, which apply fully from a spread of _APART: for coarse codecs, for local
+# steps, and for a delay, with which the ranks never hold equal weights.
 _APART, _COARSE, _ALONE, _UNEVEN = 2.5, 0.45, 0.3, 0.5
-_BEGINNING = 50  # steps after which a run counts as begun
-_CALL_S = 3e-4  # of the training's own thread, for a message
-_ROW_NBYTES = 512  # of the measurements that may go along, framed
-_GAIN = 0.1  # that a change has to promise
-_EVEN = 1.01  # a delay has to gain so much, as it costs memory and leaves ranks unequal between rounds
+_BEGINNING = 50  # steps added to the assumed length of a run
+_CALL_S = 3e-4  # overhead of a message in the training thread
+_ROW_NBYTES = 512  # bound on the measurements sent with a message, framing included
+_GAIN = 0.1  # least predicted gain for which the choice changes
+_EVEN = 1.01  # penalty for a delay, which costs memory and leaves ranks unequal between rounds
 
 
 @dataclass(frozen=True, kw_only=True)
 class Choice:
-    """What `LocalSGD` does until the next choice."""
+    """The settings that `LocalSGD` uses until the next choice."""
 
     codec: Codec
     every: int
@@ -57,13 +57,13 @@ class Choice:
 
 @dataclass(frozen=True, kw_only=True)
 class Situation:
-    """What all ranks know of link, task and limits.
+    """The measurements and limits on which all ranks have agreed.
 
-    sizes: elements of the parameters. link: of a phase, in which every rank waits for the others once; None
-    before anything is measured. spread: by how much the changes of ranks differ, 1 for those that differ by
-    chance alone. A rank may send ``credit_nbytes`` at once, and ``income_nbytes`` more with each step.
-    spare_s: what messages may add to a step so that a run of known length ends in time. work_s: what
-    subtracting, copying and applying take for an element.
+    sizes: elements of each parameter. link: cost of one phase of a collective; None before it is measured.
+    spread: divergence between the ranks' updates, 1 if they differ by noise only. A rank may send
+    ``credit_nbytes`` now, and ``income_nbytes`` more with each step. spare_s: time that messages may add to a
+    step if a run of known length is to meet its deadline. work_s: time per element of subtracting, copying
+    and applying.
     """
 
     sizes: tuple[int, ...]
@@ -80,7 +80,7 @@ class Situation:
 
 
 def candidates(codec: Any) -> tuple[Codec, ...]:
-    """Returns the codecs to choose from for what a user passed as ``codec``."""
+    """Returns the codecs to choose from, given the user's ``codec`` argument."""
     if codec == "auto":
         return tuple(map(to_codec, CANDIDATES))
     if not isinstance(codec, (str, Codec)):
@@ -94,10 +94,10 @@ def candidates(codec: Any) -> tuple[Codec, ...]:
 def choose(
     codecs: Sequence[Codec], now: Situation, current: Choice | None = None, delay: int | None = None
 ) -> Choice:
-    """Returns the best choice; the current one unless another promises 10 % more.
+    """Returns the best choice; keeps the current one unless another is predicted to save over 10 %.
 
-    ``delay``: the only one that is allowed. Before the link is measured the smallest message is sent in each
-    step.
+    A given ``delay`` is the only one considered. Until the link is measured, the smallest message is sent as
+    often as delay and budget allow.
     """
     if now.world == 1:
         return Choice(codec=Uncompressed(), every=_INTERVALS[-1], delay=0)
@@ -115,7 +115,7 @@ def choose(
 
 
 def message_nbytes(codec: Codec, now: Situation) -> int:
-    """Returns the most bytes that a rank sends in a round."""
+    """Returns an upper bound on the bytes that a rank sends in a round."""
     parts = plan("all_reduce", codec, sum(now.sizes), now.world, two_hops=True)
     frames = 1 + parts.phases * (1 + parts.chunks)  # the note; in each phase a header and the chunks
     framing = HEADER_NBYTES + _ROW_NBYTES + frames * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES)
@@ -123,7 +123,7 @@ def message_nbytes(codec: Codec, now: Situation) -> int:
 
 
 def least_every(codec: Codec, now: Situation) -> int:
-    """Returns the shortest interval that the bytes allow; each round leaves enough for a last one."""
+    """Returns the shortest interval within the byte budget, which always reserves one final message."""
     missing = 2 * message_nbytes(codec, now) - now.credit_nbytes
     if missing <= 0.0:
         return 1
@@ -142,12 +142,12 @@ def _possible(codecs: Sequence[Codec], now: Situation, delay: int | None) -> lis
 
 
 def _cost(choice: Choice, now: Situation) -> tuple[bool, float]:
-    """Returns whether the deadline is missed, and the seconds that a step's worth of learning takes."""
+    """Returns whether the deadline is missed, and the seconds needed for the progress of one DDP step."""
     waiting_s = waiting(choice, now)
     lag = setback(choice, now)
     if waiting_s > now.spare_s:
         return True, waiting_s
-    # A run of known length that ends in time only has to be good.
+    # If a run of known length meets its deadline, only quality counts, not the time spent waiting.
     seconds = now.step_s + waiting_s if math.isinf(now.spare_s) else now.step_s
     return False, seconds * math.exp(lag) * (_EVEN if choice.delay else 1.0)
 
@@ -156,16 +156,16 @@ def waiting(choice: Choice, now: Situation) -> float:
     """Returns the seconds that messages add to a step."""
     parts = max(1, choice.every // choice.delay) if choice.delay else 1
     numel = -(-sum(now.sizes) // parts)
-    # The training thread does the arithmetic, or with a delay about as much: it copies and applies.
+    # The training thread does the arithmetic or, with a delay, about as much work in copying and applying.
     own_s = _CALL_S + numel * now.work_s
     waits_s = max(0.0, seconds_of(choice.codec, numel, now) - choice.delay * now.step_s)
     return parts * (own_s + waits_s) / choice.every
 
 
 def setback(choice: Choice, now: Situation) -> float:
-    """Returns the logarithm of the factor by which training takes more steps than with every gradient sent.
+    """Returns the staleness penalty: the log of the ratio of steps needed, relative to syncing every step.
 
-    Training alone bounds it: a rank then sees its own part of the data.
+    It is bounded by the cost of training without communication, where a rank sees only its own data.
     """
     left = 1.0 / share_kept(choice.codec, now.world) - 1.0
     alone = choice.every - 1.0 + (choice.delay if choice.delay > choice.every // 4 else 0.0)
@@ -178,7 +178,7 @@ def setback(choice: Choice, now: Situation) -> float:
 
 
 def seconds_of(codec: Codec, numel: int, now: Situation) -> float:
-    """Returns how long the mean of ``numel`` elements takes."""
+    """Returns the predicted time to average ``numel`` elements."""
     assert now.link is not None
     parts = plan("all_reduce", codec, numel, now.world, two_hops=True)
     wire_s = now.link.predict_s(max(1, parts.bytes_sent // parts.phases)) or 0.0
@@ -189,8 +189,8 @@ def seconds_of(codec: Codec, numel: int, now: Situation) -> float:
 
 @lru_cache(maxsize=256)
 def share_kept(codec: Codec, world: int) -> float:
-    """Returns the share of a change that arrives in its own round."""
+    """Returns the share of an update that is delivered in the same round, not left in the residual."""
     if adds_again(codec, world):
         kept = 1.0 - relative_error(for_two_hops(codec, world)) ** 2
-        return kept / (2.0 - kept)  # what the second hop leaves comes later, too
+        return kept / (2.0 - kept)  # the second hop leaves a residual, too
     return max(1e-3, 1.0 - relative_error(codec) ** 2)

@@ -1,7 +1,7 @@
-"""The last layer of a classifier, fitted to the examples of all ranks with a few kilobytes.
+"""Fits the last layer of a classifier to the examples of all ranks, by sending a few kilobytes.
 
-Ranks that lack some classes forget them between two messages, and most of that in the last layer. Its loss is
-convex, and all that a step needs of the examples are sums over them, which are small.
+Ranks that lack some classes forget them between two messages, mostly in the last layer. Its loss is convex,
+and a step needs only small sums over the examples.
 """
 
 from __future__ import annotations
@@ -32,10 +32,10 @@ def fit_classifier(
 ) -> None:
     """Fits the last layer of a classifier to the examples of all ranks, with softmax and cross entropy.
 
-    Call it at all ranks at the end of training, when they have the same model. ``features`` (examples, inputs
-    of the layer) is what the layer is given for this rank's examples, some thousands of them, and ``labels``
-    their classes. The layer changes in place, and has the same bits at all ranks. Messages have
-    ``inputs ** 2 / 2`` elements of 16 bits once, and ``inputs * classes`` in ``codec`` for each step.
+    Call it at all ranks at the end of training, when they have the same model. ``features`` (examples,
+    in_features) are the layer's inputs for a few thousand of this rank's examples, and ``labels`` their
+    classes. The layer is updated in place and ends bit-identical at all ranks. The call sends ``inputs ** 2 /
+    2`` elements of 16 bits once, and ``inputs * classes`` elements in ``codec`` per step.
     """
     _check(layer, features, labels, steps)
 
@@ -51,7 +51,7 @@ def fit_classifier(
             weight = torch.cat([weight, layer.bias[:, None].float()], 1)
             inputs = torch.cat([inputs, inputs.new_ones(len(inputs), 1)], 1)
         found = fitted(weight, [(inputs, labels)], mean, steps, codec).contiguous()
-        # Eigenvectors have other roundings on other machines.
+        # Eigenvectors are rounded differently on different machines.
         dist.broadcast(found, dist.get_global_rank(group, 0) if group else 0, group)
         layer.weight.copy_(found[:, : layer.in_features])
         if layer.bias is not None:
@@ -84,7 +84,7 @@ def fitted(
     correlations = torch.eye(width, device=weight.device)
     correlations[pairs] = mean(torch.stack([(x.T @ x)[pairs] for x, _ in scaled]) / count, fine)
     variances, axes = torch.linalg.eigh(correlations, UPLO="U")
-    # Gradients travel as those of a layer with independent inputs, so that a codec's errors weigh alike.
+    # Gradients are whitened before they are sent, so that quantization error weighs equally on all axes.
     whiten = axes / (variances.clamp(min=0.0) + _RIDGE).sqrt() @ axes.T
     now = before = weight * size
     for step in range(steps):

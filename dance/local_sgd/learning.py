@@ -1,7 +1,7 @@
-"""What the ranks of an automatic run learn: of the link, of their steps, and of how far they pull apart.
+"""Measurements for ``every="auto"``: the link, the step time, and the divergence between ranks.
 
-Now and then each rank sends a row of its own figures with a message. All ranks then have the rows of all, and
-choose from them alike.
+From time to time each rank sends a row of its measurements with a message. Every rank then holds all rows and
+derives the same choice from them.
 """
 
 from __future__ import annotations
@@ -26,19 +26,19 @@ from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
 from dance.plan import plan
 
-_SKETCH = 16  # sums of changes with random signs; their squares estimate lengths
-SKETCH_NUMEL = 1 << 16  # most elements of a sketch
+_SKETCH = 16  # size of a sketch: sums of updates with random signs, whose squares estimate the norm
+SKETCH_NUMEL = 1 << 16  # about this many elements are sampled for a sketch
 _OWN = ("choice", "step_s", "mean_s", "pace_s", "passed_s", "left_s", "sent", "call_s", "byte_s", "work_s")
-_SHARE = 0.01  # of the time, which rows may take
-_CALL_S = 3e-4  # of the training's own thread, for sending a row
-_MOST_ROUNDS = 32  # between two rows
-_KEPT = 0.85  # of the spread, when another one is seen
-_CAUTION = 4.0  # the spread at first: ranks stay close until it is known that they learn alike
-_LEAST_SPREAD = 0.05  # of ranks that learn the same
-_FIRST_ROWS = 8  # are sent with each of the first messages
-_MESSAGES = 3  # whose median is the latency
+_SHARE = 0.01  # share of the run time that sending rows may take
+_CALL_S = 3e-4  # overhead of a row in the training thread
+_MOST_ROUNDS = 32  # longest gap between two rows
+_KEPT = 0.85  # weight of the old spread in its geometric moving average
+_CAUTION = 4.0  # initial spread: ranks sync often until their updates are known to agree
+_LEAST_SPREAD = 0.05  # floor for ranks with identical updates
+_FIRST_ROWS = 8  # this many messages at the start all carry a row
+_MESSAGES = 3  # the latency is the median of this many messages
 _GRAIN_S = 1e-3
-_LATEST = 16  # steps, whose median is the time of a step
+_LATEST = 16  # the step time is the median of this many steps
 
 _SAVED: tuple[str, ...] = ("steps", "sent", "_computed_s", "_rounds", "_gap", "_rows", "_spread")
 _SAVED += ("_byte_s", "_step_s", "_pace_s", "_mean_s")
@@ -47,19 +47,19 @@ SpeedOf = Callable[[Codec], Speed]
 
 
 class Learning:
-    """Figures of one rank and of all, and the `choice` that follows.
+    """Collects this rank's measurements, merges those of all ranks, and derives `choice` from them.
 
-    ``clock`` gives seconds since 1970, ``copied_s`` is the time in which all parameters were copied to
-    all ranks (None: the first message measures the link), ``speed_of`` that of a codec for an element at this
-    rank, ``sent`` the bytes of the start. Call `entered` and `left` at the beginning and end of what a
-    training step spends in `LocalSGD`.
+    ``clock`` returns seconds since 1970. ``copied_s`` is the duration of the initial broadcast of the
+    parameters (None: the first message measures the link), and ``sent`` the bytes sent at startup.
+    ``speed_of`` returns a codec's time per element at this rank. Call `entered` and `left` when a training
+    step enters and leaves `LocalSGD`.
     """
 
     # Defaults, also for pickles of earlier versions.
     limits_are_new = False
     """Whether `agree_on_limits` is due, because a snapshot was loaded."""
     _other_limits = False
-    _own_work_s = _work_s = 0.0  # for an element: at this rank, and agreed
+    _own_work_s = _work_s = 0.0  # seconds per element: at this rank, and agreed by all
 
     def __init__(
         self,
@@ -82,25 +82,25 @@ class Learning:
         self._started_s = self._left_s = clock()
         self._steps_s: deque[float] = deque(maxlen=_LATEST)
         self._computed_s = 0.0  # sum over all steps
-        self._row_at = (0, self._started_s)  # the steps and the time of the latest row
+        self._row_at = (0, self._started_s)  # step and time of the latest row
         copied = plan("broadcast", "none", sum(sizes), world).bytes_sent
-        # Of the latest message: the bytes of a phase, what it took beside them, and a byte (-1: unknown).
+        # Of the latest message: bytes per phase, latency per phase, and seconds per byte (-1: unknown).
         self._latest = copied, 0.0, -1.0 if copied_s is None else copied_s / max(1, copied)
-        self._calls_s: deque[float] = deque(maxlen=_MESSAGES)  # agreed, like all below
+        self._calls_s: deque[float] = deque(maxlen=_MESSAGES)  # agreed by all ranks, like the rest below
         self._byte_s = 0.0
         self._rounds = 0  # since the latest row
         self._gap = 1  # rounds between rows
         self._rows = 0
         self._step_s = self._pace_s = self._mean_s = 0.0  # agreed
         self._spread = _CAUTION
-        self._passed = (0, 0.0)  # agreed: steps, and the seconds in which they passed
+        self._passed = (0, 0.0)  # agreed: a step count and the time elapsed until then
         self.last: int | None = limits.steps
-        """The step after which the run ends, as far as all ranks know."""
+        """The last step of the run, as currently agreed by all ranks."""
         self._check_budget()
         self.choice = self._choose()
 
     def _check_budget(self) -> None:
-        """Raises ValueError if the bytes of the whole run are too few for a message and a last one."""
+        """Raises ValueError if the budget of the whole run does not cover one message and a final one."""
         limits = self._limits
         if limits.nbytes is None or limits.period_s is not None or self._world == 1:
             return
@@ -112,7 +112,7 @@ class Learning:
             )
 
     def entered(self) -> None:
-        """Counts an inner step, whose time has passed since `left`."""
+        """Counts an inner step, and records the time since `left` as its duration."""
         self.steps += 1
         took_s = self._clock() - self._left_s
         self._steps_s.append(took_s)
@@ -123,17 +123,17 @@ class Learning:
 
     @property
     def is_over(self) -> bool:
-        """Whether the last step is done that deadline and number of steps allow; equal at all ranks."""
+        """Whether the run has reached its deadline or its number of steps; equal at all ranks."""
         return self.last is not None and self.steps >= self.last
 
     def wants_row(self) -> bool:
-        """Returns whether figures go with the next message; equal at all ranks."""
+        """Returns whether the next message carries measurements; equal at all ranks."""
         self._rounds += 1
         near = self.last is not None and 4 * (self.steps - self._passed[0]) >= self.last - self.steps
         return self._rows < _FIRST_ROWS or self._rounds >= self._gap or near
 
     def row(self, changes: Sequence[torch.Tensor]) -> torch.Tensor:
-        """Returns this rank's figures, with a sketch of the ``changes`` that it sends."""
+        """Returns this rank's measurements, followed by a sketch of the ``changes`` that it sends."""
         now_s = self._clock()
         steps, at_s = self._row_at
         self._row_at = self.steps, now_s
@@ -173,7 +173,7 @@ class Learning:
         self._latest = num_bytes, (seconds - wire_s) / parts.phases, wire_s / parts.bytes_sent
 
     def learn(self, rows: torch.Tensor, at: int) -> None:
-        """Learns from the rows of all ranks, which were sent after step ``at``, and makes the next choice.
+        """Merges the rows of all ranks, which were sent after step ``at``, and makes the next choice.
 
         Raises ValueError, at all ranks, if they have chosen differently.
         """
@@ -188,7 +188,7 @@ class Learning:
         for k, codec in enumerate(self._codecs):
             self._speeds[codec] = Speed(encode_s=max(coding[2 * k]), decode_s=max(coding[2 * k + 1]))
         if min(of["byte_s"]) >= 0.0:
-            self._learn_link(min(of["call_s"]), min(of["byte_s"]))  # whoever comes last waits the least
+            self._learn_link(min(of["call_s"]), min(of["byte_s"]))  # the last rank to arrive waits least
         self._work_s = max(of["work_s"])
         self._step_s, self._pace_s = max(of["step_s"]), max(of["pace_s"])
         self._mean_s, self._passed = max(of["mean_s"]), (at, min(of["passed_s"]))
@@ -202,12 +202,12 @@ class Learning:
     def _learn_link(self, call_s: float, most_s: float) -> None:
         first = not self._calls_s
         self._calls_s.append(call_s)
-        # A small message arrives with the grain of a clock: it only bounds the time of a byte.
+        # Timer resolution dominates a small message, so it only bounds the time per byte.
         least_s = most_s - max(_GRAIN_S, median(self._calls_s) / 4) / max(1, self._latest[0])
         self._byte_s = most_s if first else min(max(self._byte_s, least_s), most_s)
 
     def resized(self, sizes: Sequence[int], sent: int) -> None:
-        """Notes that the parameters now have ``sizes``, and that agreeing on them ``sent`` so many bytes."""
+        """Records new parameter ``sizes``, and the bytes ``sent`` to agree on them."""
         self._sizes = tuple(sizes)
         self.sent += sent
 
@@ -226,18 +226,18 @@ class Learning:
         own = fmean(sum(each * each for each in sketch) for sketch in sketches)
         if self._world > 1 and 0.0 < own < math.inf:
             seen = (own / max(mean, 1e-3 * own) - 1.0) / (self._world - 1)
-            seen *= self.choice.every ** (1 / 3)  # measured: what ranks have in common adds up in a round
+            seen *= self.choice.every ** (1 / 3)  # empirical: the shared part of updates grows within a round
             self._spread = self._spread**_KEPT * max(seen, _LEAST_SPREAD) ** (1.0 - _KEPT)
 
     def _rounds_between_rows(self, num_bytes: int) -> int:
         row_s = _CALL_S
-        if not self.choice.delay:  # else nobody waits for it
+        if not self.choice.delay:  # with a delay no rank waits for the row
             row_s += median(self._calls_s or [0.0]) + num_bytes * self._byte_s
         round_s = self.choice.every * self._pace_s
         return max(1, min(_MOST_ROUNDS, math.ceil(row_s / max(1e-9, _SHARE * round_s))))
 
     def _end(self, at: int, left_s: float) -> None:
-        """Finds the last step that ends before the deadline, with a last message after it."""
+        """Sets `last` to the last step that leaves time for a final message before the deadline."""
         if math.isinf(left_s):
             return
         last_s = seconds_of(self.choice.codec, sum(self._sizes), self._now(left_s)) if self._calls_s else 0.0
@@ -246,7 +246,7 @@ class Learning:
 
     @property
     def link(self) -> LinkEstimate | None:
-        """The link of a phase, in which every rank waits for the others once; None before it is measured."""
+        """The link as seen by one phase of a collective; None before it is measured."""
         if not self._calls_s:
             return None
         return LinkEstimate(rate_mbps=mbps_of(max(self._byte_s, 1e-13)), latency_s=median(self._calls_s))
@@ -285,7 +285,7 @@ class Learning:
         return choose(self._codecs, self._now(left_s), getattr(self, "choice", None), self._delay)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns the state as numbers, texts, lists and dictionaries, without this rank's latest times."""
+        """Returns the state as numbers, strings, lists and dicts, without this rank's recent step times."""
         state = {name: getattr(self, name) for name in _SAVED}
         return {
             **state,
@@ -306,7 +306,7 @@ class Learning:
         return [limits.nbytes, limits.period_s, limits.steps, self._delay, *map(str, self._codecs)]
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Goes on from a snapshot; limits stay those that were given here."""
+        """Resumes from a snapshot, but keeps the limits given to the constructor."""
         for name in _SAVED:
             setattr(self, name, state[name])
         self.last, given = self._limits.steps, self._given()
@@ -321,7 +321,7 @@ class Learning:
         self._calls_s = deque(state["calls_s"], maxlen=_MESSAGES)
         self._speeds = {to_codec(text): Speed(encode_s=a, decode_s=b) for text, a, b in state["speeds"]}
         self.choice = from_list(state["choice"])
-        if saved[:2] != given[:2] and self._limits.period_s is not None:  # a new allowance begins now
+        if saved[:2] != given[:2] and self._limits.period_s is not None:  # a new budget period starts now
             self.sent, self._passed, self._started_s = 0, (self.steps, 0.0), self._left_s
 
 
@@ -335,7 +335,7 @@ def from_list(values: Sequence[Any]) -> Choice:
 
 
 def by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]]) -> torch.Tensor:
-    """Returns the rows of all ranks with the sketch of each one's site, whose shards or replicas add up."""
+    """Returns the rows of all ranks, with each sketch replaced by the mean over the rank's site."""
     rows = rows.to("cpu", copy=True)
     for ranks in sites:
         rows[ranks, -_SKETCH:] = sum(rows[rank, -_SKETCH:] for rank in ranks) / len(ranks)

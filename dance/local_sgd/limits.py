@@ -1,4 +1,4 @@
-"""Arguments of `LocalSGD`, and the limits of a run: its steps, its end, and what a rank may send."""
+"""Checks of `LocalSGD`'s arguments, and the limits of a run: steps, deadline and byte budget."""
 
 from __future__ import annotations
 
@@ -35,12 +35,12 @@ _BUDGET = re.compile(
 _TIMESTAMP_S = 1e9  # 32 years: a larger deadline is in seconds since 1970
 
 LONGEST = 1024
-"""The longest interval that is chosen for learning's sake; a budget may want a longer one."""
+"""The longest interval that is chosen automatically, unless a budget requires a longer one."""
 
 
 @dataclass(frozen=True, kw_only=True)
 class Limits:
-    """What a run may take: ``steps`` inner steps, until ``end_s`` by the clock, and a number of bytes.
+    """Limits of a run: ``steps`` inner steps, the deadline ``end_s`` (Unix time), and a byte budget.
 
     A rank may send ``nbytes`` in each ``period_s`` seconds or, where that is None, in the whole run.
     """
@@ -87,7 +87,7 @@ def _end_s(deadline: Any, now_s: float) -> float:
 
 
 def _time_of(text: str, now_s: float) -> datetime | None:
-    """Returns the next time of day, or the date and time, that ``text`` names; None if it does not."""
+    """Parses a date and time, or a time of day as its next occurrence; None if ``text`` is neither."""
     for kind in (time_of_day, datetime):
         try:
             found = kind.fromisoformat(re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.strip()))
@@ -102,7 +102,7 @@ def _time_of(text: str, now_s: float) -> datetime | None:
 
 
 def _budget(budget: Any) -> tuple[float, float | None]:
-    """Returns the bytes of a budget and the seconds for which they are, None for the whole run."""
+    """Returns the bytes of a budget and its period in seconds, which is None for the whole run."""
     if isinstance(budget, (int, float)) and not isinstance(budget, bool) and 0 < budget < math.inf:
         return float(budget), None
     found = _BUDGET.fullmatch(budget.strip()) if isinstance(budget, str) else None
@@ -120,7 +120,7 @@ def _budget(budget: Any) -> tuple[float, float | None]:
 def check_arguments(
     every: Any, delay: Any, decay: Any, outer_optimizer: Any, feedback: Any, limits: Limits
 ) -> None:
-    """Raises ValueError for what `LocalSGD` cannot work with."""
+    """Raises ValueError for invalid arguments of `LocalSGD`."""
     automatic = every == "auto"
     if not automatic and limits != Limits():
         raise ValueError(f"local_sgd: steps, deadline and budget need every='auto', got every={every!r}")
@@ -153,7 +153,7 @@ def check_arguments(
 
 
 def check_low_memory(decay: Any, outer_optimizer: Any, feedback: Any, *, atomic: bool) -> None:
-    """Raises ValueError for options that need the vectors which ``low_memory`` does without."""
+    """Raises ValueError for options that need the float32 copies which ``low_memory`` omits."""
     needs = {"decay": decay is not None, "outer_optimizer": outer_optimizer is not None}
     needs |= {"an ErrorFeedback": not isinstance(feedback, bool), "recovery from lost nodes": atomic}
     for name, given in needs.items():

@@ -1,4 +1,4 @@
-"""`LocalSGD`: when ranks send.
+"""`LocalSGD`: the public class, which schedules the messages.
 
 After H inner steps each rank sends its pseudo-gradient theta_start - theta, compressed. The mean over all
 ranks is the gradient of an outer optimizer, whose step every rank takes from theta_start. That is one
@@ -58,11 +58,10 @@ class LocalSGD(Resumable):
         ...     local.step()
         >>> local.sync()
 
-    The constructor gives all ranks the parameters and buffers of the group's rank 0, and sends only those
-    that differ. After each `sync` the parameters have the same bits at all ranks. Parameters and persistent
-    floating-point buffers are sent only if they change; buffers are sent uncompressed. Layers may be frozen,
-    unfrozen, replaced, wrapped and loaded at any time. To copy or pickle this object, do so together with
-    the module.
+    The constructor copies parameters and buffers from the group's rank 0, and sends only those that differ.
+    After each `sync` the parameters are bit-identical at all ranks. Parameters and persistent floating-point
+    buffers are sent only if they change; buffers are sent uncompressed. Layers may be frozen, unfrozen,
+    replaced, wrapped and loaded at any time. To copy or pickle this object, do so together with the module.
 
     Args:
         parameters: A module, ``module.named_parameters()`` or a mapping of names to tensors, with equal names
@@ -72,39 +71,39 @@ class LocalSGD(Resumable):
         delay: Inner steps between sending and the outer step, so that no rank waits for the network. The
             model is sent in ``every // delay`` equal parts, one after another. Ranks then differ until
             `sync`.
-        codec: Text, codec or policy, "auto" included, for the pseudo-gradients.
+        codec: A codec, its string, a policy or "auto", for the pseudo-gradients.
         low_rank: Send each matrix as two factors of this rank, in ``codec``, a dense one such as
             "eden:bits=2". Every rank sends its factors to all others, so this suits few ranks.
         sync_codec: The codec of `sync`, which then also sends the residuals in full. By default `sync` is an
             ordinary message.
-        outer_optimizer: Makes a torch optimizer from a list of float32 tensors, such as `diloco`. By default
-            all ranks go on from the mean; with a sparse codec the step is longer and residuals decay.
-        decay: Factor of the residuals after each round; by default 0.95 for sparse codecs, else 1.
+        outer_optimizer: Makes a torch optimizer from a list of float32 tensors, such as `diloco`. The default
+            is plain averaging; with topk or dgc its learning rate is above 1 and residuals decay.
+        decay: Factor of the residuals after each round; by default 0.95 for topk and dgc, else 1.
         feedback: Whether encoding errors are added to the next pseudo-gradient, or the `ErrorFeedback` that
             does so. A round that is sent uncompressed drops them.
-        low_memory: Keep 2 bytes a parameter instead of 8: the start is bfloat16, and encoding errors stay in
-            each rank's own weights. Ranks then differ until `sync`, whose codec is int8 at least.
+        low_memory: Keep 2 bytes a parameter instead of 8: the shared weights are bfloat16, and encoding
+            errors stay in each rank's own weights. Ranks then differ until `sync`, which sends int8 or finer.
         group: The process group; None for the default one. Or the sites, one in each row, as a 2-D
             `DeviceMesh` or as lists of ranks.
         hierarchical: Send one model's bytes from each site, and make one automatic choice for all its ranks.
             A site is the ranks over which the model is sharded or wrapped in DDP, or else a row of ``group``
             or a machine of torchrun. All its ranks make a `LocalSGD`, also if ``group`` has one of each site.
-        members: In place of a group: nodes that are started one by one. The others go on when one is lost,
-            and one that is started again takes their model and `round`; end the loop by `round`. A node
-            whose weights are not finite goes back to the common model (docs/elastic.md).
+        members: Replaces ``group`` for independently started nodes. Training continues when a node is lost; a
+            restarted one copies the others' model and `round`, so end the loop by `round`. A node with
+            non-finite weights is reset to the shared model (docs/elastic.md).
         steps: With ``every="auto"``, the inner steps of the whole run.
         deadline: With ``every="auto"``, the end of the run: seconds from now, a timedelta, a datetime, or a
-            text such as "18:00".
-        budget: With ``every="auto"``, what a rank may send, the start included: a number of bytes, or a text
+            string such as "18:00".
+        budget: With ``every="auto"``, the bytes that a rank may send, startup included: a number, or a string
             such as "500 MB" or "2 GB a day".
         clock: Returns seconds since 1970.
 
     Attributes:
-        round: Rounds that have ended.
-        bytes_sent: All that this rank has sent: the start, packets and gloo's framing. With sites, what
-            it has sent to other sites.
-        raw_bytes: What its outer steps would have sent uncompressed.
-        every, delay, codec: May be set between steps, at all ranks alike.
+        round: Number of completed rounds.
+        bytes_sent: Bytes that this rank has sent: startup, packets and gloo's framing. With sites, only those
+            sent to other sites.
+        raw_bytes: Bytes that its messages would have taken uncompressed.
+        every, delay, codec: May be set between steps, to the same values at all ranks.
 
     Raises:
         ValueError: For an invalid argument; at all ranks if they differ in settings, names or shapes.
@@ -112,9 +111,9 @@ class LocalSGD(Resumable):
 
     # Defaults, also for pickles of earlier versions.
     sync_codec: Any = None
-    _told_unsent = False  # whether that warning was given
-    _least, _wait_s = 1, 600.0  # nodes below which the others wait for more, and for how long
-    _parts: tuple[Any, list[Spans]] = (None, [])  # what they were made for, and the spans of each
+    _told_unsent = False  # whether `sync` has warned about large residuals
+    _least, _wait_s = 1, 600.0  # with fewer nodes than this, wait this long for more
+    _parts: tuple[Any, list[Spans]] = (None, [])  # cache of `_divided`: its key, and the spans of each part
 
     def __init__(
         self,
@@ -157,7 +156,7 @@ class LocalSGD(Resumable):
             feedback = ErrorFeedback(self.codec if isinstance(self.codec, Codec) else "int8")
             self._owns_feedback = True
         self.feedback = feedback if isinstance(feedback, ErrorFeedback) else None
-        # Ranks that differ in these would wait for each other, or go on from different means.
+        # Ranks that differ in these would deadlock, or continue from different means.
         settings = {"every": every, "delay": delay, "codec": codec_in_words(self.codec), "decay": decay}
         settings["outer_optimizer"] = "given" if outer_optimizer else "left out"
         settings |= {"feedback": str(bool(feedback)), "low_memory": str(low_memory)}
@@ -214,7 +213,7 @@ class LocalSGD(Resumable):
     def _timed_step(self) -> bool:
         if self._learning is None:
             return self._step()
-        keep_pace(self._model.device)  # or the clock would time how steps are enqueued
+        keep_pace(self._model.device)  # or the clock would measure only kernel launches
         self._learning.entered()
         if self._learning.limits_are_new:
             self._receive()
@@ -226,28 +225,28 @@ class LocalSGD(Resumable):
 
     @property
     def done(self) -> bool:
-        """Whether the last step was taken that ``steps`` and ``deadline`` allow; the same at all ranks."""
+        """Whether the run has reached its ``steps`` or its ``deadline``; the same at all ranks."""
         return self._learning is not None and self._learning.is_over
 
     @property
     def members(self) -> Members | None:
-        """The ``members`` that it was made with."""
+        """The ``members`` passed to the constructor."""
         return None if self._replica is None else self._replica.recovery.members
 
     @property
     def nodes(self) -> tuple[int, ...]:
-        """The nodes that train together at present; without ``members`` the ranks of the group."""
+        """The nodes that currently train together; without ``members`` the ranks of the group."""
         if self._replica is None:
             return tuple(range(dist.get_world_size(self._state_group())))
         return self._replica.recovery.roster.nodes
 
     def close(self) -> None:
-        """With ``members``: leaves the others, who go on."""
+        """With ``members``: leaves the run; the other nodes continue."""
         if self.members is not None:
             self.members.close()
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
-        """Loads this node's snapshot; with ``members`` all then go on from the most advanced model."""
+        """Loads this node's snapshot; with ``members`` all nodes then resume from the newest model."""
         self.load_state_dict(state)
         if self._replica is not None:
             self._replica.meet()
@@ -270,7 +269,7 @@ class LocalSGD(Resumable):
         return True
 
     def _look(self) -> None:
-        """Notes which parameters an inner step may have changed; the first time, checks how they are used."""
+        """Records which parameters an inner step may have changed; the first call checks for misuse."""
         self._trained.update(self._model.active())
         if self._checked:
             return
@@ -282,7 +281,7 @@ class LocalSGD(Resumable):
             checks.check_first_step(self._origin, self._sample_weights())
 
     def _is_exact(self) -> bool:
-        """Returns whether one round moves all ranks to their mean, within what int8 loses."""
+        """Returns whether one round moves all ranks to their mean, with at least the precision of int8."""
         fine = isinstance(self.codec, Codec) and self.codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
         return fine and not self._low_rank and not self._has_momentum()
 
@@ -290,7 +289,7 @@ class LocalSGD(Resumable):
         """Ends the round now and makes the model equal at all ranks; all ranks call it.
 
         Call it before you evaluate, export or save one model for all ranks, and at the end of training. It
-        changes parameters and buffers in place, and warns once if much of what was learned is still unsent.
+        changes parameters and buffers in place, and warns once if the unsent residuals are large.
 
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
@@ -303,7 +302,7 @@ class LocalSGD(Resumable):
     def _sync(self) -> None:
         self._look()
         codec = self.sync_codec
-        if codec is None and self._folds:  # what this message leaves out is lost
+        if codec is None and self._folds:  # the encoding error of this message is lost
             codec = self.codec if self._is_exact() else to_codec("int8")
         if codec is not None and self.feedback is not None:
             self._receive()
@@ -364,7 +363,7 @@ class LocalSGD(Resumable):
             return
         if due > len(self._divided(most)) and due < most:
             return
-        self._receive()  # which is still on its way if every or delay was made smaller
+        self._receive()  # a message is still pending if every or delay was reduced
         parts = self._divided(most)
         with self._inference_mode():
             part = parts[due - 1] if due <= len(parts) else {}
@@ -382,7 +381,7 @@ class LocalSGD(Resumable):
         return self._parts[1]
 
     def _receive(self) -> None:
-        """Takes the outer step of the message on its way, if there is one."""
+        """Takes the outer step of the pending message, if there is one."""
         message, self._message = self._message, None
         if message is None:
             return
@@ -396,7 +395,7 @@ class LocalSGD(Resumable):
         self._learn(message, measures=True)
 
     def _send_measured(self, part: Spans, **options: Any) -> Message:
-        """Does `_send`; in an automatic run the ranks' measurements go along now and then."""
+        """Calls `_send`; with ``every="auto"`` also gathers the ranks' measurements when they are due."""
         learning = self._learning
         if learning is None or not part or not learning.wants_row():
             return self._send(part, **options)
@@ -418,7 +417,7 @@ class LocalSGD(Resumable):
         return message
 
     def _learn(self, message: Message, *, measures: bool) -> None:
-        """Learns from a message that has landed, and changes to the best choice when a round allows it."""
+        """Measures a completed message, and switches to the best choice when the round allows it."""
         learning = self._learning
         if learning is None:
             return
@@ -429,19 +428,19 @@ class LocalSGD(Resumable):
             )
         numel = math.ceil(count(message.spans) * (1.0 if self._sharded else self._share()))
         learning.arrived(to_codec(self.codec), numel if measures else 0, message)
-        # All parts of a round are sent equally often, unless the next one is far off.
+        # Finish the round so that all parts are sent equally often, unless the new interval is far shorter.
         late = message.update is not None and message.update.before is not None and self.delay > 0
         parts = len(self._divided(max(1, self.every // self.delay))) if late else 0
         if not 0 < self._since * parts // self.every < parts or 4 * learning.choice.every <= self.every:
             self._follow(learning.choice)
 
     def _follow(self, choice: Choice) -> None:
-        """Begins a round with ``choice``, if it is another one; nothing is on its way."""
+        """Starts a round with ``choice`` if it differs from the current one; no message may be pending."""
         before = self.codec, self.every, self.delay
         if before == (choice.codec, choice.every, choice.delay):
             return
         if isinstance(before[0], SPARSE) and not isinstance(choice.codec, SPARSE) and self.feedback:
-            # A finer codec would apply at once what sparse ones have left out, which undoes progress.
+            # A dense codec would apply a sparse codec's whole residual at once, which undoes progress.
             for name in self._start:
                 if (residual := self.feedback.residual(name)) is not None:
                     residual.zero_()
@@ -449,13 +448,13 @@ class LocalSGD(Resumable):
         self._since = 0
 
     def forget_step(self, applied: float = 0.0) -> None:
-        """Takes back what the last outer step added to the residuals, if your outer optimizer skipped it.
+        """Reverts the last outer step's change to the residuals, if your outer optimizer skipped that step.
 
         Call it after `sync` or `step`, at all ranks. After an inner step it does nothing, because inner steps
-        change no residual. With a delay a skipped step is forgotten without a call.
+        change no residual. With a delay a skipped step is reverted automatically.
 
         Args:
-            applied: The factor of a pseudo-gradient that was clipped.
+            applied: The factor by which the pseudo-gradient was scaled, if it was clipped instead.
         """
         landed = not self._since and self._message is None
         if self.feedback is not None and landed and (self._skipped or applied):

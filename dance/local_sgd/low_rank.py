@@ -1,6 +1,6 @@
-"""`Factors`: a matrix of pseudo-gradients sent as the product of two thin ones.
+"""`Factors`: sends a matrix of pseudo-gradients as the product of two low-rank factors.
 
-Most of what some steps change in a layer lies in a few directions. Each rank finds those of its own change by
+Over a few steps, a layer's update lies mostly in a few directions. Each rank finds those of its own update by
 a randomised SVD (Halko et al. 2011) and sends the factors to all others; the rest is its residual.
 """
 
@@ -74,7 +74,7 @@ class Factors(Derived):
             found /= found.abs().amax().clamp(min=1e-30)  # the next products must not underflow
             left = torch.linalg.qr(matrix @ (matrix.T @ found)).Q.T
             right = left @ matrix
-            # Both factors of a direction get the same length, so that a codec's errors weigh alike in them.
+            # Both factors of a direction get the same norm, so that quantization error affects them equally.
             scale = torch.linalg.vector_norm(right, dim=1, keepdim=True).sqrt().clamp(min=1e-18)
             return torch.cat([(left * scale).flatten(), (right / scale).flatten()])
 
@@ -96,7 +96,7 @@ class Factors(Derived):
         self.source.store(self._span, mean.view(-1))
 
     def _product(self, factors: torch.Tensor) -> torch.Tensor:
-        """Returns the matrix of ``factors``, with the same bits on all machines: its sums are of integers."""
+        """Returns the product of ``factors``; it sums integers, so all machines get the same bits."""
         unit = factors.abs().amax().double().clamp(min=1e-30) / _GRID
         left, right = (factors.double() / unit).round().tensor_split([self._rank * self._rows])
         return (left.view(self._rank, -1).T @ right.view(self._rank, -1)).mul_(unit * unit).float()

@@ -1,4 +1,4 @@
-"""A message on its way: what a rank sent of its parameters and buffers, and when the means are due."""
+"""A message in flight: the parameters and buffers that a rank has sent, and when their means are due."""
 
 from __future__ import annotations
 
@@ -23,12 +23,12 @@ class Message:
     """Pseudo-gradients of ``spans`` of the parameters, and buffers, which ``works`` average.
 
     Attributes:
-        steps: Inner steps until it lands.
-        buffers: Copies of the buffers that were sent; ``buffer_means`` takes their means.
-        frozen: Frozen parameters that all ranks have changed alike, if the message is not refused.
+        steps: Inner steps until it is applied.
+        buffers: Copies of the buffers that were sent; ``buffer_means`` receives their means.
+        frozen: Frozen parameters that changed, identically at all ranks unless the message is refused.
         is_new: Whether this process has sent it; otherwise it comes from a snapshot.
-        failed: Why there are no means, if weights were not finite.
-        refused: Whether there are none because the ranks' notes differed.
+        failed: The error text, if weights were not finite; there are then no means.
+        refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
         rows: Measurements of all ranks after step ``at``, for automatic choices.
         seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
         work_s: Time of the arithmetic around the codec.
@@ -66,7 +66,7 @@ class Message:
             stats = work.stats()
             self.bytes_sent += stats.bytes_sent + stats.framing_bytes
             self.raw_bytes += 0 if self.failed or self.refused else stats.raw_bytes
-            self.seconds, self.wire_s = stats.seconds, stats.wire_s  # of the last, the pseudo-gradients
+            self.seconds, self.wire_s = stats.seconds, stats.wire_s  # the last work is the pseudo-gradients
         if self.works and self.update is not None:
             self.work_s = sum(self.update.seconds)
         self.works = ()
@@ -87,7 +87,7 @@ class Message:
 
     @classmethod
     def of(cls, state: Mapping[str, Any], update: Update) -> Message:
-        """Returns the message that `state_dict` described, and gives ``update`` its vectors."""
+        """Restores a message from its `state_dict`, and sets the vectors of ``update``."""
         sent, device = state["sent"], update.start.values.device
         spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
         update.before = Vector.of(spans, sent["before"], device)

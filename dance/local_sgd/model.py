@@ -1,7 +1,7 @@
-"""`TrackedModel`: the tensors that a model has now, and how they differ from those that the ranks agreed on.
+"""`TrackedModel`: a model's current tensors, and how they differ from those that the ranks agreed on.
 
 Models change under a running `LocalSGD`: layers are frozen, unfrozen, replaced and wrapped, buffers are
-assigned anew, and weights are loaded. So the model is looked at again before every message.
+reassigned, and weights are loaded. So the model is inspected before every message.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ Tensors = dict[str, torch.Tensor]
 _WRAPPERS = re.compile(
     r"^(module\.)+|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.(module\.)?"
 )
-_PROBES = 64  # elements of a frozen tensor that show a change which autograd has not counted
+_PROBES = 64  # elements sampled from a frozen tensor, to detect changes that bypass its version counter
 
 
 def plain(name: str) -> str:
@@ -33,11 +33,11 @@ def plain(name: str) -> str:
 
 @dataclass
 class Survey:
-    """What a model holds now, and what is new about it.
+    """The current tensors of a model, and their changes since the ranks last agreed on it.
 
     Attributes:
-        parameters: All of them, trained or frozen, by their present names.
-        former: For each parameter that was known, by its present name, the name that it is known by.
+        parameters: All parameters, trained or frozen, by current name.
+        former: Maps the current name of each tracked parameter to the name under which it is tracked.
         fresh: Parameters without a start that need one: new, replaced, resized or unfrozen.
         moved: Digests of frozen parameters that have changed.
         buffers: Persistent floating-point buffers that have changed.
@@ -53,14 +53,14 @@ class Survey:
 
 
 class TrackedModel:
-    """The tensors of ``source``: ``trained`` ones have a start and are averaged, ``frozen`` ones have none.
+    """Tracks the tensors of ``source``: ``trained`` ones have a start and are averaged, ``frozen`` ones not.
 
-    ``loaded`` holds copies of the trained weights that `torch.nn.Module.load_state_dict` has brought since
-    the ranks last compared them.
+    ``loaded`` holds copies of the trained weights that `torch.nn.Module.load_state_dict` has loaded since the
+    ranks last compared them.
     """
 
     def __init__(self, source: Parameters, known: ModelTensors, statistics: Tensors | None = None) -> None:
-        self._statistics = statistics or {}  # that belong to no module here
+        self._statistics = statistics or {}  # buffers without a module, from pickles of version 0.2
         self._source: torch.nn.Module | Mapping[str, torch.Tensor] = known.trained | known.frozen
         if isinstance(source, (torch.nn.Module, Mapping)):
             self._source = source
@@ -75,7 +75,7 @@ class TrackedModel:
         return {**vars(self), "_watcher": None}
 
     def track(self, trained: Tensors, frozen: Tensors) -> None:
-        """Follows these parameters from now on. Raises ValueError if they cannot be averaged."""
+        """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
         device = next(iter(trained.values())).device
         for name, each in trained.items():
             if str(each.dtype).removeprefix("torch.") not in DTYPES or each.device != device:
@@ -114,7 +114,7 @@ class TrackedModel:
         return sets.values()
 
     def numel(self, name: str) -> int:
-        """Returns the elements of a parameter, of all its shards, as the ranks last agreed on it."""
+        """Returns the unsharded size of a parameter, as the ranks last agreed on it."""
         return self._shapes[name].numel()
 
     def weights(self) -> Tensors:
@@ -153,14 +153,14 @@ class TrackedModel:
         return (name for name, each in self.trained.items() if not (self._freezes and is_frozen(each)))
 
     def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
-        """Notes that all ranks hold these ``frozen`` parameters as they are now, and these ``buffers``."""
+        """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""
         self._marks |= {
             name: (*_mark(self.frozen[name]), digest(values_of(self.frozen[name]))) for name in frozen
         }
         self._buffers |= {name: each.clone() for name, each in buffers.items()}
 
     def agree_on_all(self) -> None:
-        """Notes that all ranks hold the same frozen parameters and buffers."""
+        """Records that all ranks hold the same frozen parameters and buffers."""
         self._buffers = {}
         self.agree(
             [name for name, each in self.frozen.items() if each.is_floating_point()], self.statistics()
@@ -168,10 +168,10 @@ class TrackedModel:
         self.watch()
 
     def survey(self, *, buffers: bool) -> Survey:
-        """Looks at the model again; at its buffers only with ``buffers``.
+        """Inspects the model's parameters and, if ``buffers`` is set, its buffers.
 
-        A tensor that has taken the place of another of its name and shape counts as the same one only if it
-        was loaded.
+        A tensor that replaces another of the same name and shape counts as the same parameter only if it was
+        loaded, or if both are frozen.
         """
         source, known = self._source, self.trained | self.frozen
         named = [*(source.named_parameters() if isinstance(source, torch.nn.Module) else source.items())]
@@ -217,7 +217,7 @@ class TrackedModel:
         return {name: each for name, each in now.items() if not _equal(each, self._buffers.get(name))}
 
     def watch(self) -> None:
-        """Has every module report the weights that are loaded into it."""
+        """Registers a `load_state_dict` hook on every module that has parameters."""
         self._watcher = self._watcher or _LoadWatcher(self)
         for _, module in self.modules():
             self._watcher.watch(module)
@@ -232,7 +232,7 @@ class TrackedModel:
 
 
 class _LoadWatcher:
-    """The hook of a `TrackedModel` for `load_state_dict`. It ends with it, and does nothing in copies."""
+    """The `load_state_dict` hook of a `TrackedModel`. It is removed with that, and inert in copies."""
 
     def __init__(self, model: TrackedModel) -> None:
         self._model = weakref.ref(model)

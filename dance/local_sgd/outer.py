@@ -1,4 +1,4 @@
-"""Outer optimizers, whose gradient is the mean of what ranks have learned since their common start."""
+"""Outer optimizers, whose gradient is the mean of the ranks' pseudo-gradients (start minus weights)."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import torch
 
 from dance.distributed.model_tensors import in_groups
 
-GROUP_NBYTES = 1 << 18  # of tensors that are computed together; intermediate results take as much memory
+GROUP_NBYTES = 1 << 18  # bytes of tensors in one foreach call; intermediate results take as much memory
 
 
 class OuterSGD(torch.optim.Optimizer):
@@ -55,7 +55,7 @@ class OuterSGD(torch.optim.Optimizer):
 def steps_of(
     gradients: list[torch.Tensor], buffers: list[torch.Tensor], settings: Mapping[str, Any]
 ) -> list[torch.Tensor]:
-    """Returns what `OuterSGD` subtracts from its parameters, and updates the momentum ``buffers``."""
+    """Returns the updates that `OuterSGD` subtracts, and advances the momentum ``buffers`` in place."""
     updates, momentum = gradients, settings["momentum"]
     if momentum:
         updates = buffers
@@ -77,7 +77,7 @@ def is_elementwise(optimizer: torch.optim.Optimizer) -> TypeGuard[OuterSGD]:
 def rebind(
     optimizer: torch.optim.Optimizer, old: Mapping[str, torch.Tensor], new: Mapping[str, torch.Tensor]
 ) -> None:
-    """Makes ``optimizer`` update the tensors ``new``, with the group and state of their ``old`` namesakes."""
+    """Points ``optimizer`` at the ``new`` tensors; each keeps the group and state of its ``old`` version."""
     groups = {each: k for k, group in enumerate(optimizer.param_groups) for each in group["params"]}
     states = {new[name]: optimizer.state[each] for name, each in old.items() if each in optimizer.state}
     optimizer.state.clear()
@@ -90,4 +90,4 @@ averaging = partial(OuterSGD, lr=1.0, momentum=0.0)
 """The outer optimizer of plain local SGD: all ranks continue from the mean of the parameters."""
 
 diloco = OuterSGD
-"""The outer optimizer of DiLoCo (Douillard et al. 2023), for codecs that send every element finely."""
+"""The outer optimizer of DiLoCo (Douillard et al. 2023), for precise dense codecs."""

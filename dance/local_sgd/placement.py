@@ -1,4 +1,4 @@
-"""`Placed`: where the ranks of local SGD are: sites that train one model together, or share fast links."""
+"""`Placed`: groups the ranks of local SGD into sites, which train one model together or share fast links."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from dance.distributed.same import GroupGather, check_same, everyones
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 
-_PATIENCE_S = 20.0  # for the other ranks of a site, which have just made their DDP modules together
+_PATIENCE_S = 20.0  # wait for the other ranks of a site, which have just built their DDP modules together
 _MADE: Counter[Sites] = Counter()
 
 
@@ -41,13 +41,13 @@ class Placed:
 
     # Defaults, also for pickles of earlier versions.
     _hierarchical = _sharded = False  # whether there are sites, and each of their ranks holds a shard
-    _sites: GroupLike = None  # by their ranks, or as the machines of a group
-    _given: dist.ProcessGroup | None = None  # with sites: the caller's group, by which snapshots are kept
-    _has_ddp = False  # whether a DDP module is known: as a site, or by a warning
-    _copied_nbytes = 0  # of tensors that the constructor had to copy
+    _sites: GroupLike = None  # given as lists of ranks, or as the machines of a group
+    _given: dist.ProcessGroup | None = None  # with sites: the caller's group, used for snapshots
+    _has_ddp = False  # whether a DDP module was found, and accepted as a site or warned about
+    _copied_nbytes = 0  # bytes that the constructor sent to copy tensors from rank 0
 
     def _begin(self, settings: Mapping[str, Any], group: GroupLike, *, hierarchical: bool) -> None:
-        """Compares the settings of all ranks, finds their sites, and copies what differs from rank 0."""
+        """Compares the settings of all ranks, finds their sites, and copies differing tensors from rank 0."""
         given, device = self._group, self._model.device
         sites, ranks = None, dist.get_process_group_ranks(group_and_state(given)[0])
         gather = GroupGather(given, device)
@@ -55,7 +55,7 @@ class Placed:
         if len(ranks) > 1 and (everyone := everyones(own, gather)):
             self.bytes_sent += check_same("local_sgd", settings, given, device)
             sites, self._sharded = sites_of_models([each["site"] for each in everyone], ranks)
-        self._has_ddp = sites is not None  # which is as it should be
+        self._has_ddp = sites is not None  # DDP within a site needs no warning
         if sites is not None and len(sites) == len(ranks) and not self._sharded and not all_take_part(sites):
             sites = None
         over = SitesOver(sites or sites_of(group), given)
@@ -80,7 +80,7 @@ class Placed:
             self._has_ddp = checks.check_ddp(ddp, self._group, automatic=automatic)
 
     def _share(self) -> float:
-        """Returns the part of the model that the busiest rank sends."""
+        """Returns the fraction of the model that the busiest rank sends."""
         levels = self._levels()
         return (
             1.0 if levels is None else -(-levels.num_lanes // min(map(len, levels.sites))) / levels.num_lanes
@@ -142,9 +142,9 @@ def all_take_part(sites: Sites) -> bool:
 def sites_of_models(
     given: Sequence[dict[str, Any] | None], ranks: Sequence[int]
 ) -> tuple[Sites | None, bool]:
-    """Returns the sites that the `own_site` of the global ``ranks`` make, and whether they are sharded.
+    """Returns the sites formed by the `own_site` of each global rank, and whether they are sharded.
 
-    The ranks are all those of the sites, or one of each. None if they are not, or no site has several.
+    Returns None unless ``ranks`` are all ranks of the sites or one of each, and some site has several.
     """
     sites = tuple(
         sorted({tuple(each["ranks"]) if each else (rank,) for each, rank in zip(given, ranks, strict=True)})

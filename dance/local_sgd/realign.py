@@ -1,6 +1,6 @@
-"""What ranks do when their notes before a message differ: find out why, and agree on one model again.
+"""Handles a refused message: finds out how the ranks differ, and makes them agree on one model again.
 
-This is rare, so it waits for the other ranks and sends descriptions as JSON.
+This is rare, so it blocks on the other ranks and sends descriptions as JSON.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ _REMEDIES = {
 
 @dataclass
 class Alignment:
-    """What all ranks have agreed on; names are those that the parameters have now.
+    """The model that all ranks have agreed on, by the parameters' current names.
 
     Attributes:
         trained: The parameters that have a start from now on.
@@ -39,7 +39,7 @@ class Alignment:
         former: The former names of those that keep their start; the others start from their weights.
         loaded: Weights that all ranks have loaded, which become the start.
         changed: Parameters that some rank has changed.
-        bytes_sent: What this rank sent for the agreement.
+        bytes_sent: Bytes that this rank sent for the agreement.
     """
 
     trained: Tensors
@@ -60,7 +60,7 @@ def realign(
 
     Args:
         changed: The trained parameters that this rank has changed since they were sent.
-        position: Values of `_REMEDIES` that must be equal at all ranks.
+        position: Values that must be equal at all ranks, by their keys in `_REMEDIES`.
 
     Raises:
         ValueError: At all ranks, if they differ in ``position``, or in the names or shapes of tensors.
@@ -117,7 +117,7 @@ def _is_trained(name: str, survey: Survey, model: TrackedModel) -> bool:
 
 
 def _loaded_alike(digests: list[dict[str, int]], round_index: int) -> list[str]:
-    """Returns the names whose loaded weights are equal at all ranks; others count as learned."""
+    """Returns the names whose loaded weights are equal at all ranks; others are averaged like updates."""
     loaded = sorted({name for each in digests for name in each})
     alike = [name for name in loaded if len({each.get(name) for each in digests}) == 1]
     if len(alike) < len(loaded) and not round_index:

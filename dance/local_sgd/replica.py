@@ -1,7 +1,7 @@
 """`LocalSGD` with ``members``: the replica that `Recovery` rebuilds when nodes are lost, return or join.
 
-A message changes nothing until all of it has arrived. So after a failure a node either has the newest common
-start, or takes it from a node that has; a message that nobody has received is taken back from the residuals.
+A message changes nothing until all of it has arrived. So after a failure a node either has the newest shared
+start, or copies it from a node that has. If no node received the message, the residuals are reverted.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ from dance.local_sgd.message import Message
 from dance.local_sgd.vectors import copy
 
 _LOG = logging.getLogger("dance.elastic")
-_LIMIT_S = 60.0  # of the first message; doubled after each failure with no node lost
-_FIRST_S = 30.0  # that a node may be silent before it is known how long a message takes
-_RESETS = 3  # in a row, of weights that are not finite, before a node leaves
+_LIMIT_S = 60.0  # timeout of the first message; doubled after each failure with no node lost
+_FIRST_S = 30.0  # how long a node may be silent until the duration of a message is known
+_RESETS = 3  # consecutive resets of non-finite weights after which a node leaves
 
 
 class LocalReplica:
-    """Takes the steps of ``local``, a `LocalSGD`, with the nodes that are there."""
+    """Runs the steps of ``local``, a `LocalSGD`, with the nodes that are currently present."""
 
     def __init__(self, local: Any, members: Members, settings: Mapping[str, Any]) -> None:
         self._local = local
@@ -47,12 +47,12 @@ class LocalReplica:
             members, "local_sgd", compared, least=local._least, wait_s=local._wait_s, report=_LOG.warning
         )
         self._limit_s = _LIMIT_S
-        self._limited: Any = None  # the group and the limit that were set last
-        self._broken = False  # whether a message was sent that has not landed here
+        self._limited: Any = None  # the group and timeout that were last applied
+        self._broken = False  # whether a message was sent but not applied at this node
         self._missed: Message | None = None  # that message, if it had a delay
-        self._loaded = False  # whether the others have yet to hear of a snapshot
+        self._loaded = False  # whether a snapshot was loaded since the last regrouping
         self._resets, self._reset_at = 0, 0
-        self._stuck = 0  # errors since a message last landed
+        self._stuck = 0  # errors since a message was last applied
         roster = self.recovery.enter()
         if members.joins and not roster.statuses:
             _LOG.warning("no node has the model of the former run any more: it goes on from what nodes load")
@@ -64,7 +64,7 @@ class LocalReplica:
         """Counts an inner step with ``count``; returns whether a round has ended."""
         local, before = self._local, self._local.round
         met = self._meet_if_due()
-        # Where steps decide what is sent, a meeting has given all nodes the same count.
+        # If the step count decides what is sent, regrouping has already set it equally at all nodes.
         if not (self._is_aligned() and (met or self._is_due())):
             self._guarded(count)
         while self._is_due():
@@ -72,19 +72,19 @@ class LocalReplica:
         return bool(local.round != before)
 
     def sync(self, synchronize: Callable[[], object]) -> None:
-        """Ends the round with ``synchronize``, unless the others turn out to have ended it."""
+        """Ends the round with ``synchronize``, unless regrouping shows that the others have ended it."""
         before = self._local.round
         self._meet_if_due()
         while self._local.round == before:
             self._guarded(synchronize)
 
     def wait(self) -> None:
-        """Waits for the message on its way, or takes it back, so that a snapshot can be made."""
+        """Waits for the pending message, or reverts it on failure, so that a snapshot can be taken."""
         if self._local._message is not None:
             self._guarded(self._local._message.wait)
 
     def placed(self, state: Mapping[str, Any]) -> Mapping[str, Any]:
-        """Returns a snapshot of this node as one of its present rank; the next step compares it."""
+        """Relabels a snapshot with this node's current rank; the next step compares it with the others'."""
         self.wait()
         self._loaded = True
         if "ranks" in state:
@@ -93,7 +93,7 @@ class LocalReplica:
         return {**restored(state), "rank": rank, "world": world}
 
     def meet(self) -> None:
-        """Compares the start with those of the others now, after the message on its way."""
+        """Applies the pending message, then regroups to compare the start with the other nodes'."""
         if self._guarded(self._local._receive):
             self._recover(None)
 
@@ -109,7 +109,7 @@ class LocalReplica:
         return bool(not self._local.delay and self._local._since >= self._local.every)
 
     def _guarded(self, work: Callable[[], object]) -> bool:
-        """Does ``work``, or recovers from its failure. Returns False if the nodes have met for that."""
+        """Calls ``work`` and recovers if it fails. Returns False if recovery has regrouped the nodes."""
         local = self._local
         pending, landed, start_s = local._message, local._landed, time.monotonic()
         self._set_limit()
@@ -121,7 +121,7 @@ class LocalReplica:
             return True
         except (PeerError, RuntimeError, ValueError) as error:
             group_and_state(local._group)[1].worker.drain()  # nothing may change residuals any more
-            # A ValueError may say that nodes differ in their start, which a meeting repairs.
+            # A ValueError may mean that nodes differ in their start, which regrouping repairs.
             failure = None if isinstance(error, ValueError) else error
             if failure is None:
                 self._count(error, most=1)
@@ -146,7 +146,7 @@ class LocalReplica:
             self._limit_s *= 2.0  # the link may be slow
 
     def _set_limit(self) -> None:
-        """Sets how long a message may take: gloo ends a half-received one only at its timeout."""
+        """Sets the timeout of a message: gloo aborts a half-received one only when it times out."""
         if self._limited != (self._local._group, self._limit_s):
             group, state = group_and_state(self._local._group)
             state.wire.timeout_s = self._limit_s
@@ -155,7 +155,7 @@ class LocalReplica:
             self._limited = self._local._group, self._limit_s
 
     def _reset_weights(self) -> None:
-        """Goes back to the common start if this node's weights are not finite; leaves if that recurs."""
+        """Resets this node's weights to the start if they are not finite; leaves the run if that recurs."""
         local, members = self._local, self.recovery.members
         weights = local._model.weights()
         if all((each.isfinite() | (each == local._start[name])).all() for name, each in weights.items()):
@@ -182,7 +182,7 @@ class LocalReplica:
         return status
 
     def rebuild(self, roster: Roster) -> None:
-        """Gives the newest start to the nodes that lack it, and lets all go on from the same step."""
+        """Sends the newest start to the nodes that lack it, and resumes all nodes from the same step."""
         local, own, statuses = self._local, self.recovery.members.node, roster.statuses
         local._group = roster.group.process_group
         order = {n: (each["landed"], n in roster.current, each["round"], -n) for n, each in statuses.items()}
@@ -205,23 +205,23 @@ class LocalReplica:
         if statuses and (self._is_aligned() or own not in alike):
             self._follow(max((statuses[n] for n in sorted(alike)), key=lambda s: (s["round"], s["since"])))
         self._resize(len(roster.nodes))
-        if donors:  # no time limit begins while a model is still on its way
+        if donors:  # no timeout may start while a model is still being transferred
             local._group.barrier().wait()
 
     def _shared_state(self, others: Mapping[str, Any]) -> dict[str, Any]:
-        """Returns what another node needs to go on from the last outer step."""
+        """Returns the state that another node needs to resume from the last outer step."""
         local = self._local
         state = {name: value for name, value in restored(local.state_dict()).items() if name != "learning"}
         return {"local": {**state, "feedback": None}, "others": others}
 
     def _most_nbytes(self) -> int:
-        """Returns more than `_shared_state` takes, with an outer optimizer that has up to five vectors."""
+        """Returns a bound on the bytes of `_shared_state`, for an outer optimizer with up to five vectors."""
         model = self._local._model.tensors()
         tensors = (model.trained | model.frozen | model.buffers).values()
         return int(sum(24 * each.numel() + each.nbytes + 4096 for each in tensors)) + (1 << 20)
 
     def _take(self, state: Any, missed: Message | None) -> None:
-        """Goes on from another node's `_shared_state`, in which the message ``missed`` has landed."""
+        """Resumes from another node's `_shared_state`, which already includes the message ``missed``."""
         local = self._local
         counts = local.bytes_sent, local.raw_bytes
         try:
@@ -233,14 +233,14 @@ class LocalReplica:
         model = local._model.tensors()
         with local._inference_mode():
             if missed is not None and missed.update is not None and missed.update.before is not None:
-                missed.update.keep_progress(missed.spans)  # what was learned during the delay stays
+                missed.update.keep_progress(missed.spans)  # keeps the inner steps taken during the delay
             else:
                 copy(local._model.weights(), local._start)
             take_finite(model.frozen | model.buffers, state["others"])
             local._model.agree_on_all()
 
     def _follow(self, status: Mapping[str, Any]) -> None:
-        """Goes on from the step of the node that has come furthest, with its automatic choices."""
+        """Adopts the round, step and automatic choices of the most advanced node."""
         local = self._local
         local.round, local._since = status["round"], status["since"]
         if local._learning is not None:
@@ -252,7 +252,7 @@ class LocalReplica:
             local._end_round()
 
     def _resize(self, world: int) -> None:
-        """Adapts to another number of nodes: a residual is a part of their mean (`reshard`)."""
+        """Rescales the residuals for a new number of nodes, so that their mean is preserved (`reshard`)."""
         local = self._local
         if local._learning is not None:
             local._learning._world = world

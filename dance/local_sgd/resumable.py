@@ -23,7 +23,7 @@ from dance.local_sgd.replica import LocalReplica
 from dance.local_sgd.snapshot import VERSION, for_model, upgraded_message
 from dance.local_sgd.vectors import copy, pieces_of, sample
 
-_REMADE = ("_start_vector", "_room", "_parts")  # attributes that a copy makes anew
+_REMADE = ("_start_vector", "_room", "_parts")  # attributes that a copy rebuilds
 
 
 class Resumable(Averager, HasRankState):
@@ -32,7 +32,7 @@ class Resumable(Averager, HasRankState):
     every: int
     delay: int
     _make_outer: Callable[[list[torch.Tensor]], torch.optim.Optimizer]
-    _message: Message | None  # that is still on its way
+    _message: Message | None  # the pending message
     _learning: Learning | None  # with every="auto"
 
     # Defaults, also for pickles of earlier versions.
@@ -40,7 +40,7 @@ class Resumable(Averager, HasRankState):
     _whole_tensors = False  # whether parts hold whole tensors, as in a run that began with version 0.2
     _folded = False  # whether the weights hold encoding errors
     _checked = False  # whether the checks of the first step are done
-    _resuming: checks.Resumed | None = None  # what these need after a snapshot was loaded
+    _resuming: checks.Resumed | None = None  # input of those checks after a snapshot was loaded
 
     def _sample_weights(self) -> torch.Tensor:
         weights = self._model.weights()
@@ -49,8 +49,8 @@ class Resumable(Averager, HasRankState):
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot of this rank: counters, start of the round, outer optimizer and residuals.
 
-        The module, the inner optimizer and a policy have their own. Residuals differ between ranks, so every
-        rank saves its own snapshot, or all call `full_state_dict`. Waits for the message on its way.
+        Save the module, the inner optimizer and a policy separately. Residuals differ between ranks, so every
+        rank saves its own snapshot, or all call `full_state_dict`. Waits for a pending message.
         """
         if self._resuming is None:
             weights = {"digests": self._digests(), "sample": self._sample_weights()}
@@ -95,7 +95,7 @@ class Resumable(Averager, HasRankState):
         return f"{levels.index} of {levels.size}" if levels and self._sharded else None
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads a snapshot. With those of module and inner optimizer the run continues with equal bits.
+        """Loads a snapshot. With the states of module and inner optimizer, the run resumes bit for bit.
 
         Limits given to the constructor override those of the snapshot. The first step warns if the module
         does not hold this rank's weights, and the first message raises ValueError if ranks have loaded

@@ -1,8 +1,8 @@
-"""The outer step that fits a codec: what a round keeps of a residual, and the rate that makes up for it.
+"""The default outer step of a codec: the decay of its residuals, and the learning rate that compensates.
 
-A sparse codec sends little of what a rank has learned, and the rest waits in its residual. Where ranks hold
-different data an old residual pulls the model back to what one of them had learned long ago, so it decays.
-What the decay forgets would be missing from the steps, so they are longer.
+A sparse codec sends a small part of an update and leaves the rest in the residual. On non-IID data a stale
+residual pulls the model back towards an old update of one rank, so residuals decay. The decayed part would be
+missing from the outer steps, so their learning rate is raised.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from dance.codecs import Codec
 from dance.codecs.sparse import Dgc, TopK
 
 _DECAY = 0.95
-_MOST_MORE = 1.0  # for a ratio of 1/128; sparser codecs would need more and have too much noise for it
+_MOST_MORE = 1.0  # reached at a ratio of 1/128; sparser codecs would need more, but are too noisy for it
 
 
 def decay_of(codec: Codec) -> float:
@@ -20,7 +20,7 @@ def decay_of(codec: Codec) -> float:
 
 
 def rate_of(codec: Codec, decay: float, hops: int = 1) -> float:
-    """Returns the factor of the mean with which a steady change moves the start by as much in every round.
+    """Returns the outer learning rate at which a constant update is applied in full despite the decay.
 
     With the decay of 0.95 that is 1 + 1 / (128 ratio), and as much more for the second of two ``hops``, in
     which the sum is encoded again. It fits normal and heavier-tailed changes within a tenth for each hop, for

@@ -20,20 +20,20 @@ VERSION = 2  # snapshots of version 1 do not say so
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
     """Returns the `LocalSGD` snapshot for ``rank`` of ``world`` from those of all former ranks, in order.
 
-    The mean of the residuals over all ranks is preserved. With a message on its way (``delay``) rank r needs
-    the model of former rank r % len(states); call `LocalSGD.sync` before saving to have one model for all.
-    Raises ValueError for snapshots that are not those of all ranks.
+    The mean of the residuals over all ranks is preserved. With a pending message (``delay``) rank r needs the
+    model of former rank r % len(states); call `LocalSGD.sync` before saving to have one model for all. Raises
+    ValueError unless ``states`` holds the snapshot of every former rank.
     """
 
     def divided(residuals: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
-        # That preserves their sum, of which a mean over another number of ranks takes another part.
+        # Resharding preserves their sum, so rescale them to preserve their mean over the new world size.
         merged = restored(error_feedback.reshard(residuals, rank, world))
         for name in ("residuals", "velocities"):
             merged[name] = {key: _times(each, world / len(residuals)) for key, each in merged[name].items()}
         return merged
 
     state = resharded(states, rank, world, "feedback", divided)
-    if len(states) != world:  # like the model, its shard and the message are those of a rank
+    if len(states) != world:  # like the model, these entries belong to one former rank
         former = restored(states[rank % len(states)])
         own = ("message", "weights", "shard", "start", "origin", "outer_optimizer")
         state |= {name: former[name] for name in own if name in former}
@@ -48,7 +48,7 @@ def for_model(state: Any, model: TrackedModel, place: tuple[int, int]) -> tuple[
     """Returns the snapshot of this rank with the names of ``model``, and the parameters that it averages.
 
     Raises:
-        ValueError: If it is no snapshot, or one of other parameters.
+        ValueError: If ``state`` is not a snapshot, or is one of other parameters.
     """
     if isinstance(state, Mapping):
         state = restored(reshard(state["ranks"], *place) if "ranks" in state else state)

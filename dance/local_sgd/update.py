@@ -27,7 +27,7 @@ from dance.local_sgd.vectors import Spans, Vector, count, cut, pieces_of
 from dance.plan import Span
 
 _FLOAT = torch.float32
-_LEAST_SEGMENTS = 16  # of a message with larger ones, so that encoding still overlaps with sending
+_LEAST_SEGMENTS = 16  # larger segments are used only if this many remain, so encoding overlaps sending
 
 
 @dataclass(kw_only=True)
@@ -36,13 +36,13 @@ class Update:
 
     Attributes:
         weights: The rank's parameters.
-        start: The weights that all ranks had in common after the last outer step.
-        before: With a delay, a copy of the weights when they were sent; the weights train on meanwhile.
-        means: If given, takes the mean pseudo-gradients, and the outer step is left to the caller.
+        start: The weights that all ranks shared after the last outer step.
+        before: With a delay, a copy of the weights as they were sent; training continues meanwhile.
+        means: If given, receives the mean pseudo-gradients, and the outer step is left to the caller.
         outer: Settings of an `OuterSGD`, with its ``momenta`` by name.
-        folds: What a codec leaves out stays in the weights; otherwise in ``residuals``, if there are any.
+        folds: Whether encoding errors stay in the weights; otherwise in ``residuals``, if there are any.
         infinite: Whether some weights are infinite constants, whose differences count as zero.
-        seconds: Time spent in this arithmetic, in parts.
+        seconds: Duration of each piece of this arithmetic.
     """
 
     weights: Mapping[str, torch.Tensor]
@@ -66,7 +66,7 @@ class Update:
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Gives other threads the stream and the inference mode of the one that trains, and times it."""
+        """Times the block; in other threads, also sets the training thread's stream and inference mode."""
         start_s = time.perf_counter()
         stream = None if threading.get_ident() == self._thread else self._stream
         if stream is None and self._inference == torch.is_inference_mode_enabled():
@@ -86,7 +86,7 @@ class Update:
     def cut(self, spans: Spans, codec: Codec, numel: int) -> list[Spans]:
         """Divides ``spans`` into segments of ``numel`` elements; twice that where the core fuses passes.
 
-        Those need no room in the cache, and each segment costs a millisecond of Python and gloo.
+        Fused passes need not fit in the cache, and each segment costs a millisecond of Python and gloo.
         """
         tensors = self.start.values, *(self.weights[name] for name in spans)
         if not isinstance(codec, SPARSE) and all(each.dtype is _FLOAT for each in tensors):
@@ -94,7 +94,7 @@ class Update:
         return cut(spans, numel)
 
     def sent(self, spans: Spans) -> Pieces:
-        """Returns the weights as they are, or were, when they are sent."""
+        """Returns the weights to send: the current ones or, with a delay, their copy."""
         return pieces_of(self.weights, spans) if self.before is None else self.before.pieces(spans)
 
     def is_finite(self, spans: Spans) -> bool:
@@ -114,7 +114,7 @@ class Update:
         return found
 
     def unchecked(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
-        """Returns `is_finite` as a tensor, and a function that takes back a message with a delay."""
+        """Returns `is_finite` as a tensor, and a function that reverts a delayed message."""
         changed = [each.pieces(spans) for each in (self.start, self.residuals, self.velocities) if each]
         changed += [pieces_of(self.momenta, spans)] if self.momenta else []
         saved = [(each, each.clone()) for pieces in changed for each in pieces.tensors]
@@ -127,9 +127,9 @@ class Update:
         return self._each_is_finite(spans), undo
 
     def keep_progress(self, spans: Spans) -> None:
-        """Sets the weights to the new start plus what they have learned since they were sent.
+        """Sets the weights to the new start plus their change since they were sent.
 
-        Weights that have learned nothing get the bits of the start.
+        Weights that have not changed become bit-identical to the start.
         """
         with self.computing():
             weights, before, start = (
@@ -176,7 +176,7 @@ class Segment(EncodeBuffer):
         self._dtypes = {each.dtype for each in self._weights.tensors}
         super().__init__(codec, placeholder(self._start.numel, _FLOAT, device), None, *seeds)
         self.is_one_chunk = self._dtypes | {update.start.values.dtype} == {_FLOAT}
-        # Whether the core can work on the tensors where they lie.
+        # Whether the core can work on the tensors in place.
         vectors = filter(None, (self._before or self._weights, self._start, self._residuals))
         plain = all(each.is_plain() for each in vectors) and len(self._start.tensors) == 1
         self._fuses = plain and not (isinstance(codec, SPARSE) or self._folds or self._velocities)
@@ -240,7 +240,7 @@ class Segment(EncodeBuffer):
                 self._mask(span, sent)
                 return
             residual = residual.to(self.update.start.values.device)
-            if self._before is not None:  # it then counts as learned during the delay
+            if self._before is not None:  # the error then counts as a change made during the delay
                 self._before.scatter(span, self._before.gather(span).add_(residual))
             else:
                 self._weights.scatter(span, self._start.gather(span) - residual)
@@ -283,6 +283,6 @@ class Segment(EncodeBuffer):
             self._weights.scatter(
                 span, self._weights.gather(span, _FLOAT).sub_(step) if self._folds else start
             )
-        elif self.update.start.values.dtype != _FLOAT:  # the weights keep what rounding took from the start
+        elif self.update.start.values.dtype != _FLOAT:  # the weights keep the start's rounding error
             rounding = torch.sub(self._start.gather(span), start).nan_to_num_(0.0, 0.0, 0.0)
             self._before.scatter(span, self._before.gather(span).add_(rounding))

@@ -11,7 +11,7 @@ from dance.distributed.pieces import Pieces, blocks
 from dance.plan import Span
 
 Spans = dict[str, Span]
-"""For each tensor's name a range of its elements, in the order of its shape."""
+"""Maps tensor names to ranges of their elements, in row-major order."""
 
 
 def whole(tensors: Mapping[str, torch.Tensor]) -> Spans:
@@ -45,7 +45,7 @@ def even_parts(spans: Spans, most: int) -> list[Spans]:
 
 
 def whole_parts(spans: Spans, most: int) -> list[Spans]:
-    """Divides ``spans`` into at most ``most`` parts of whole tensors, the largest as small as can be."""
+    """Divides ``spans`` into at most ``most`` parts of whole tensors, minimizing the largest part."""
 
     def filled(limit: int) -> list[Spans]:
         parts: list[Spans] = [{}]
@@ -117,7 +117,7 @@ def sample(pieces: Pieces, most: int) -> torch.Tensor:
     """Returns about ``most`` evenly spread elements of ``pieces``, in float32 on the CPU."""
     if not pieces.numel:
         return torch.zeros(0, dtype=torch.float32, device="cpu")
-    stride = max(1, pieces.numel // most) | 1  # odd, so that it does not follow the columns of a matrix
+    stride = max(1, pieces.numel // most) | 1  # odd, so that it does not sample just a few columns
     found, first = [], 0
     for each in pieces.tensors:
         found.append(each.reshape(-1)[-first % stride :: stride].float())

@@ -1,9 +1,9 @@
-"""Policies: they choose the codec of each send, fixed, replayed from a log, or from measurements of the link.
+"""Policies choose the codec of each send: fixed, replayed from a log, or from measurements of the link.
 
-For a packet to a peer the sender decides, but the receiver measures the link. It may report a `LinkEstimate`,
-which a `Send` takes in place of a meter (as in dance.gan.nodes.network). The sender's own meter of the way
-back is right only for links with equal rates both ways. For collectives, all ranks of a group decide alike,
-from figures that they have agreed on (`Policy`).
+For a point-to-point packet the sender decides, but the receiver measures the link. It may report a
+`LinkEstimate`, which a `Send` accepts in place of a meter (as in dance.gan.nodes.network). The sender's own
+meter of the reverse direction is valid only for symmetric links. For collectives, all ranks of a group make
+the same decision, from measurements that they have agreed on (`Policy`).
 """
 
 from dance.policy.auto import Auto

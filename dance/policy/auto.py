@@ -1,8 +1,8 @@
 """`Auto`: the codec of least predicted time, or of least error within a time budget.
 
-Its rules depend only on predictions and on earlier decisions, so ranks that agree on both choose alike. The
-wait for a more precise codec grows each time it had to be dropped again, as in Adaptive ARF (Lacage et al.
-2004).
+Its rules depend only on predictions and earlier decisions, so ranks that agree on both choose the same codec.
+The wait before switching to a more precise codec grows each time such a switch had to be undone, as in
+Adaptive ARF (Lacage et al. 2004).
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ SETTLING_CALLS = 3  # in these calls the best candidate is taken at once, and un
 _GAIN = 0.04  # least predicted saving for a change, so that noise does not cause changes
 _DWELL_CALLS = 8  # in this many calls after a change, unless the link has changed, ...
 _DWELL_GAIN = 0.25  # ... the next change needs this much
-_NEARLY = 1.1  # times the budget: noise explains the excess
-_MOST_PATIENCE = 8  # times the usual dwell
-_COLD_SHARE = 0.8  # of a first call's time that later ones are expected to take
-_TRIALS = 2  # of one candidate, until the link changes ...
-_CLOSE = 1.3  # ... but more of codec none where it takes up to this factor longer: its trials cost little
-_TRIAL_SHARE = 0.01  # of the time may be spent on trials
-_TRIAL_FACTOR = 1.5  # in the first calls, candidates that take longer than this, at best, are not tried
+_NEARLY = 1.1  # an excess up to this multiple of the budget may be noise
+_MOST_PATIENCE = 8  # largest multiple of the dwell time
+_COLD_SHARE = 0.8  # expected time of later calls, relative to the cold first one
+_TRIALS = 2  # trials per candidate until the link changes ...
+_CLOSE = 1.3  # ... but no limit for codec none if it is within this factor: its trials cost little
+_TRIAL_SHARE = 0.01  # share of the time that trials may take
+_TRIAL_FACTOR = 1.5  # no first trial for a candidate whose best case is slower by this factor
 
 
 class Auto(ConsensusPolicy):
     """Chooses a codec by predicted time and error.
 
     For collectives it measures the link, the codecs and PyTorch's own collectives, starting with int8, and
-    all ranks choose alike (`Policy`). For packets to peers it uses the link meters, and sends the smallest
-    packet until they have a measurement.
+    all ranks choose the same codec (`Policy`). For packets to peers it uses the link meters, and sends the
+    smallest packet until they have a measurement.
 
     Args:
         candidates: Codecs from least to most lossy: one list, or one per kind of send. None: CANDIDATES for
@@ -140,7 +140,7 @@ class Auto(ConsensusPolicy):
     def _cost(self, send: Send, codec: Codec, *, explaining: bool = False) -> Cost | None:
         """Returns the cost of a candidate.
 
-        It includes codec speeds of this rank alone only where ranks need not choose alike.
+        It uses this rank's own codec speeds only where the ranks need not make the same choice.
         """
         speed = None
         if explaining if send.is_collective else self.objective == "time":
@@ -219,32 +219,32 @@ class Selection:
 
 @dataclass(kw_only=True)
 class DecisionState:
-    """Earlier decisions for one kind of send; ``at``, ``since`` and ``tried_at`` are its calls, or rounds."""
+    """Earlier decisions for one kind of send; ``at``, ``since`` and ``tried_at`` count calls or rounds."""
 
     codec: Codec | None = None
     at: int = 0
     since: int = 0
     """When the codec was selected."""
     measured: bool = False
-    """False if the link was not measured then, so that the codec is not preferred to others."""
+    """False if the link was unmeasured at that time; the codec is then not preferred to others."""
     agreed: int = 0
     """Number of calls whose outcome all ranks know."""
     regime: int = 0
-    """Number of changes of the link when the codec was last selected."""
+    """Number of link changes detected when the codec was last selected."""
     trials: dict[Codec, int] = field(default_factory=dict)
     tried_at: int = 0
     patience: int = 1
-    """Factor of the dwell before a less lossy codec is selected again."""
+    """Multiplies the dwell time before a less lossy codec is selected again."""
     switched_to_finer: bool = False
     """True if the codec was selected because it is less lossy than the one before."""
 
     def record(
         self, selection: Selection, order: Sequence[Codec], *, dwell: int, regime: int, measured: bool
     ) -> None:
-        """Records what was selected at ``self.at``; ``order`` is from least to most lossy."""
+        """Records the selection made at ``self.at``; ``order`` is from least to most lossy."""
         if self.regime != regime:
             self.trials.clear()
-            self.tried_at = self.at  # time before the change pays for no trials after it
+            self.tried_at = self.at  # the time budget for trials restarts
         if selection.trial:
             self.trials[selection.codec] = self.trials.get(selection.codec, 0) + 1
             self.tried_at = self.at
@@ -300,8 +300,8 @@ def least_time(candidates: Sequence[Candidate], state: DecisionState, regime: in
 def _trial(candidates: Sequence[Candidate], state: DecisionState, chosen: Candidate) -> Selection | None:
     """Selects a candidate to try for one call, or None.
 
-    In the first calls that is one with an uncertain prediction, later one that may be faster than predicted,
-    whenever its expected extra time is less than a share of the time since the last trial.
+    Codec none is tried once early, unless it is clearly slower. Later, a candidate that may be faster than
+    predicted is tried whenever its expected extra time is within a share of the time since the last trial.
     """
     if not state.agreed:
         return None
@@ -336,9 +336,9 @@ def least_error(
     """Selects the least lossy candidate that takes at most ``budget_s``; they are in order of error.
 
     A less lossy one than the codec in use must fit into ``headroom`` of the budget, its deviation included.
-    It waits ``dwell`` after the last change, and longer each time it had to be dropped again. One that fits
-    only at best is tried then, because the measured time may be latency and not depend on the number of
-    bytes.
+    It is selected no sooner than ``dwell`` after the last change, and later each time such a switch was
+    undone. A candidate that fits only in the best case then gets a trial, because the measured time may be
+    latency, which does not depend on the number of bytes.
     """
     best = next((k for k, each in enumerate(candidates) if each.seconds <= budget_s), None)
     now = next((k for k, each in enumerate(candidates) if each.codec == state.codec), None)

@@ -17,7 +17,7 @@ from dance.plan import COLLECTIVES, Plan, plan
 
 Figures: TypeAlias = "npt.NDArray[np.float64]"
 
-# Why a send that `is_alone` is not compressed.
+# The reason reported for a send that `is_alone`, which is not compressed.
 ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
 
 
@@ -27,7 +27,7 @@ class Send:
 
     Args:
         kind: What a packet carries ("gossip", "image"), or the collective's name ("all_reduce").
-        round: The round of a packet, or the policy's call, counted from 1 and across resumes.
+        round: The round of a packet, or the number of a collective, counted from 1 and across resumes.
         numel: Number of elements, of ``dtype``.
         target: The receiver of a packet, if decisions differ by receiver, or the key of a collective.
         links: The links that a packet takes; the slowest counts.
@@ -73,7 +73,7 @@ class Send:
 
 
 class Shape(NamedTuple):
-    """Sends that are alike: decisions and corrections are kept for each shape."""
+    """A class of similar sends; decisions and corrections are kept per shape."""
 
     kind: str
     world: int
@@ -89,7 +89,7 @@ def shape_of(send: Send) -> Shape:
 
 
 def decision_key(send: Send) -> tuple[Any, ...]:
-    """Returns what a codec is kept for: collectives of one shape, packets of one kind and target."""
+    """Returns the key of a decision: the shape of a collective, or the kind and target of a packet."""
     return shape_of(send) if send.is_collective else (send.kind, send.target)
 
 
@@ -140,7 +140,7 @@ class Cost:
 def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | None:
     """Returns the cost of a packet on its slowest link, None if one of its links is not measured yet.
 
-    ``speed``: that of the codec; None counts the wire alone.
+    ``speed`` is that of the codec; with None only the transfer counts.
     """
     num_bytes = codec.packet_nbytes(send.numel, send.dtype)
     times = [seconds for link in send.links if (seconds := link.predict_s(num_bytes)) is not None]
@@ -184,9 +184,9 @@ class Explanation:
     """The candidates of one send with their cost; ``str()`` of it is a table.
 
     Args:
-        send: What needs a codec.
+        send: The packet or collective.
         rows: One for each candidate.
-        reason: Why one was chosen.
+        reason: Why the chosen codec was selected.
     """
 
     send: Send
@@ -239,13 +239,13 @@ class Decision:
 class Policy:
     """Chooses a codec for each send. This base class logs decisions and learns nothing.
 
-    `log` holds changes: the first decision for a kind and target, and each that takes another codec.
-    `explain` returns what `choose` would choose, and changes nothing.
+    `log` holds changes: the first decision for a kind and target, and each later switch of codec. `explain`
+    previews the decision of `choose`, without side effects.
 
-    All ranks of a group must choose alike. A policy that learns therefore decides from agreed figures only:
-    after a call for which `shares` is True (at all ranks) the `figures` of all ranks are reduced to their
-    elementwise maximum, which is passed to `agree` before the next `choose`. All methods but `observe` are
-    called on one thread, in the same order at all ranks.
+    All ranks of a group must choose the same codec, so an adaptive policy uses only shared measurements:
+    after a call for which `shares` is True (at all ranks), the `figures` (measurements) of all ranks are
+    reduced to their elementwise maximum, which is passed to `agree` before the next `choose`. All methods but
+    `observe` are called on one thread, in the same order at all ranks.
     """
 
     log: list[Decision]
@@ -253,7 +253,7 @@ class Policy:
     def __init__(self) -> None:
         self.log = []
         self.round = 0
-        """Number of the last collective; saved, so that a resumed run counts on."""
+        """Number of the last collective; saved, so that a resumed run continues the count."""
         self._latest: dict[tuple[str, str], Codec] = {}
 
     def _decide(self, send: Send) -> Codec:
@@ -289,14 +289,14 @@ class Policy:
         raise NotImplementedError
 
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
-        """Returns what chooses for the tensor ``target``, and whether a rule of a `PerLayer` says so."""
+        """Returns the codec or policy of the tensor ``target``, and whether a `PerLayer` rule matched."""
         return self, False
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
         """Learns from a call's measurements at this rank; may be called on any thread."""
 
     def shares(self, call: int) -> bool:
-        """Returns whether figures are exchanged after this call, the latest that was chosen for."""
+        """Returns whether ranks exchange measurements after ``call``, the latest one passed to `choose`."""
         return False
 
     def figures(self) -> Figures:
@@ -304,7 +304,7 @@ class Policy:
         return np.zeros(0)
 
     def agree(self, figures: Figures) -> None:
-        """Learns from the elementwise maximum over all ranks of what `figures` returned."""
+        """Learns from the elementwise maximum of the `figures` of all ranks."""
 
     def state_dict(self) -> dict[str, Any]:
         return {"log": [asdict(decision) for decision in self.log], "round": self.round}

@@ -1,4 +1,4 @@
-"""Candidate codecs of a policy: which ones a send may take, and what each of them costs."""
+"""Candidate codecs of a policy: which ones a send may use, and the cost of each."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from dance.policy.base import CandidateCost, Cost, Explanation, Send, sent_nbyte
 
 # Least lossy first. Codec none is always a candidate.
 CANDIDATES = ("none", "fp16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
-# For collectives: what training tolerates without error feedback, and with it.
+# For collectives: the codecs that training tolerates without error feedback, and with it.
 WITHOUT_FEEDBACK = ("none", "fp16", "bf16", "int8:block=256")
 WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block=256", "topk:ratio=0.01")
 # Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:

@@ -1,14 +1,14 @@
-"""Policies that learn from collectives: the measurements that ranks exchange, so that all decide alike.
+"""Adaptive policies for collectives: the measurements that ranks exchange to make the same decisions.
 
-The exchange reduces one float64 vector to its elementwise maximum. For each of the latest calls it holds: its
-seconds and the mean of similar calls (both negated, so that the least one wins), the sum of its parts, and
-its wire's seconds per byte; then the slowest rank's speed of each codec, the number of the latest call, and a
-digest of all decisions, as it is and negated, which shows whether ranks decided alike.
+The exchange reduces one float64 vector to its elementwise maximum. For each recent call it holds: the
+duration and the mean of similar calls (both negated, to get the minimum), the sum of the call's parts, and
+the transfer time per byte. Then follow the speed of each codec, the number of the latest call, and a digest
+of all decisions with its negation, which shows whether the ranks made the same ones.
 
-Time that a rank waits for ranks that start later must not count against the codec. The least seconds over
-ranks are those of the last rank to start, which waits for no one. They show the speed of the link, but not
-the cost of compressed calls: the others' messages have already arrived there, while the others wait for its
-own. So the cost is taken from means over many calls, at the rank that spends least.
+Waiting for stragglers must not count against the codec. The shortest duration is that of the last rank to
+start, which waits for no one. It shows the speed of the link, but understates the cost of a compressed call:
+the others' messages have already arrived at that rank, while the others still wait for its message. So the
+cost is the mean over many calls, at the rank where that mean is lowest.
 """
 
 from __future__ import annotations
@@ -31,27 +31,27 @@ from dance.policy.base import Figures, Outcome, Policy, Send, Shape, plan_of, sh
 from dance.policy.candidates import CALL_S
 from dance.policy.model import AgreedCall, GroupModel
 
-# Calls that are remembered: more than take place between two exchanges and until the second one
-# is passed on. Later outcomes are ignored.
+# Calls that are remembered: more than occur from one exchange until the result of the next one is delivered.
+# Outcomes of older calls are ignored.
 _CALLS = 64
-_MEAN_CALLS = 8  # calls in the mean that tells a call's cost
+_MEAN_CALLS = 8  # calls averaged to estimate a call's cost
 _STALL = 4.0  # a call counts for at most this many times the fastest one in the mean
 _MISSING = -1e30  # less than any measurement, and finite, so that sums do not overflow
-_CODECS = 24  # codecs whose speeds fit: candidates, with and without feedback
+_CODECS = 24  # slots for codec speeds: candidates with and without feedback
 _ROWS = 4
 _LENGTH = _ROWS * _CALLS + 2 * _CODECS + 3  # fixed (2,456 bytes): the all-reduce works even if ranks disagree
 _DIGEST_NBYTES = 6  # exact in a float64
-_LEARNING_CALLS = 3  # figures are exchanged after each of the first calls of a shape ...
+_LEARNING_CALLS = 3  # measurements are exchanged after each of the first calls of a shape ...
 _PATIENCE_CALLS = 16  # ... and up to this one if their outcomes arrive late
 _EXCHANGE_S = 3e-4  # estimated time of an exchange and a new decision, without the wire
-_EXCHANGE_SHARE = 0.01  # of the calls' time that exchanges may take
+_EXCHANGE_SHARE = 0.01  # share of the calls' time that exchanges may take
 _GAPS = (8, 32)  # least and most calls between exchanges while nothing is unexpected
 
 
 class CallHistory(Copyable):
-    """The latest calls with this rank's outcomes, and codec speeds, as figures to be agreed on.
+    """This rank's measurements of recent calls and codec speeds, as a vector to reduce over all ranks.
 
-    `begin` and `read` are called alike at all ranks; `observe` when an outcome arrives, on any thread.
+    All ranks call `begin` and `read` in the same order; `observe` may be called on any thread.
     """
 
     _recreated: ClassVar = {"_lock": threading.Lock}
@@ -61,10 +61,10 @@ class CallHistory(Copyable):
         self.agreed_speeds: dict[tuple[Codec, bool, str], Speed] = {}
         self._codecs: list[tuple[Codec, bool, str]] = []  # whose speeds are exchanged, in this order
         self._calls: list[tuple[Send, Codec] | None] = [None] * _CALLS
-        self._figures = np.full((_ROWS, _CALLS), _MISSING)  # rows as in the first lines of this file
+        self._figures = np.full((_ROWS, _CALLS), _MISSING)  # rows as in the module docstring
         self._seconds: dict[tuple[Shape, Codec], deque[float]] = {}  # of the latest calls
         self.digest = ""
-        """Of all decisions so far."""
+        """Digest of all decisions so far."""
         self._latest: Send | None = None
         self._lock = threading.Lock()
 
@@ -73,7 +73,7 @@ class CallHistory(Copyable):
         self.digest = hashlib.blake2s((self.digest + text).encode()).hexdigest()
 
     def add_codecs(self, codecs: Sequence[Codec], send: Send) -> None:
-        """Includes the speeds of ``codecs`` in all later figures."""
+        """Includes the speeds of ``codecs`` in all later exchanges."""
         for codec in codecs:
             key = (codec, send.feedback, send.device)
             if key not in self._codecs:
@@ -85,7 +85,7 @@ class CallHistory(Copyable):
                 self._codecs.append(key)
 
     def begin(self, send: Send, codec: Codec) -> None:
-        """Makes room for the outcome of a call that has just been decided on."""
+        """Reserves a slot for the outcome of a call whose codec has just been chosen."""
         slot = send.round % _CALLS
         with self._lock:
             self._calls[slot] = (send, codec)
@@ -155,7 +155,7 @@ class CallHistory(Copyable):
         speeds = figures[_ROWS * _CALLS : -3].reshape(-1, 2).tolist()
         for key, (encode_s, decode_s) in zip(self._codecs, speeds, strict=False):
             if encode_s == decode_s == 0.0 and not isinstance(key[0], Uncompressed):
-                continue  # the codec was added after these figures were taken
+                continue  # the codec was added after this exchange began
             self.agreed_speeds[key] = Speed(encode_s=encode_s, decode_s=decode_s)
         calls: list[AgreedCall] = []
         with self._lock:
@@ -201,9 +201,9 @@ class CallHistory(Copyable):
 
 
 class ConsensusPolicy(Policy):
-    """A policy whose ranks decide about collectives from figures that they agree on.
+    """A policy that chooses codecs for collectives from measurements shared by all ranks.
 
-    ``arguments`` is a text that differs if ranks were given different arguments.
+    ``arguments`` is a string that differs between ranks if their constructor arguments do.
     """
 
     def __init__(self, arguments: str) -> None:
@@ -218,7 +218,7 @@ class ConsensusPolicy(Policy):
         self._shares = self._learning = False
         self._gap = self._interval = 1  # calls between exchanges: now, and if nothing is unexpected
         self._surprised = False  # whether the last exchange was unexpected although the link has not changed
-        self._settled: dict[Any, Codec] = {}  # choices that are kept until ranks agree on new figures
+        self._settled: dict[Any, Codec] = {}  # cached choices, valid until the next exchange
 
     def _count_call(self, send: Send) -> tuple[int, int]:
         """Returns the number of calls of this shape, this one included, and of those agreed on."""
@@ -230,7 +230,7 @@ class ConsensusPolicy(Policy):
         return seen, agreed
 
     def _record_choice(self, send: Send, codec: Codec, *, changed: bool) -> None:
-        """Records the codec of the call, and whether figures are exchanged after it."""
+        """Records the codec of the call, and whether measurements are exchanged after it."""
         if changed:
             self._gap = max(1, self._interval // _GAPS[0])  # measure the new codec soon
             self._history.add_to_digest(f"{send.kind} {send.numel} {send.round} {codec}")
@@ -265,9 +265,9 @@ class ConsensusPolicy(Policy):
             self._history.observe(send, codec, outcome)
 
     def shares(self, call: int) -> bool:
-        """Returns whether figures are exchanged after this call, the latest that was chosen for.
+        """Returns whether ranks exchange measurements after ``call``, the latest one passed to `choose`.
 
-        They are after the first calls of every shape and after changes, then less and less often, down to
+        They do after the first calls of every shape and after changes, then less and less often, down to
         every 8th to 32nd call, so that exchanges take about 1 % of the calls' time; more often again after
         unexpected measurements.
         """
@@ -278,7 +278,7 @@ class ConsensusPolicy(Policy):
         return self._history.figures()
 
     def agree(self, figures: Figures) -> None:
-        """Learns from the agreed figures. Raises ValueError at all ranks if they have decided differently."""
+        """Learns from the reduced measurements. Raises ValueError at all ranks if their decisions differ."""
         calls = self._history.read(figures)
         self._model.speeds = dict(self._history.agreed_speeds)
         self._settled.clear()

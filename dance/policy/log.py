@@ -14,7 +14,7 @@ from dance.codecs import Codec
 from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, Send
 from dance.policy.per_layer import for_tensor
 
-_UNFINISHED_CALLS = 256  # whose predictions are kept
+_UNFINISHED_CALLS = 256  # most unfinished calls whose predictions are kept
 
 
 class CallLog(Policy):
@@ -68,7 +68,7 @@ class CallLog(Policy):
         return self._logged(getattr(self.policy, "default", self.policy))
 
     def _logged(self, part: Codec | Policy) -> Codec | Policy:
-        """Returns a codec as it is, and a policy of a `PerLayer` with its calls logged in the same file."""
+        """Returns a codec unchanged, and wraps a policy of a `PerLayer` to log to the same file."""
         if isinstance(part, Codec):
             return part
         if part is self.policy:
@@ -80,7 +80,7 @@ class CallLog(Policy):
     def choose(self, send: Send) -> Codec:
         explanation = self.policy.explain(send)
         codec = self.policy.choose(send)
-        # A trial may take another codec than explained, which has a row all the same.
+        # A trial may use a different codec than the one explained, but that also has a row.
         row = next((row for row in explanation.rows if row.codec == str(codec)), explanation.chosen)
         cost = None if row.cost is None else asdict(row.cost)
         predicted = {

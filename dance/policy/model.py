@@ -1,8 +1,8 @@
 """Model of the time that a collective takes with each codec; all ranks of a group have the same one.
 
-A call's time is coding and the wire, corrected by measured calls. The wire of compressed calls is timed by
-itself. Torch's uncompressed collectives are timed as a whole, so they have a meter of their own. Both use one
-link: a meter without recent measurements is scaled by the change that the other one saw meanwhile.
+A call's time is coding plus transfer, corrected by measured calls. The transfer of compressed calls is timed
+separately. Torch's uncompressed (direct) collectives are timed as a whole, so they have their own meter. Both
+use one link: a meter without recent measurements is scaled by the change that the other saw meanwhile.
 """
 
 from __future__ import annotations
@@ -21,18 +21,18 @@ from dance.plan import Plan
 from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import call_cost
 
-# How much of a phase's time may not depend on its bytes, where only one size has been measured.
+# Part of a phase's time that may be latency, while only one size has been measured.
 _LATENCY_S = 5e-4
 _STALLS = 1.5  # waiting for the next chunk may take this many times this rank's coding
-_CALM = 1.25  # factor between times that count as equal
-_ALIKE = 1.5  # factor between sizes that are too close to separate latency from rate
-_DRIFT = 3.0  # factor that a line through few sizes cannot cause, so the link has changed
+_CALM = 1.25  # times within this factor count as equal
+_ALIKE = 1.5  # sizes within this factor are too close to separate latency from rate
+_DRIFT = 3.0  # a prediction that moves by more than this factor shows a link change, not a poor fit
 _UNCERTAIN = 2  # measurements, the cold one included, up to which a prediction may be too high
 _LATEST = 5  # measurements whose median is the correction
-_COLD = 2.0  # a first call, which faults its pages, counts for up to this factor of its prediction ...
-_COLDEST = 4.0  # ... and later ones may be faster by this one
-_BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes that represent a link given by its numbers
-_LEAST = 0.3  # of the parts' time: the least prediction after correction
+_COLD = 2.0  # a first call, slowed by page faults, counts for up to this factor of its prediction ...
+_COLDEST = 4.0  # ... and later ones may be faster by this factor
+_BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the synthetic measurements in `believe`
+_LEAST = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -99,7 +99,7 @@ class GroupModel:
         self._corrections: dict[tuple[Shape, Codec], Correction] = {}
         self._time = 0
         self.regime = 0
-        """Number of changes of the link."""
+        """Number of link changes detected."""
 
     @property
     def knows_link(self) -> bool:
@@ -132,9 +132,9 @@ class GroupModel:
         """Returns the least time that a call of predicted ``cost`` may take.
 
         A cold first call may take far longer than later ones. For a compressed call, time beyond its parts
-        may be chance until it was measured warm twice. Before the first direct call, half a millisecond of
-        the compressed ones' time may be latency, and as long as ranks were coding they may have waited for
-        each other's next chunk. After a few calls, the uncertainty is as large as their differences.
+        may be noise until it was measured warm twice. Before the first direct call, half a millisecond of the
+        compressed calls' time may be latency, and their coding time may have been spent waiting for each
+        other's next chunk. After a few direct calls, the uncertainty follows from their spread.
         """
         measured = self.measured(send, codec)
         if plan_of(send, codec).algorithm != "direct":

@@ -1,4 +1,4 @@
-"""Policy with rules for names of tensors, such as biases in bf16 and the rest by `Auto`."""
+"""Policy with rules by tensor name, such as bf16 for biases and `Auto` for the rest."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dance.policy.fixed import Fixed
 
 
 def for_tensor(like: Any, target: str) -> tuple[Any, bool]:
-    """Returns the codec or policy of the tensor ``target``, and whether a rule for names says so.
+    """Returns the codec or policy of the tensor ``target``, and whether a `PerLayer` rule matched.
 
     That is ``like`` itself unless it is a policy with rules.
     """
@@ -89,7 +89,7 @@ class PerLayer(Policy):
         return self._latest_asked.shares(call)
 
     def figures(self) -> Figures:
-        """Returns the figures of all policies, one after another."""
+        """Returns the concatenated measurements of all nested policies."""
         figures = [policy.figures() for policy in self._policies]
         self._lengths = [each.size for each in figures]
         return np.concatenate(figures)

@@ -39,10 +39,10 @@ class Calibration:
 
     Args:
         collective, world: The collective's name and its number of ranks.
-        numels, mbps, deviations: Rising axes: float32 elements, mean Mbit/s, relative standard deviation.
+        numels, mbps, deviations: Increasing axes: float32 elements, mean Mbit/s, relative standard deviation.
         codecs: The last axis.
         seconds: ``seconds[i, j, k, c]`` is for numels[i], mbps[j], deviations[k] and codecs[c].
-        about: Describes its origin.
+        about: Metadata on how it was made.
 
     Raises:
         ValueError: An axis or ``seconds`` is invalid, or there are fewer than 2 ranks.
@@ -109,13 +109,13 @@ def checked_seconds(table: Any, axes: Sequence[str], choices: Sized) -> Array:
 
 
 def table_json(form: str, table: Any, **values: Any) -> str:
-    """Returns the file of a table of the format ``form``, with ``values`` as further entries."""
+    """Returns the JSON text of a table of the format ``form``, with ``values`` as further entries."""
     head = {"format": form, "version": VERSION, "about": dict(table.about)}
     return json.dumps({**head, **values, "seconds": table.seconds.tolist()}, indent=1)
 
 
 def read_table(path: str | Path, form: str, make: Callable[..., T], command: str, **readers: Any) -> T:
-    """Reads a file of `table_json`. ``readers`` convert further entries; one in a list converts each item."""
+    """Reads a file of `table_json`. ``readers`` convert further entries; ``[f]`` applies f to each item."""
     with located("", f"; no calibration can be read; make one: {command}"):
         values = read_json(path)
     readers |= {"about": dict, "mbps": [_number], "deviations": [_number], "seconds": np.float64}

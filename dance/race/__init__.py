@@ -1,6 +1,6 @@
 """`dance race`: a simulator in which communication strategies train one model over one modelled link.
 
-The strategies are short copies of the methods, "dance" included: `LocalSGD` and the DDP hook do not run here.
+The strategies are simplified reimplementations, "dance" included: `LocalSGD` and the DDP hook are not used.
 """
 
 from dance.errors import needed_by

@@ -1,7 +1,7 @@
 """The modelled network between the workers: it sends real packets and counts seconds and bytes.
 
-A message costs the bytes that the busiest worker sends, and a latency for each phase. What comes out has the
-bits of `dance.distributed.all_reduce` between as many processes.
+A message costs the bytes that the busiest worker sends, and a latency for each phase. Results are
+bit-identical to those of `dance.distributed.all_reduce` with as many processes.
 """
 
 from __future__ import annotations
@@ -15,16 +15,16 @@ import dance
 from dance.codecs import Codec
 from dance.plan import adds_again, for_two_hops, plan, shards, two_shot
 
-# The share of a step, its backward pass, during which gradients may already travel.
+# The backward pass as a share of a step; gradients can be sent during it.
 _BACKWARD = 0.6
 
 
 class Message:
-    """A result on its way. `arrived` says whether it is there; `wait` moves the clock on until it is.
+    """A result in flight. `arrived` says whether it is complete; `wait` advances the clock until it is.
 
     Args:
-        link: The link whose clock counts.
-        result, at_s: What arrives, and when.
+        link: The link that holds the clock.
+        result, at_s: The result and its arrival time.
     """
 
     def __init__(self, link: Link, result: Tensor, at_s: float) -> None:
@@ -63,11 +63,11 @@ class Link:
         self.bytes_sent = 0
         self._mbps, self._latency_s, self._step_s = mbps, latency_ms / 1e3, step_ms / 1e3
         self._free_at_s = 0.0  # when all that was sent has arrived
-        self._hidden_s = 0.0  # of the backward pass, in which gradients travel at no cost
-        self._encodes = 0  # messages in packets: each has seeds of its own
+        self._hidden_s = 0.0  # remaining backward time, with which a transfer can overlap
+        self._encodes = 0  # number of encoded messages, from which seeds are derived
 
     def compute(self) -> None:
-        """Lets the time of a step pass at all workers."""
+        """Advances the clock by one training step."""
         self.steps += 1
         self.seconds += self._step_s
         self._hidden_s = _BACKWARD * self._step_s
@@ -77,16 +77,15 @@ class Link:
     ) -> Tensor:
         """Returns the mean of the rows as every worker receives it; all wait for it.
 
-        ``residual``, a row for each worker, is for error feedback. With
-        ``two_hops`` owners of shards make the sums, so that bytes do not grow with the workers, as in
-        `dance.local_sgd`.
+        ``residual``, a row for each worker, is for error feedback. With ``two_hops`` each shard is summed by
+        its owner, so that bytes do not grow with the number of workers, as in `dance.local_sgd`.
         """
         return self.send_mean(rows, codec, residual, two_hops=two_hops).wait()
 
     def send_mean(
         self, rows: Tensor, codec: str = "none", residual: Tensor | None = None, *, two_hops: bool = False
     ) -> Message:
-        """Sends what `mean` returns, without blocking."""
+        """Starts `mean` without blocking."""
         chosen, count, numel = dance.codec(codec), *rows.shape
         if chosen.name == "none":
             cost = plan("all_reduce", chosen, numel, count)
@@ -117,7 +116,7 @@ class Link:
         return Message(self, result, self._free_at_s + phases * self._latency_s)
 
     def _by_owners(self, rows: Tensor, codec: Codec, residual: Tensor | None) -> tuple[Tensor, int]:
-        """Returns the mean, whose parts their owners added up and encoded again, and the most bytes sent."""
+        """Returns the mean of a two-shot all-reduce, and the bytes that the busiest worker sent."""
         count, numel = rows.shape
         mean, sent = torch.empty(numel), [0] * count
         for owner, (start, stop) in enumerate(shards(numel, count)):

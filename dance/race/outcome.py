@@ -11,8 +11,8 @@ from dance.base.charts import Curve, chart
 from dance.base.write_text import in_html
 from dance.race.running import Point
 
-_SMOOTHED = 3  # tests in a row, whose mean has to reach the target
-_MARGIN = 0.01  # below DDP's accuracy at its end
+_SMOOTHED = 3  # consecutive evaluations whose mean must reach the target
+_MARGIN = 0.01  # the target is this far below DDP's final accuracy
 
 COLUMNS = ("", "as accurate as DDP after", "fewer bytes", "accuracy at the end", "of DDP's gain")
 
@@ -24,17 +24,17 @@ _COLOURS = (
     *("#6a5acd", "#4d5561", "#8c2d04", "#5e9400", "#c2185b", "#222222"),
     *("#9fa8da", "#e6a100", "#7b1fa2", "#80cbc4"),
 )
-_COLUMN = 330  # height of the names
+_COLUMN = 330  # height of the legend
 Range = tuple[float, float]  # least and greatest
 
 
 @dataclass(frozen=True, kw_only=True)
 class Outcome:
-    """A line of the table: means over the seeds.
+    """A row of the result table: means over the seeds.
 
-    seconds: until the target is reached, None where a seed missed it. fewer: DDP's bytes by those of the
-    strategy. gain: the share that is kept of what DDP gains over training alone, by loss at the end. spread:
-    its standard deviation over the seeds, None for one.
+    seconds: time to the target, None if a seed missed it. fewer: DDP's bytes divided by the strategy's. gain:
+    its share of DDP's improvement in final loss over training alone. spread: the standard deviation of that
+    share over the seeds, None for one seed.
     """
 
     name: str
@@ -49,13 +49,13 @@ class Outcome:
 
 
 def target_of(curves: Curves) -> float | None:
-    """Returns the accuracy to reach: DDP's at its end, less one point. None without DDP."""
+    """Returns the target: DDP's final accuracy minus one percentage point. None without DDP."""
     ends = [points[-1].accuracy for points in curves.get("DDP", ()) if points]
     return fmean(ends) - _MARGIN if ends else None
 
 
 def seconds_to(points: Sequence[Point], target: float) -> float | None:
-    """Returns when the mean of three tests in a row first reaches ``target``, or else the last test."""
+    """Returns when the mean of three consecutive evaluations, or else the last one, reaches ``target``."""
     for last in range(_SMOOTHED, len(points) + 1):
         if fmean(each.accuracy for each in points[last - _SMOOTHED : last]) >= target:
             return points[last - 1].seconds
@@ -123,7 +123,7 @@ def last_line(found: Sequence[Outcome]) -> str:
 
 
 def strip(points: Sequence[Point], seconds: Range, accuracy: Range, width: int) -> str:
-    """Returns a run as ``width`` blocks: their height is the accuracy, their place the logarithm of time."""
+    """Returns a sparkline of ``width`` characters: accuracy over the logarithm of time."""
     first, last = map(math.log, seconds)
     text = ""
     for column in range(width):
@@ -169,7 +169,7 @@ def _curve(name: str, own: Sequence[Sequence[Point]]) -> Curve:
     """Returns the mean over seeds at each test; the clock is the same for all of them, up to packet sizes."""
     rows = [*zip(*own, strict=True)]
     wrong = [[100 * (1 - point.accuracy) for point in row] for row in rows]
-    # Means of neighbours, as one test of a few hundred images says little.
+    # A moving average, as one evaluation on a few hundred images is noisy.
     near = [wrong[max(0, k - 1) : k + 2] for k in range(len(wrong))]
     values = [[max(0.1, fmean(each)) for each in zip(*some, strict=True)] for some in near]
     return Curve(

@@ -14,7 +14,7 @@ from dance.race.strategy import Strategy
 from dance.race.tasks import Task
 from dance.race.workers import Workers, gradients_of
 
-_TESTS = 50  # of a run, evenly spread over its steps
+_TESTS = 50  # evaluations per run, evenly spread over its steps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,12 +67,12 @@ def train(
     The learning rate rises for a twentieth of the steps, then falls to a tenth along a cosine.
 
     Args:
-        strategy: What the workers send.
+        strategy: The communication strategy.
         task: Model and data.
         network: The modelled machines.
         steps: Training steps.
         seed: Seed of weights, partition and batches.
-        by_class: Give each worker a few classes, not a random part.
+        by_class: Give each worker a few classes (non-IID), not a random part.
         on_point: Called after each of up to 50 evaluations.
         make_link: Called like `Link`.
 
@@ -102,7 +102,7 @@ def train_all(
 ) -> Iterator[tuple[Strategy, Point]]:
     """Yields the evaluations of strategies that train side by side, which is faster than one by one.
 
-    The code of a strategy runs within its ``guard``, which may change its errors.
+    Each strategy's code runs in the context ``guard(strategy)``, which may translate its exceptions.
     """
     parts = task.parts(network.workers, by_class=by_class, seed=seed)
     timing = {"mbps": network.mbps, "latency_ms": network.latency_ms, "step_ms": network.step_ms}
@@ -142,5 +142,5 @@ def train_all(
 
 
 def schedule(share: float) -> float:
-    """Returns the part of the learning rate after ``share`` of the steps."""
+    """Returns the learning rate factor after ``share`` of the steps."""
     return min(20 * share, 0.55 + 0.45 * math.cos(math.pi * share))

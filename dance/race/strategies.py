@@ -1,4 +1,4 @@
-"""The built-in strategies of the race: short copies of published methods, and of `LocalSGD`."""
+"""The built-in strategies of the race: simplified versions of published methods, and of `LocalSGD`."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from dance.race.link import Link
 from dance.race.strategy import Strategy
 from dance.race.workers import Workers
 
-_CHUNK = 64  # of DeMo's cosine transform
-_MOST = 4000  # examples of each worker for the fit
+_CHUNK = 64  # block size of DeMo's cosine transform
+_MOST = 4000  # examples per worker for `fit_classifier`
 
 
 class Alone(Strategy):
@@ -112,7 +112,7 @@ class DeMo(Strategy):
         self.momentum *= self.decay
         self.momentum[:, : self.numel] += gradients
         found = (self.momentum.view(link.workers, -1, _CHUNK) @ self.cosines.T).flatten(1)
-        kept = found.clone()  # after the mean: what was not sent
+        kept = found.clone()  # becomes the residual
         mean = link.mean(torch.zeros_like(found), self.codec, kept)
         self.momentum = (kept.view(link.workers, -1, _CHUNK) @ self.cosines).flatten(1)
         gradients[:] = (mean.view(-1, _CHUNK) @ self.cosines).flatten()[: self.numel]
@@ -184,7 +184,7 @@ class NoLoCo(Strategy):
         self.starts = workers.weights.detach().clone()
         self.velocity = torch.zeros_like(self.starts)
         self.generator = torch.Generator().manual_seed(0)
-        # The least pull for which the paper proves that the workers stay together, a tenth above it.
+        # 10 % above the smallest pull for which the paper proves that the workers stay together.
         self.pull = 1.1 * math.sqrt(2) * self.momentum
 
     def after_step(self, weights: Tensor, link: Link) -> None:

@@ -20,7 +20,7 @@ class Strategy:
     """Decides what workers send, and when. This base class sends nothing.
 
     Tensors have a row for each worker, and `Link` sends rows. `dance race` gives all strategies the same
-    ``inner`` optimizer. ``rate`` is its learning rate: try some, as the built-in strategies were tuned.
+    ``inner`` optimizer. ``rate`` is its learning rate: tune it, as that of each built-in strategy was.
 
         class EveryTenth(Strategy):
             "Averages the weights every ten steps, in 8 bits."
@@ -44,7 +44,7 @@ class Strategy:
         return cls.__dict__.get("name") or cls.__name__
 
     def start(self, workers: Workers, link: Link) -> None:
-        """Makes the state, before the first step. All rows are equal."""
+        """Initializes the state before the first step, when all rows are equal."""
 
     def optimizer(self, weights: Tensor) -> torch.optim.Optimizer:
         """Returns the inner optimizer; it changes each row by its own gradient."""
@@ -81,7 +81,7 @@ class Muon(torch.optim.AdamW):
         rows = (self._workers.matrices(each, inner=True) for each in (self._weights.detach(), before, steps))
         for weights, old, step in zip(*rows, strict=True):
             length = 0.2 * max(step.shape[1:]) ** 0.5
-            distinct = step[:1] if torch.equal(step[1:], step[:-1]) else step  # as after a mean of gradients
+            distinct = step[:1] if torch.equal(step[1:], step[:-1]) else step  # equal after an all-reduce
             weights[:] = (1 - rate * _DECAY) * old - rate * length * orthogonal(distinct)
 
 

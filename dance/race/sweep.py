@@ -2,10 +2,10 @@
 
     python -m dance.race.sweep [TASK...] [muon|adamw]    some minutes for each task and optimizer
 
-From its present settings each strategy doubles, then halves the rate of its inner optimizer as long
-as that helps. For digits it then tries the `tries` for its other settings, one after another. The seed is one
-that no race uses; the least loss at the end wins. A strategy without settings for Muon has those for AdamW,
-whose steps are as long.
+Starting from its current settings, each strategy doubles, then halves the learning rate of its inner
+optimizer as long as that helps. For digits it then tests the `tries` of its other settings, one after
+another. No race uses the sweep's seed; the lowest final loss wins. A strategy without settings for Muon uses
+those for AdamW, whose updates have the same size.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ Settings = dict[str, Any]
 def tuned(kind: type[Strategy], task: str, inner: Inner = "muon") -> Strategy:
     """Returns a strategy with the optimizer ``inner`` and the settings that the sweep found for it.
 
-    A class of yours gets those of its base; what it sets itself stays.
+    A custom subclass gets the settings of its built-in base, except those that it sets itself.
     """
     inner = kind.inner if kind in OWN_OPTIMIZER else inner
     known = json.loads(_FILE.read_text())

@@ -25,7 +25,7 @@ class Task:
     Args:
         name, model: The task's name, and a function that makes its model.
         train, test: Inputs and labels.
-        batch, steps: Each worker's examples a step, and the default number of steps.
+        batch, steps: The batch size per worker, and the default number of steps.
 
     Example:
         >>> task = TASKS["digits"]()
@@ -39,7 +39,7 @@ class Task:
     steps: int
 
     def parts(self, workers: int, *, by_class: bool, seed: int) -> list[Tensor]:
-        """Returns the examples of each worker as indices: drawn at random, or sorted by class and cut."""
+        """Returns the example indices of each worker: a random split, or one sorted by class."""
         order = torch.randperm(len(self.train[0]), generator=torch.Generator().manual_seed(seed))
         if by_class and self.train[1].ndim > 1:
             raise ValueError(f"race: {self.name} has no classes; leave --by-class out")
@@ -58,7 +58,7 @@ def _digits() -> Task:
         model=lambda: nn.Sequential(
             nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 128), nn.ReLU(), nn.Linear(128, 10)
         ),
-        # Neighbours in the file are of one writer.
+        # Shuffled, as adjacent images in the file come from the same writer.
         train=(images[order[360:]], labels[order[360:]]),
         test=(images[order[:360]], labels[order[:360]]),
         batch=32,

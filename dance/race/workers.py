@@ -67,7 +67,7 @@ class Workers:
 
     @torch.no_grad()
     def at_last_layer(self, row: Tensor, most: int) -> list[tuple[Tensor, Tensor]]:
-        """Returns what the last layer is given for ``most`` examples of each worker, and their labels."""
+        """Returns the last layer's inputs for up to ``most`` examples of each worker, and their labels."""
         assert self._train is not None
         seen: list[Tensor] = []
         handle = self.last_layer.register_forward_pre_hook(lambda _, given: seen.append(given[0]))
@@ -95,7 +95,7 @@ class Workers:
 def gradients_of(groups: Sequence[Workers], inputs: Tensor, labels: Tensor) -> Sequence[Tensor]:
     """Returns the `gradients` of several groups with one model, which see the same batches.
 
-    Together they take two thirds of the time.
+    One batched pass takes two thirds of the time of separate ones.
     """
     rows = torch.stack([each.weights.detach() for each in groups]).requires_grad_()
     total = vmap(vmap(groups[0]._loss), (0, None, None))(rows, inputs, labels).sum()
