@@ -93,6 +93,15 @@ def test_with_quantised_messages_too(codec: str | None) -> None:
     assert_agreement(replace(CONFIG, codec=codec), 1e-2)
 
 
+@pytest.mark.parametrize("optimizer", ["adam", "block-adam"])
+def test_a_node_left_out_of_a_swap_keeps_its_step_count(
+    optimizer: Any, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """MD-GAN resets the optimizers of two of the three nodes, so their bias corrections differ."""
+    monkeypatch.setattr(stacked, "_CHUNK", 3)
+    assert_agreement(replace(VARIANTS["md-gan"], d_optimizer=optimizer), 1e-4)
+
+
 def assert_agreement(config: RunConfig, bound: float) -> None:
     alone, together = trained(config), trained(replace(config, stack="on"))
     for node in range(config.num_nodes):

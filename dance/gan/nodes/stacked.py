@@ -179,7 +179,7 @@ class StackedNodes:
 
 
 class StackedOptimizer:
-    """Steps like several optimizers of one kind, up to rounding; all nodes are at the same step and round.
+    """Steps like several optimizers of one kind, up to rounding.
 
     A node keeps its own optimizer, whose state becomes a row here: both read and write the same numbers.
     """
@@ -204,7 +204,12 @@ class StackedOptimizer:
         rows = slice(first, first + len(gradients[0]))
         flat = [gradient.flatten(1) for gradient in gradients]
         state = {name: matrix[rows] for name, matrix in self._rows.items()}
-        self._step(self.rates, state, theta[rows], flat, scale)
+        counts = state.get("counts", state.get("count"))
+        if counts is None or (counts == counts[0]).all():
+            self._step(self.rates, state, theta[rows], flat, scale)
+            return
+        for k in range(len(counts)):  # only some were reset, as by a swap of MD-GAN
+            self.step(theta, first + k, [gradient[k : k + 1] for gradient in gradients], scale)
 
 
 State = dict[str, Tensor]
