@@ -19,6 +19,8 @@ from dance.cli.parsing import joined, named_by, parse
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.named_settings import config_file, named_in
 
+_REPEATED = ("--codecs", "--lose")  # flags that may be given several times
+
 
 @dataclass(frozen=True, kw_only=True)
 class TrainConfig:
@@ -47,7 +49,7 @@ examples:
   dance train --config runs/first/config.json --seed 1 --out runs/second
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
-    arguments = joined(arguments, ("--codecs", "--lose"))
+    arguments = joined(arguments, _REPEATED)
     # With a default, flags have their opposites.
     default, named = TrainConfig() if "--no-mirror" in arguments else None, named_by(arguments)
     if (file := _value_of("--config", arguments)) is not None:
@@ -252,5 +254,5 @@ def compare(arguments: list[str]) -> int:
         config = parse(command.FoldersConfig, "dance compare", command.FOLDERS, arguments)
         command.compare_folders(config)
         return 0
-    config = parse(command.CompareConfig, "dance compare", command.DESCRIPTION, arguments)
-    return INTERRUPTED if command.compare(config, arguments) else 0
+    config = parse(command.CompareConfig, "dance compare", command.DESCRIPTION, joined(arguments, _REPEATED))
+    return INTERRUPTED if command.compare(config, arguments, named_by(arguments)) else 0

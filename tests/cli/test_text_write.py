@@ -168,6 +168,12 @@ def test_markdown(contents: Contents, tmp_path: Path) -> None:
     assert code == contents.command + "\n"
 
 
+def test_markdown_escapes_a_label_in_the_note(contents: Contents, tmp_path: Path) -> None:
+    run = replace(contents.runs[0], label="<b>x</b>", summary={"collapsed": "all alike"})
+    page = MarkdownIt("commonmark").render(report.markdown_of(contents_of([run], ""), tmp_path))
+    assert "&lt;b&gt;x&lt;/b&gt;: all alike" in page
+
+
 def test_tables_and_bars_in_a_terminal(
     contents: Contents,
     methods: Any,

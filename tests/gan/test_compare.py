@@ -10,6 +10,7 @@ import signal
 import subprocess
 import sys
 import time
+from contextlib import nullcontext
 from dataclasses import replace
 from html.parser import HTMLParser
 from pathlib import Path
@@ -40,6 +41,7 @@ from dance.gan.compare.running import Estimate
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.runner.engine import train
+from dance.gan.runner.resolving import resolve
 
 SMALL = ["--simulate", "--rounds", "20", "--d-nodes", "2", "--evaluate-images", "100", "--batch-size", "8"]
 SMALL.append("--no-rivals")
@@ -134,6 +136,36 @@ def test_a_budget_of_bytes_limits_what_sends_nothing_between_rounds() -> None:
     assert rounds.keys() == {"experts", "ac-gan", "md-gan", "fl-gan", "standalone", "gaussians"}
     assert rounds["gaussians"] == 1
     assert rounds["experts"] == rounds["standalone"] == RunConfig().rounds < rounds["ac-gan"]
+
+
+def test_flags_count_at_their_defaults_and_when_repeated(monkeypatch: pytest.MonkeyPatch) -> None:
+    planned: list[PlannedRun] = []
+
+    def stop(runs: list[PlannedRun], **_: Any) -> None:
+        planned.extend(runs)
+        raise KeyboardInterrupt
+
+    monkeypatch.setattr("dance.gan.compare.command.claimed", lambda *_: nullcontext())
+    monkeypatch.setattr("dance.gan.compare.command.execute", stop)
+    words = "compare --simulate --methods ac-gan --megabytes 3 --rounds 2000 --evaluate-every 500"
+    assert cli.main([*words.split(), "--codecs", "image=int8", "--codecs", "feedback=int8"]) == 130
+    config = planned[0].config
+    assert (config.rounds, config.evaluate_every) == (2000, 500)
+    assert config.codecs == {"image": "int8", "feedback": "int8"}
+
+
+@pytest.mark.parametrize("method", ["gaussians:conditional=true", "moments"])
+def test_a_run_that_takes_its_classes_from_the_data_is_done_once(method: str, tmp_path: Path) -> None:
+    base = RunConfig(simulate=True, d_nodes=2, epsilon=10.0, evaluate_images=50, evaluate_accuracy="off")
+    (one,) = plan(parse_methods([method]), (0,), base, tmp_path)
+    train(one.config)
+    assert state_of(one.folder, one.config) == "done"
+
+
+def test_a_planned_painter_has_the_settings_that_its_run_will_save() -> None:
+    methods = parse_methods(["experts", "ac-gan", "md-gan", "standalone", "gaussians"])
+    for one in plan(methods, (0,), RunConfig(simulate=True, model="painter"), Path("o")):
+        assert resolve(one.config).config == one.config
 
 
 def test_a_plan_goes_seed_by_seed() -> None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import os
 import shlex
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from pathlib import Path
@@ -83,13 +83,13 @@ class CompareConfig:
     unused = ("algorithm", "seed", "resume")  # of the run, which help and completion leave out
 
 
-def compare(config: CompareConfig, words: Sequence[str]) -> bool:
-    """Runs what is not done, writes the report after every run, prints the table.
+def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] = ()) -> bool:
+    """Trains the unfinished runs, writes the report after each, and prints the table. Returns True on Ctrl-C.
 
-    words: the command line, for the report. Returns whether Ctrl-C came. Raises ValueError for
-    what cannot be compared, before anything runs, and DanceError where runs failed, after all others.
+    words: the command line, for the report. named: the explicit settings. Raises ValueError for invalid
+    settings before anything runs, and DanceError for failed runs after all others have ended.
     """
-    planned = planned_of(config)
+    planned = planned_of(config, named)
     out = Path(config.run.out or "runs/compare")
     command = shlex.join(["dance", "compare", *words])
     known: dict[str, Finished] = {}
@@ -135,8 +135,8 @@ def _end(runs: Sequence[Finished], command: str, out: Path, *, webp: bool, judge
     print_table(contents, out)
 
 
-def planned_of(config: CompareConfig) -> list[PlannedRun]:
-    """Returns the runs of a config. Raises ValueError for what cannot be compared."""
+def planned_of(config: CompareConfig, named: Collection[str] = ()) -> list[PlannedRun]:
+    """Returns the runs of a config; `named` settings count even at their defaults. Raises ValueError."""
     common = config.run
     if common.algorithm != _GIVEN.algorithm:
         raise ValueError(f"compare: --algorithm {common.algorithm} does not apply; use --methods")
@@ -147,9 +147,11 @@ def planned_of(config: CompareConfig) -> list[PlannedRun]:
     if under_torchrun() and not common.simulate:
         raise ValueError("compare: its runs need different numbers of processes; call it without torchrun")
     limited = common.megabytes is not None or common.virtual_seconds is not None
-    if limited and common.rounds == _GIVEN.rounds:
+    if limited and common.rounds == _GIVEN.rounds and "rounds" not in named:
         common = replace(common, rounds=_MOST_ROUNDS)
-    if common.evaluate_every == _GIVEN.evaluate_every and not common.evaluate_at:
+    if common.evaluate_every == _GIVEN.evaluate_every and not (
+        common.evaluate_at or "evaluate_every" in named
+    ):
         rounds = growing(20_000, growth=1.4) if limited else growing(common.rounds)
         common = replace(common, evaluate_every=0, evaluate_at=rounds)
     methods, out = parse_methods(config.methods), Path(common.out or "runs/compare")

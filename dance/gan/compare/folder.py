@@ -45,6 +45,7 @@ def state_of(folder: Path, config: RunConfig) -> State:
     saved = saved_config(folder)
     if saved is None:
         return "new"
+    config = dataclasses.replace(config, num_classes=config.num_classes or saved.num_classes)  # from the data
     if without_limits(saved) != without_limits(config):
         return "changed"
     if _read(folder / DIVERGED_FILE):

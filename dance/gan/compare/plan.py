@@ -77,7 +77,8 @@ def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: 
     base: the common settings. Raises ValueError for a config that cannot run, before the first run takes its
     time.
     """
-    from dance.gan.algorithms.moments.terms import settled  # needs torch, which a list of flags does not
+    from dance.gan.algorithms.moments.terms import settled  # these need torch, which --help does not
+    from dance.gan.runner.resolving import with_painter
 
     if not seeds or len(set(seeds)) != len(seeds):
         raise ValueError(f"compare: --seeds: expected different seeds, got {list(seeds)}")
@@ -89,7 +90,7 @@ def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: 
                 config = dataclasses.replace(config, megabytes=None, evaluate_megabytes=())
             if not config.spec.private:  # the only one that a common --epsilon can be for
                 config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
-            config = settled(config)
+            config = with_painter(settled(config))  # as the run will save it, for `state_of`
             validate(config)
             runs.append(PlannedRun(method=method, seed=seed, config=config))
     return runs

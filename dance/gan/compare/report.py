@@ -34,7 +34,7 @@ def write(contents: Contents, out: Path) -> None:
 
 
 def markdown_of(contents: Contents, out: Path) -> str:
-    parts = [f"# {in_markdown(contents.title)}", in_markdown(contents.lead), contents.note]
+    parts = [f"# {in_markdown(contents.title)}", in_markdown(contents.lead), in_markdown(contents.note)]
     parts.append(_markdown_table(contents.results))
     if contents.diverged:
         ended = [f"{in_markdown(label)} ({seeds})" for label, seeds in contents.diverged.items()]
