@@ -35,7 +35,7 @@ class CodecsConfig:
     codec: tuple[str, ...] = ()
     """Codecs, for example int8 eden:bits=2 topk:ratio=0.001; none given: every codec."""
     speed: bool = True
-    """Measure speeds, too, which takes most of the time."""
+    """Measure speeds, which takes most of the time."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -159,6 +159,8 @@ def _flags(
             under = HEADINGS["out"] if path in ("config", "judge") and "config" in hints else under  # train
             under = _FIRST if path == "invitation" and not _is_required(field) else under
             under = "earlier" if text.startswith("Earlier name of ") else under
+            if field.default is True:  # tyro accepts only the flag that switches it off
+                path, text = f"{prefix}no_{field.name}", f"Do not {text[0].lower()}{text[1:]}"
             yield under, path if _is_required(field) else f"--{path.replace('_', '-')}", field, hint, text
 
 
@@ -168,7 +170,7 @@ def _default(field: Field[Any]) -> str:
         return ""
     value = field.default if field.default_factory is MISSING else field.default_factory()
     words = " ".join(map(str, value)) if isinstance(value, (tuple, Mapping)) else str(value)
-    return "" if words in ("", "None", "False") else f" (default: {words})"
+    return "" if words in ("", "None", "False", "True") else f" (default: {words})"
 
 
 def _is_required(field: Field[Any]) -> bool:

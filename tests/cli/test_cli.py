@@ -106,6 +106,15 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     assert sorted(shown) == sorted({*fields - earlier, "config", "invitation", "judge"})
 
 
+@pytest.mark.parametrize(("command", "flag"), [("codecs", "speed"), ("compare", "rivals")])
+def test_help_names_the_flag_that_switches_a_default_off(
+    command: str, flag: str, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with pytest.raises(SystemExit):
+        cli.main([command, "--help"])
+    assert re.search(rf"^  --no-{flag} +Do not ", capsys.readouterr().out, re.MULTILINE)
+
+
 def test_info(capsys: pytest.CaptureFixture[str]) -> None:
     assert cli.main(["info", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == dance.info()
