@@ -148,18 +148,18 @@ class ErrorFeedback(HasRankState):
             )
         elif residual.shape != x.shape:
             _check_shape(key, residual, x.shape)
-        if self._before is not None:
-            self.save([key], residual, self._velocities.get(key))
         c = self.codec_of(key)
         step = self._steps.get(key, 0)
         if seed is None:
             seed = derive_seed(0, step, 0, key or "", "feedback") if c.stochastic else 0
-        correction = None
+        correction = velocity = None
         if self.momentum:
             velocity = self._velocities.get(key)
             if velocity is None:
                 velocity = kind.zeros(residual, self._dtype)
             correction = _Correction(kind, residual, velocity, self.momentum, x)
+        if self._before is not None:
+            self.save([key], residual, velocity)
         problem = None
         try:
             packet = encode_feedback_as(x, residual, c, (seed, nonfinite, out), correction)
@@ -206,7 +206,8 @@ class ErrorFeedback(HasRankState):
         for name, keys, copy in self._before.each():
             slots, start = self._residuals if name == "residual" else self._velocities, 0
             for key in keys:
-                array = slots[key]
+                if (array := slots.get(key)) is None:  # its first encode has raised
+                    continue
                 end = start + prod(array.shape)
                 earlier = copy[start:end].reshape(array.shape)
                 if share == 0.0:

@@ -93,3 +93,24 @@ def test_what_is_no_snapshot_is_refused_and_changes_nothing() -> None:
     assert (after["residuals"]["w"] == before["residuals"]["w"]).all()
     other.load_state_dict(good)
     assert other.encode(x, "w").to_bytes() == feedback.encode(x, "w").to_bytes()
+
+
+@pytest.mark.parametrize("applied", [0.0, 0.5])
+def test_forget_step_restores_the_velocity_of_a_new_key(applied: float) -> None:
+    feedback = dance.ErrorFeedback("topk:ratio=0.25", momentum=0.9, masking=False)
+    x = np.arange(8, dtype=np.float32)
+    feedback.begin_step()
+    feedback.encode(x, "w")
+    feedback.forget_step(applied)
+    assert np.array_equal(feedback.velocity("w"), applied * x)
+
+
+def test_forget_step_after_the_first_encode_of_a_key_has_raised() -> None:
+    feedback = dance.ErrorFeedback("sign")
+    feedback.begin_step()
+    with pytest.raises(ValueError, match="cast first"):
+        feedback.encode(np.arange(8), "integers")
+    feedback.encode(np.arange(8, dtype=np.float32), "w")
+    feedback.forget_step()
+    assert feedback.residual("integers") is None
+    assert not feedback.residual("w").any()
