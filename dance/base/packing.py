@@ -72,8 +72,9 @@ def pack(state: Any, name: str = "state") -> bytes:
     end = 0
     # The largest elements first, so that each tensor is aligned.
     for number in sorted(range(len(tensors)), key=lambda k: -tensors[k].element_size()):
-        tensor = tensors[number].detach().cpu().contiguous()
-        data = tensor.reshape(-1).view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
+        tensor = tensors[number].detach().cpu().resolve_conj().resolve_neg().contiguous()
+        flat = tensor.as_strided((tensor.numel(),), (1,))  # reshape would keep the stride of a single element
+        data = flat.view(torch.uint8).numpy().tobytes() if tensor.numel() else b""
         offsets = [end, end := end + len(data)]
         entry = {"dtype": _NAMES[tensor.dtype], "shape": list(tensor.shape), "data_offsets": offsets}
         entries[str(number)] = entry
