@@ -102,8 +102,11 @@ class _Array(np.ndarray[Any, Any]):
         super().__setstate__((1, shape, dtype.value, fortran, raw))
 
 
-def _from_buffer(buffer: Any, dtype: _Dtype, shape: tuple[int, ...], order: Any) -> Any:
-    return np.frombuffer(buffer, dtype.value).reshape(shape, order=_text(order))
+def _from_buffer(buffer: Any, dtype: _Dtype, shape: tuple[int, ...], order: Any, axes: Any = None) -> Any:
+    flat = np.frombuffer(buffer, dtype.value)
+    if axes is not None:  # a transposed array, stored in memory order
+        return flat.reshape(shape).transpose(axes)
+    return flat.reshape(shape, order=_text(order))
 
 
 def _text(value: Any) -> Any:

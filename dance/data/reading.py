@@ -50,7 +50,7 @@ def reading(path: Path | str, remedy: str = "save it again, or get it again") ->
     except Exception as error:  # readers raise whatever a damaged file makes them
         if isinstance(error, OSError) and error.strerror:
             raise DanceError(f"{path}: cannot be read ({error.strerror})") from error
-        raise DanceError(f"{path}: damaged file ({error or type(error).__name__}); {remedy}") from error
+        raise DanceError(f"{path}: damaged file ({str(error) or type(error).__name__}); {remedy}") from error
 
 
 def in_order(work: Callable[[A], B], items: Iterable[A]) -> Iterator[B]:

@@ -16,6 +16,7 @@ import torch
 from dance import data
 from dance.data import pixels
 from dance.data.images import classes_of
+from dance.data.reading import reading
 from dance.errors import DanceError
 
 GREY = np.random.default_rng(0).integers(0, 256, (20, 12, 10), dtype=np.uint8)
@@ -290,3 +291,15 @@ def test_labels_that_are_no_classes_are_left_out(tmp_path: Path, labels: np.ndar
     found = saved(tmp_path, {"images": GREY, "labels": labels})
     assert (found.labels, found.num_classes) == (None, 0)
     assert found.left_out[0].startswith("labels (")
+
+
+def test_a_transposed_array_in_a_pickle_of_protocol_5(tmp_path: Path) -> None:
+    """Recent versions of NumPy store it in memory order, with the order of its axes."""
+    images = np.ascontiguousarray(COLOUR.transpose(0, 3, 1, 2)).transpose(0, 2, 3, 1)
+    (tmp_path / "a.pkl").write_bytes(pickle.dumps({"images": images}, protocol=5))
+    assert np.allclose(data.load(tmp_path / "a.pkl").images, in_range(COLOUR), atol=1e-6)
+
+
+def test_an_error_without_a_message_is_named_by_its_type() -> None:
+    with pytest.raises(DanceError, match=r"damaged file \(EOFError\)"), reading("a.npz"):
+        raise EOFError
