@@ -31,7 +31,7 @@ _LOG = logging.getLogger("dance.gan")
 
 
 class Stateful(Protocol):
-    """A part of an algorithm that has a state per node: tensors, and values for JSON."""
+    """A component of an algorithm with per-node state: tensors and JSON values."""
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]: ...
 
@@ -61,9 +61,9 @@ class Evaluated(Protocol):
 class Algorithm(ABC):
     """The nodes of this process, and how they train together.
 
-    `generators` and `discriminators` have those of this process by node; a node may have one of each.
-    `averages` is what keeps nodes together, where it has a state, by its name in checkpoints. `parts` are the
-    images of all D-Nodes; of nodes elsewhere only their number and shape are known.
+    `generators` and `discriminators` hold this process's networks by node id; a node may have one of each.
+    `averages` holds the stateful components that synchronize nodes, by their names in checkpoints. `parts`
+    are the images of all D-Nodes; for remote nodes only the count and shape are known.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Algorithm(ABC):
         self.discriminators: dict[int, DNode] = {}
         self.averages: dict[str, Stateful] = {}
 
-    # Whether checkpoints hold what `collect` brings to node 0.
+    # Whether checkpoints include the results that `collect` sends to node 0.
     keeps_collected = False
 
     @abstractmethod
@@ -85,7 +85,7 @@ class Algorithm(ABC):
         """Trains one round; all nodes of the run call it together."""
 
     def begins(self, round_index: int) -> bool:
-        """Returns whether `introduce` must come before a round: the first, of painters that nodes share."""
+        """Returns whether to call `introduce` before this round: in round 0, if nodes share a painter."""
         spec, painted = self.config.spec, self.config.model == PAINTER
         return round_index == 0 and painted and not spec.own_models and "model" not in spec.ignores
 
@@ -116,11 +116,11 @@ class Algorithm(ABC):
         return False
 
     def talks(self, round_index: int) -> bool:
-        """Returns whether nodes exchange messages in a round, which a lost peer can interrupt."""
+        """Returns whether a round has communication, which the loss of a peer can interrupt."""
         return True
 
     def collect(self, round_index: int, when: When) -> bool:
-        """Brings what will be evaluated after so many rounds to node 0. Returns whether it is there.
+        """Gathers the generator to evaluate after this round at node 0. Returns whether it is available.
 
         All nodes of the run call it together, and get the same answer.
         """
@@ -154,7 +154,7 @@ class Algorithm(ABC):
         return dict(self.network.used[node])
 
     def metrics(self) -> dict[str, Any]:
-        """Returns figures of the algorithm's own for metrics.jsonl, as node 0 knows them."""
+        """Returns algorithm-specific metrics for metrics.jsonl, as known at node 0."""
         return {}
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
@@ -190,7 +190,7 @@ class Algorithm(ABC):
             self.introduce(nodes)
 
     def _warn_if_untrained(self, period: int, remedies: str = "") -> None:
-        """Warns, at the server, where a run ends before its first exchange, after `period` rounds."""
+        """Warns at the server if the run ends before its first exchange, due after `period` rounds."""
         if 0 in self.generators and self.config.rounds < period:
             _LOG.warning(
                 f"{self.config.algorithm}: {self.config.rounds} rounds are less than the {period} between "
@@ -213,8 +213,8 @@ class Algorithm(ABC):
     ) -> dict[int, DNode]:
         """Returns the D-Nodes of this process, each with its images.
 
-        averages: whether they all step along one averaged gradient, which decides on their optimizer.
-        first_seed: the number from which the first one's batches follow; None: its id.
+        averages: whether all of them apply one averaged gradient, which determines the default optimizer.
+        first_seed: the node number that seeds the first one's batches; None: its id.
         """
         config, ids, found = self.config, self.network.all_d_ids, {}
         for number, (node, part) in enumerate(zip(ids, parts, strict=True), first_seed or ids[0]):
@@ -227,13 +227,13 @@ class Algorithm(ABC):
 
 
 def build(config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> Algorithm:
-    """Returns the nodes of this process, with the rounds of the config's algorithm."""
+    """Builds the config's algorithm with the nodes of this process."""
     built: Algorithm = pkgutil.resolve_name(f"{__package__}.{config.spec.builder}")(config, exchange, parts)
     return built
 
 
 def build_evaluated(config: RunConfig, shape: Sequence[int]) -> Evaluated:
-    """Returns node 0's generator without any other node, for its state to be loaded."""
+    """Builds only node 0's generator, so that a saved state can be loaded into it."""
     if config.spec.generator is None:
         return build_generator(config, shape, HUB)
     built: Evaluated = pkgutil.resolve_name(f"{__package__}.{config.spec.generator}")(config, shape)
@@ -241,14 +241,14 @@ def build_evaluated(config: RunConfig, shape: Sequence[int]) -> Evaluated:
 
 
 def epoch_rounds(config: RunConfig, parts: Sequence[NodeData]) -> int:
-    """Rounds in which the mean worker sees each of its images once."""
+    """Returns the rounds per epoch of a worker with the average number of images."""
     images = sum(map(len, parts)) // config.d_nodes
     return max(1, images // (config.batch_size * config.local_steps))
 
 
 @contextmanager
 def silenced() -> Iterator[None]:
-    """Drops warnings about settings within the block."""
+    """Suppresses warnings about settings within the block."""
     kept, _LOG.disabled = _LOG.disabled, True
     try:
         yield

@@ -1,8 +1,8 @@
 """FL-GAN: every worker trains a whole GAN on its own images; every E epochs a server averages them (FedAvg).
 
-The rival of MD-GAN in Hardy et al. 2019. The average is weighted by the workers' numbers of images and goes
+MD-GAN's baseline in Hardy et al. 2019. The average is weighted by the workers' numbers of images and goes
 back to all; the states of the optimizers stay at the workers. The server's generator is evaluated. Settings:
-    participation   the share of workers that trains, drawn for every E epochs (McMahan et al. 2017)
+    participation   the share of workers that trains, resampled every E epochs (McMahan et al. 2017)
     weights         "images", or "fegan": exp(share of the images * KL(own labels || all labels)), as in the
                     authors' code of FeGAN (Guerraoui et al. 2020). Only then do workers send the server their
                     numbers of images per class, once, before the first round
@@ -41,7 +41,7 @@ def participants(seed: int, period: int, workers: Sequence[int], share: float) -
 class Flgan(Algorithm):
     """The server is node 0, worker n is node 1 + n.
 
-    A worker has the noise of a G-Node n, so that one alone is a standalone GAN, bit for bit.
+    Worker n uses the noise of G-Node n, so a single worker equals a standalone GAN, bit for bit.
     """
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
@@ -108,7 +108,7 @@ class Flgan(Algorithm):
             self.average.give(self.generators, self.discriminators, nodes)
 
     def _send_histograms(self) -> None:
-        """Sends the server the workers' numbers of images per class, from which their weights follow."""
+        """Sends the server the workers' numbers of images per class, which determine their weights."""
         if arrived := self.network.to_hub("histogram", self.histograms, (self.num_classes,)):
             weights = fegan_weights(torch.stack(list(arrived.values())))
             self.shares |= dict(zip(self.network.d_ids, weights.tolist(), strict=True))
@@ -126,7 +126,7 @@ class Flgan(Algorithm):
 
 
 def fegan_weights(histograms: Tensor) -> Tensor:
-    """Returns exp(share of the images * KL(own labels || all labels)) of each row of counts, over their sum.
+    """Returns exp(share of the images * KL(own labels || all labels)) for each row of counts, normalized.
 
     histograms: (nodes, classes); returns float64.
     """

@@ -1,6 +1,6 @@
 """Gaussians: every node fits a mixture of low-rank Gaussians to its images, and sends it once.
 
-Nothing is trained. The hub samples from the clusters of all nodes, and removes the samples' grain.
+Nothing is trained. The hub samples from the clusters of all nodes, and denoises the samples.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from dance.gan.nodes.node import prefixed, shown_labels
 from dance.gan.nodes.parts import FOLDERS, NodeData, RunData
 
 MEGABYTES, RANK = 0.248, 11
-_MOST_CLASSES = 50  # for each of which the default size has a cluster of several directions
+_MOST_CLASSES = 50  # up to this many, the default size fits a multi-direction cluster per class
 _NAMED = {"digits": (1, 8, 8), "mnist": (1, 28, 28), "fashion-mnist": (1, 28, 28)}
-_NEAR_GROUND, _GRAIN = 0.2, 0.12  # differences of values in [-1, 1] that are taken for noise
+_NEAR_GROUND, _GRAIN = 0.2, 0.12  # differences of values in [-1, 1] that count as noise
 
 
 def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layout:
@@ -52,7 +52,7 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
 
 
 def shape_for(config: RunConfig, data: RunData | None) -> Sequence[int] | None:
-    """Returns the shape of a run's images; None for too small a class or node, or unknown unread data."""
+    """Returns the image shape; None if it is unknown, or class or node sizes do not suit Gaussians."""
     if data is None:
         return None if config.partition == FOLDERS else _NAMED.get(config.data)
     if min(map(len, data.parts)) < LEAST:
@@ -98,7 +98,7 @@ class Hub:
         self.fits: dict[int, dict[str, Tensor]] = defaultdict(dict)
 
     def check(self, class_names: Sequence[str] = ()) -> None:
-        """Raises DanceError for what no node can have fitted, and for a class that none has."""
+        """Raises DanceError if a node's clusters are invalid, or if no node has sent some class."""
         for node, own in self.fits.items():
             counts, labels = own["clusters"].T
             if counts.min() < 0 or not counts.any() or not {*labels.tolist()} <= {0, *range(self.classes)}:
@@ -118,7 +118,7 @@ class Hub:
         return Smoothed(Layout(shape=self.shape, clusters=0, rank=rank), fits, self.classes)
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
-        """Returns images from the same noise each time; with labels of classes 0, 1, ... in turn."""
+        """Returns images from the same noise each time; labels, if any, cycle through 0, 1, ...."""
         module, random = self.module(), rng(self.config.seed, 0, HUB, "noise", "sample")
         given = [torch.randn(num_images, module.noise_size, generator=random)]
         given += [shown_labels(num_images, self.classes)] if self.classes else []
@@ -138,7 +138,7 @@ class Hub:
 
 
 class SentOnce(Algorithm):
-    """Carries the messages to `hub` in the only round, and again when the nodes have changed."""
+    """Sends the fits to `hub` in the only round, and again after nodes have joined or left."""
 
     keeps_collected = True
 
@@ -177,7 +177,7 @@ class SentOnce(Algorithm):
 
     def admit(self, nodes: Collection[int]) -> None:
         super().admit(nodes)
-        self.sent = False  # an interrupted delivery may have ended at some nodes
+        self.sent = False  # an interrupted delivery may have completed at some nodes only
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors, meta = super().state(node)

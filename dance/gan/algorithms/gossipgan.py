@@ -3,9 +3,9 @@
 Every node trains a G and a D of its own on its own images. After every T rounds each node sends its model to
 a random peer, and a node averages what arrives with what it has, in the order of the senders:
     variant A: G and D go to one peer together
-    variant B: G and D go to peers that are drawn independently
-All nodes send what they had before the exchange. A node that was not drawn keeps its model; one that was
-drawn several times averages several times, w = (w + w_j) / 2. The states of the optimizers stay. No node
+    variant B: G and D go to peers that are chosen independently
+All nodes send their models before averaging. A node that was not chosen keeps its model; one that was
+chosen several times averages several times, w = (w + w_j) / 2. Optimizer states are not sent. No node
 holds the average of all, so the generator of node 0 is evaluated.
 """
 
@@ -42,7 +42,7 @@ class Gossipgan(Algorithm):
         settings = config.gossipgan
         self.period = epoch_rounds(config, parts) if settings.period is None else settings.period
         self.kinds = list(self.network.texts)
-        # Numbered as a G-Node and its D-Node: a worker alone is a standalone GAN, bit for bit.
+        # Seeded like a G-Node and its D-Node: a single worker equals a standalone GAN, bit for bit.
         self.discriminators = self._build_discriminators(parts, first_seed=1)
         self.generators = {node: build_generator(config, self.shape, node) for node in self.discriminators}
 
@@ -65,7 +65,7 @@ class Gossipgan(Algorithm):
                 (node, ids[peer_of(self.config.seed, round_index, place, kind, len(ids))])
                 for place, node in enumerate(ids)
             ]
-            # In memory of its own: nodes average before their peers have read.
+            # Copies, because nodes average in place before their peers have read the message.
             models = {
                 node: torch.cat([net.theta for net in self._nets(node, kind)]) for node in self.generators
             }

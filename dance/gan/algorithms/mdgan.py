@@ -59,7 +59,7 @@ class Mdgan(Algorithm):
             self._swap(round_index)
 
     def _images(self, round_index: int) -> dict[int, Tensor]:
-        """Sends each worker two batches of images, one to answer and one to train against."""
+        """Sends each worker two batches of images, one to compute feedback for, one to train against."""
         outgoing = {}
         if HUB in self.generators:
             with self.network.computing(HUB, share=GENERATE):
@@ -88,7 +88,7 @@ class Mdgan(Algorithm):
         thetas = {node: d.net.theta for node, d in self.discriminators.items()}
         outgoing = {edge: thetas[edge[0]] for edge in edges if edge[0] in thetas}
         shape = next(iter(thetas.values())).shape if thetas else ()
-        # `transfer` decodes all before the first is overwritten: a simulated packet may still point into one.
+        # `transfer` decodes all models before any is overwritten: a simulated packet may alias one.
         arrived = self.network.transfer(
             "model", outgoing, edges, shape, round_index, every=self.swap_every, reports=False
         )

@@ -16,7 +16,7 @@ from dance.gan.nodes.parts import NodeData
 
 
 def local_round(g: GNode, d: DNode, round_index: int) -> None:
-    """Trains a G and a D in the same place: L local D steps, one G step, no messages."""
+    """Trains a G and a D on the same node: L local D steps, one G step, no messages."""
     fakes = g.generate_for(d, round_index)
     d.local_update(round_index, fakes)
     d.optimizer.end_round()

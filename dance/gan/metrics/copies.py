@@ -15,12 +15,12 @@ from torch import Tensor
 _NEIGHBOURS = 10
 _SIDE, _THUMBNAIL = 32, 8  # the most pixels a side at which images are compared, and shortlisted
 _SHORTLIST = 40
-# An image that is isolated so well is a copy, even where held-out images repeat training images.
+# Isolation (see `_isolation`) below this is a copy, even if held-out images duplicate training images.
 _SURE = 0.5
 
 
 def copied(isolation: Tensor, unseen: Tensor) -> float:
-    """Returns the share of images that are more isolated than 99 % of unseen real images."""
+    """Returns the share of images with a lower isolation ratio than 99 % of unseen real images."""
     new = unseen[unseen >= _SURE]
     return float((isolation < (new.quantile(0.01) if len(new) else _SURE)).double().mean())
 
@@ -28,7 +28,7 @@ def copied(isolation: Tensor, unseen: Tensor) -> float:
 def in_features(rows: Tensor, train: Tensor, mirrored: Tensor, own: Tensor | None = None) -> Tensor:
     """Returns the isolation of features (n, d) among those of training images and of their mirror images.
 
-    own: the training image that each row is, which is left out.
+    own: for rows that are training images, their indices, which are excluded from the search.
     """
     distances = torch.minimum(*(torch.cdist(rows.double(), each.double()) for each in (train, mirrored)))
     if own is not None:
@@ -76,5 +76,5 @@ def _shortlist(images: Tensor, train: Tensor, margin: int, own: Tensor | None) -
 def _isolation(distances: Tensor, most: int, lengths: Tensor) -> Tensor:
     """Returns each row's least distance over the mean of the next nine; 0 for an exact copy."""
     nearest = distances.topk(min(_NEIGHBOURS, most), largest=False).values.float()
-    # cdist's rounding is up to a thousandth of a row's length. An image may be among the training ten times.
+    # cdist's rounding is up to a thousandth of a row's length. A training image may have ten duplicates.
     return torch.where(nearest[:, 0] <= 2e-3 * lengths, 0.0, nearest[:, 0] / nearest[:, 1:].mean(1))

@@ -20,12 +20,12 @@ from dance.errors import NonFiniteError
 from dance.gan.metrics.network import BATCH, cached_network, features_of, is_colour, reproducible
 from dance.gan.models.torch_defaults import plain_torch
 
-_DRAWN_SHARE = 0.02  # the least share of the images that a drawn class, or mode, has
+_DRAWN_SHARE = 0.02  # a class or mode counts as covered above this share of the samples
 _NEAR = 4.0  # the largest distance of a point from its mode, in deviations
 # KID is a mean over random subsets (Binkowski et al. 2018, section 4), of all images where there are fewer.
 _KID_SUBSET, _KID_SUBSETS = 1000, 20
-_FEW = 500  # images, of which the covariance of 64 features is mostly noise
-_FEW_PHOTOGRAPHS = 5000  # from which a classifier learns little more than colours
+_FEW = 500  # with fewer images the covariance of 64 features is mostly noise
+_FEW_PHOTOGRAPHS = 5000  # with fewer, a classifier learns little more than colours
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,8 +77,8 @@ class _Identity(nn.Module):
 class Evaluator:
     """Scores samples against real images.
 
-    Classifiers for digits, MNIST, Fashion-MNIST and CIFAR-10 ship with the package, so their figures compare
-    between machines. For other data one is trained on first use, in a minute or two, and cached; without
+    Classifiers for digits, MNIST, Fashion-MNIST and CIFAR-10 ship with the package, so their scores compare
+    across machines. For other data one is trained on first use, in a minute or two, and cached; without
     labels it is an autoencoder, and there is no score. `accuracy` is its test accuracy, or None.
 
     Args:
@@ -112,7 +112,7 @@ class Evaluator:
             raise ValueError(f"Evaluator: expected num_images of at least 2, got {num_images}; use 10,000")
         if data.centres is None and min(data.shape[1:]) < 4:
             raise ValueError(f"Evaluator: images of {data.shape[1:]} are too small; use 4 x 4 or more")
-        if data.num_classes == 1:  # a folder in a folder: a classifier would have nothing to learn
+        if data.num_classes == 1:  # a single class folder: a classifier would have nothing to learn
             data = replace(data, labels=None, test_labels=None)
         self.num_images = num_images
         self._data = data
@@ -156,7 +156,7 @@ class Evaluator:
     def anchor(self) -> float | None:
         """Returns the FID of half of the real images against the other half; None for fewer than 4.
 
-        Nothing generated can be expected to have a lower one, for as many images.
+        It is the lowest FID to expect from the same number of samples.
         """
         half = len(self._real) // 2
         if half < 2:
@@ -184,7 +184,7 @@ class Evaluator:
         return f"it compares only {fewest} images" if fewest < _FEW else None
 
     def labelled(self, images: Tensor) -> Tensor | None:
-        """Returns the classes that the classifier sees in images, (n,); None for data without labels."""
+        """Returns the classes that the classifier predicts for images, (n,); None for data without labels."""
         if self._data.test_labels is None or self._data.centres is not None:
             return None
         with reproducible(self._seed):
@@ -263,9 +263,7 @@ def _inception_score(logits: Tensor) -> float:
 def _computed(kind: Any, updates: Sequence[tuple[Any, ...]], **options: Any) -> float:
     """Returns the mean that a metric of torchmetrics computes from features."""
     with warnings.catch_warnings():
-        warnings.simplefilter(
-            "ignore", UserWarning
-        )  # that it keeps all features; that one split has no spread
+        warnings.simplefilter("ignore", UserWarning)  # about storing all features, and the std of one split
         metric = kind(feature=_Identity(updates[0][0].shape[1]), sync_on_compute=False, **options)
         for arguments in updates:
             metric.update(*arguments)

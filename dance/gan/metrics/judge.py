@@ -1,7 +1,7 @@
 """Scores by DINOv2, a pretrained network that takes no part in training, and tests for copies.
 
 KID: Binkowski et al. 2018. Recall: Kynkaanniemi et al. 2019. Coverage: Naeem et al. 2020. Features are
-standardised and images are small, so the figures do not compare with published ones.
+standardised and images are small, so the scores do not compare with published ones.
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from dance.gan.metrics.copies import copied, in_features, in_pixels
 from dance.gan.models.pretrained import DINOV2, WEIGHTS, locate, normalized
 from dance.gan.models.torch_defaults import plain_torch
 
-FEWEST = 10  # images of a set: two for each part
+FEWEST = 10  # the minimum size of a set: two images for each part
 _PARTS = 5  # of the images, over which KID's standard error is taken
-_ENOUGH = 100  # real images, below which figures are called rough
+_ENOUGH = 100  # real images, below which a note calls the scores rough
 _PATCH, _BATCH = 14, 50
 _TESTED = 500  # images that are tested for copies in pixels
 _TESTED_BY_FEATURES, _MOST_BY_FEATURES = 200, 2500  # the least generated ones, and the most training images
@@ -78,15 +78,15 @@ class Judge:
     """Compares generated images with real ones. Equal images give equal results.
 
     The features of real images are cached in $DANCE_CACHE. `num_images` says how many images `evaluate`
-    wants, and `notes` what limits the figures.
+    wants, and `notes` lists the limitations of the scores.
 
     Args:
-        train: The images that the generator learned from, (n, 1 or 3, h, w) in [-1, 1]; None: not at hand.
+        train: The images that the generator learned from, (n, 1 or 3, h, w) in [-1, 1]; None: unavailable.
         held_out: Real images that it has not seen; None: it is compared with half of `train`.
-        count: The most images of each set to compare. Figures compare only at equal `count` and `side`.
+        count: The most images of each set to compare. Scores compare only at equal `count` and `side`.
         side: The pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own, from 56.
         network: A DINOv2 of transformers, by its name on huggingface.co or as a folder.
-        device: Where it computes.
+        device: The device that runs DINOv2.
 
     Raises:
         ValueError: There are too few real images, or `count` or `side` is invalid.
@@ -183,7 +183,7 @@ class Judge:
     @plain_torch()
     @torch.no_grad()
     def evaluate_real(self) -> Judgement:
-        """Scores other real images, and for copies unseen ones: the best figures to expect."""
+        """Scores other real images, and for copies unseen ones: the best scores to expect."""
         shares = (None if unseen is None else copied(unseen, unseen) for unseen in self._unseen)
         return self._judgement(self._kept(self._others), *shares)
 
@@ -195,7 +195,7 @@ class Judge:
     def _unseen(self) -> tuple[Tensor | None, Tensor | None]:
         """The isolation of real images that were not trained on, in pixels and in features.
 
-        Where few are held out, training images stand in for them, each among the others.
+        Where few are held out, training images stand in for them, each compared with all others.
         """
         train, held_out = self._train, self._held_out
         if train is None or not self._by_pixels:

@@ -23,13 +23,13 @@ from dance.data import ImageData, cache_dir
 from dance.errors import DanceError
 from dance.gan.models.torch_defaults import plain_torch
 
-# Part of the key: raise it whenever network or training change, and train those of the package again.
+# Part of the cache key: increase it whenever network or training change, and retrain the shipped networks.
 _VERSION = 1
 SHIPPED = Path(__file__).parent / "networks"
 BATCH = 1000
-# Also of `photograph_network`: checkpoints hold what it saw, so that this file stays when others are trained.
+# Used by `photograph_network`. Checkpoints hold its features, so keep this file when retraining the others.
 _PHOTOGRAPHS = "cifar10-a6683a13351059c772a1a83c"
-# This many images stay in cache; with the channels innermost, too, features take a fifth of the time.
+# A batch of this size stays in cache; with channels_last, too, features take a fifth of the time.
 _TOGETHER = 100
 
 
@@ -131,7 +131,7 @@ def _load_or_train(
     folder: Path,
     on_training: Callable[[str], None] | None,
 ) -> float | None:
-    """Gives `network` its weights, from a file if there is one, and returns its accuracy."""
+    """Loads the weights of `network`, or trains it if no file has them, and returns its accuracy."""
     from filelock import FileLock, Timeout
 
     name = f"{_key(data, seed)}.safetensors"

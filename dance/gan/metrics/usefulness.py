@@ -1,7 +1,7 @@
-"""What samples are worth, and what they reveal.
+"""The utility of samples for training a classifier, and a membership inference test.
 
 The classification accuracy score (Ravuri and Vinyals 2019) trains on samples and tests on real
-images. The membership test uses that a memorized image has a closer sample than an unseen one has; it is one
+images. The membership test assumes that samples lie closer to memorized images than to unseen ones; it is one
 simple attack, and others may find more.
 """
 
@@ -19,8 +19,8 @@ from dance.gan.metrics.network import FeatureNetwork, accuracy_of, fit, reproduc
 # Enough for 97 % on digits; more images and steps raise both accuracies alike.
 MOST_IMAGES = 5000
 _STEPS, _BATCH, _RATE = 300, 64, 0.005
-_JUDGED = 1000  # of the images learned from, and of others
-_MOST = 5000  # images among which the nearest is sought
+_JUDGED = 1000  # training images, and unseen images, that the membership test scores
+_MOST = 5000  # the most images in a nearest-neighbour search
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,7 +59,7 @@ def usefulness(images: Tensor, labels: Tensor, data: ImageData) -> Usefulness:
 
 
 def as_common(labels: Tensor, real: Tensor, most: int) -> Tensor:
-    """Returns the places of up to `most` labels, (m,), of each class no larger a part than among the real."""
+    """Returns indices (m,) of about `most` labels at most, capping each class at its share in `real`."""
     shares = torch.bincount(real) / len(real)
     wanted = (shares * min(most, len(labels))).round().long().tolist()
     places = [(labels == k).nonzero()[:count, 0] for k, count in enumerate(wanted)]
@@ -67,10 +67,10 @@ def as_common(labels: Tensor, real: Tensor, most: int) -> Tensor:
 
 
 def membership(drawn: Tensor, data: ImageData) -> float | None:
-    """Returns how often the attack tells an image of `data.images` from one of the test part.
+    """Returns the attack's ROC AUC for telling `data.images` from test images.
 
-    0.5 is guessing, 1 means always. drawn: generated images (n, c, h, w) of a generator that learned from
-    `data.images`. None where there are no 100 images that it has not seen.
+    0.5 is chance, 1 is perfect. drawn: samples (n, c, h, w) of a generator trained on `data.images`. Returns
+    None without a separate test split, or if either split has fewer than 100 images.
     """
     from sklearn.metrics import roc_auc_score
 
@@ -79,7 +79,7 @@ def membership(drawn: Tensor, data: ImageData) -> float | None:
     random = torch.Generator().manual_seed(0)
     inside = data.images[torch.randperm(len(data.images), generator=random)[:_JUDGED]].flatten(1)
     others = data.test_images[torch.randperm(len(data.test_images), generator=random)].flatten(1)
-    # The test part is both judged and, for how near unseen images are, compared with: never the same images.
+    # Disjoint parts of the test split serve as non-members and as the reference for distances.
     half = min(_JUDGED, len(others) // 2)
     outside, known = others[:half], others[half : half + _MOST]
     scores = torch.cat([_nearness(rows, drawn.flatten(1)[:_MOST], known) for rows in (inside, outside)])

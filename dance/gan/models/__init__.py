@@ -1,6 +1,6 @@
 """The networks of a GAN: multilayer perceptrons, DCGAN, a residual SNGAN, and the user's own.
 
-None normalises over the batch: such statistics are not parameters, and averaging nodes breaks them.
+None keeps running batch statistics: they are not parameters, and averaging models would invalidate them.
 """
 
 from dance.errors import needed_by

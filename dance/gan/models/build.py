@@ -16,13 +16,13 @@ from dance.gan.models.flat import FlatModule
 from dance.gan.models.layers import NetShape
 from dance.gan.models.losses import loss_named
 
-# Learning rates. That of mlp: benchmarks/results/study_a.md. The other is that of the papers (Radford et al.
-# 2016, Miyato et al. 2018); benchmarks/studies/models.py sweeps it.
+# Default learning rates. For mlp see benchmarks/results/study_a.md. The other comes from the papers (Radford
+# et al. 2016, Miyato et al. 2018); benchmarks/studies/models.py sweeps it.
 _MLP_RATE, _RATE = 1e-3, 2e-4
 
 
 _PHOTO = 24  # pixels a side; smaller colour images may be icons
-_LARGE = 128  # of which a round on a CPU takes seconds
+_LARGE = 128  # pixels a side; above this a round on a CPU takes seconds
 _MODELS: dict[str, Any] = {"mlp": mlp, "dcgan": dcgan, "sngan": sngan}
 
 
@@ -48,7 +48,7 @@ def generator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
 
 
 class _Beside(nn.Module):
-    """Several discriminators, whose logits stand side by side, (n, discriminators)."""
+    """Several discriminators, whose logits are concatenated to (n, discriminators)."""
 
     def __init__(self, nets: Sequence[nn.Module]) -> None:
         super().__init__()
@@ -62,7 +62,7 @@ class _Beside(nn.Module):
 def discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     """Returns a discriminator with fresh weights, or as many as the loss needs, as one module.
 
-    Raises ValueError if the model takes no such images.
+    Raises ValueError if the model does not support such images.
     """
     nets = [_discriminator(config, image_shape) for _ in range(loss_named(config.loss).discriminators)]
     return nets[0] if len(nets) == 1 else _Beside(nets)
@@ -98,7 +98,7 @@ def _seeded(
     image_shape: Sequence[int],
     device: torch.device | None = None,
 ) -> FlatModule:
-    """Returns a network with weights drawn on the CPU from `seed`; torch's random state does not change."""
+    """Returns a network initialized on the CPU from `seed`, preserving the CPU's random state."""
     with torch.random.fork_rng(devices=[]):
         torch.manual_seed(seed)
         return FlatModule(make(config, image_shape).to(device))
@@ -116,7 +116,7 @@ def count_parameters(
 
 
 def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
-    """Returns a warning where the generator can hardly draw such images, or not soon, or None."""
+    """Returns a warning if the generator is too weak or too slow for such images, else None."""
     channels, height, width = image_shape
     if max(height, width) > _LARGE:
         return f"images of {width} x {height} pixels train slowly; --image-size 32 or 64 makes them smaller"
@@ -130,7 +130,7 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
 
 
 def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
-    """Tries both networks once. Raises ValueError that names what does not fit, and the remedy."""
+    """Runs both networks once. Raises ValueError that names the mismatch and the remedy."""
     if config.model == PAINTER:
         count_parameters(generator, config, image_shape)
         return
@@ -141,7 +141,7 @@ def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
         (config.discriminator, discriminator, (2, *shape.image), (2, logits)),
     ):
         text = text or config.model
-        # Those of dance take no memory here, which for large images they need much of.
+        # Built-in models run on the meta device, as they need much memory for large images.
         with torch.no_grad(), torch.device("meta" if text in _MODELS else "cpu"):
             net = (
                 make(config, image_shape) if text in _MODELS else _seeded(make, 0, config, image_shape).module

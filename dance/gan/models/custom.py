@@ -45,7 +45,7 @@ class Models:
 
 @contextmanager
 def registered(factory: Factory | None, role: str) -> Iterator[str | None]:
-    """Gives the text that names `factory`. It is valid only in the block if `factory` cannot be imported."""
+    """Yields a name for `factory`. If it cannot be imported, the name is valid only within the block."""
     if factory is None:
         yield None
         return

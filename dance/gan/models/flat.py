@@ -39,7 +39,7 @@ class FlatModule:
         return {name: piece.view_as(parameter) for name, parameter, piece in pieces}
 
     def move_to(self, place: Tensor) -> None:
-        """Continues with parameters in other memory, which holds theta already: a row of a matrix."""
+        """Makes the parameters views of `place`, such as a matrix row, which must already hold theta."""
         self.theta = place
         for parameter, part in zip(self._parameters, torch.split(place, self.sizes), strict=True):
             parameter.data = part.view_as(parameter)
@@ -59,7 +59,7 @@ def _check(module: nn.Module) -> None:
     parameters = set(dict(module.named_parameters(remove_duplicate=False)))
     hidden = sorted(set(module.state_dict()) - parameters)
     if hidden:
-        # Statistics of batches, or the vectors of torch's spectral_norm, which would not be averaged.
+        # BatchNorm's statistics, or the vectors of torch's spectral_norm, which would not be averaged.
         raise ValueError(
             f"model {name}: {hidden[0]!r} is state but no parameter, so nodes would neither average nor save "
             "it; use LayerNorm or GroupNorm in place of BatchNorm (or track_running_stats=False), and "

@@ -1,4 +1,4 @@
-"""Generators as functions of standard normal noise alone, which is all that users need to know of them."""
+"""Generators as functions of standard normal noise alone, which gives all of them one interface."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor, nn
 
-_MANY, _NARROW = 32, 101  # columns of noise, and turns of an angle
+_MANY, _NARROW = 32, 101  # least noise columns for the ratio; turns of the angle otherwise
 
 
 def turned(noise: Tensor, turns: int = 3) -> Tensor:
@@ -21,8 +21,8 @@ def turned(noise: Tensor, turns: int = 3) -> Tensor:
 
 
 def by_expert(experts: nn.ModuleList, numbers: Tensor, *given: Tensor) -> Tensor:
-    """Returns the images of inputs (n, ...), each by the expert with its number, (n,), int64."""
-    # In a graph, shapes may not follow from values: all experts make all images.
+    """Routes each row of the inputs to the expert in `numbers`, (n,), int64, and returns the images."""
+    # Traced or compiled shapes cannot depend on values, so every expert generates every image.
     if torch.compiler.is_compiling() or torch.jit.is_tracing():  # type: ignore[attr-defined,no-untyped-call]
         drawn = torch.stack([expert(*given) for expert in experts])
         return drawn[numbers, torch.arange(numbers.shape[0], device=numbers.device)]
@@ -35,7 +35,7 @@ def by_expert(experts: nn.ModuleList, numbers: Tensor, *given: Tensor) -> Tensor
 
 
 class Choice(nn.Module):
-    """A column of standard normal noise (n,) -> numbers (n,), int64, each as often as its share says."""
+    """A column of standard normal noise (n,) -> numbers (n,), int64, with probabilities `shares`."""
 
     bounds: Tensor
     relative = narrow = False
@@ -44,20 +44,20 @@ class Choice(nn.Module):
         super().__init__()
         parts = torch.tensor(shares, dtype=torch.float64)
         below = (parts.cumsum(0) / parts.sum())[:-1].clamp_(max=1.0)
-        # Between number k and k + 1 the normal distribution function has the sum of the shares up to k.
+        # The bound between k and k + 1 is the normal quantile of the sum of the shares up to k.
         self.register_buffer("bounds", torch.special.ndtri(below).float())
 
     def make_relative(self, latent: int) -> None:
         """Chooses by the column's ratio to the other `latent` ones, so that scaling noise keeps the choice.
 
-        The ratio has Student's t distribution. With few columns it would bias their norm; then an angle
-        chooses, in sectors too narrow to tell anything about them.
+        The ratio has Student's t distribution. With few columns it would bias their norm, so the choice then
+        uses an angle, in sectors too narrow to correlate with them.
         """
         from scipy.special import ndtr, stdtrit
 
         self.relative, self.narrow = True, latent < _MANY
         if not self.narrow:
-            finite = self.bounds.isfinite()  # others are those of shares of 0
+            finite = self.bounds.isfinite()  # infinite bounds come from shares of 0
             self.bounds[finite] = torch.from_numpy(
                 stdtrit(latent, ndtr(self.bounds[finite].double().numpy()))
             ).float()

@@ -17,20 +17,20 @@ from torch import Tensor, nn
 import dance
 from dance.gan.models.from_noise import turned
 
-# Of the tensors of a fit. "clusters" has a row for each: its number of images, and its class.
+# The codec of each tensor of a fit. "clusters" has one row per cluster: its number of images and its class.
 CODECS = {"clusters": dance.codec("none"), "means": dance.codec("int8"), "directions": dance.codec("int4")}
-# With fewer images in a cluster, or for each of its directions, a sample would resemble one of them.
+# Minimum images per cluster and per direction; with fewer, a sample would resemble a training image.
 LEAST, FOR_A_DIRECTION = 10, 4
-_OF_ONE_IMAGE = 0.45  # of the variance along a direction; with more it would show that image
+_OF_ONE_IMAGE = 0.45  # one image's largest share of a direction's variance; more would reveal it
 _STEPS = 12
-# Black or white that fills a tenth of the images is fitted as if it lay beyond; clamping then keeps it clean.
+# Black or white covering over a tenth of the pixels is fitted beyond [-1, 1], so clamping keeps it clean.
 BEYOND, _PLAIN = 0.8, 0.1
-_SIDE = 16  # pixels, at which clusters are sought
+_SIDE = 16  # pixels a side of the thumbnails that are clustered
 
 
 @dataclass(frozen=True, kw_only=True)
 class Layout:
-    """The size of a fit: images of `shape`, (c, h, w), in `clusters` of `rank` directions, both at most."""
+    """The size of a fit: images of `shape`, (c, h, w), in at most `clusters` of at most `rank` directions."""
 
     shape: tuple[int, ...]
     clusters: int
@@ -77,7 +77,7 @@ def k_means(
 
 
 def grouped(rows: Tensor, centres: Tensor, least: int) -> Tensor:
-    """Returns the cluster of each row, from 0; those of fewer than `least` are divided among the others."""
+    """Returns each row's cluster, from 0; clusters of fewer than `least` rows are merged into others."""
     distances = torch.cdist(rows, centres)
     while True:
         nearest = distances.argmin(1)
@@ -134,13 +134,13 @@ def fit(
 
 
 def _distinct(images: Tensor) -> Tensor:
-    """Returns the images without exact duplicates, whose cluster would show them, if enough are left."""
+    """Drops exact duplicates, which their cluster would reveal, unless too few images would remain."""
     first = {hashlib.sha256(row).digest(): k for k, row in enumerate(images.flatten(1).contiguous().numpy())}
     return images[sorted(first.values())] if len(first) >= LEAST else images
 
 
 def _directions(rows: Tensor, rank: int, random: torch.Generator) -> Tensor:
-    """Returns up to `rank` principal directions of centred rows, each as long as the deviation along it."""
+    """Returns up to `rank` principal directions of centred rows, scaled by their standard deviations."""
     basis = torch.randn(len(rows), min(2 * rank, *rows.shape), generator=random)
     for _ in range(3):
         basis = torch.linalg.qr(rows @ (rows.T @ basis)).Q
@@ -153,8 +153,8 @@ def _directions(rows: Tensor, rank: int, random: torch.Generator) -> Tensor:
 class Gaussians(nn.Module):
     """Noise (n, noise_size), standard normal, and perhaps labels (n,) -> images (n, c, h, w) in [-1, 1].
 
-    fits: of one node or several, which count by their images. The last two columns of noise choose the
-    cluster. `owners` has the place in `fits` of each cluster, and `labels` its class.
+    fits: of one or several nodes, weighted by their numbers of images. The last two columns of noise choose
+    the cluster. `owners` has each cluster's index in `fits`, and `labels` its class.
     """
 
     means: Tensor
@@ -174,7 +174,7 @@ class Gaussians(nn.Module):
         sizes = torch.tensor([len(each) for each in directions])
         used = every["clusters"][:, 0] > 0
         counts, labels = every["clusters"][used].double().T
-        # A row for each class, and a last one for all; that also stands in for a class without a cluster.
+        # One row per class, and a last row for all classes, which also serves classes without a cluster.
         rows = torch.cat([labels == torch.arange(num_classes).unsqueeze(1), counts.unsqueeze(0) > 0])
         below = ((rows | ~rows.any(1, keepdim=True)) * counts).cumsum(1)
         self.register_buffer("bounds", (below / below[:, -1:])[:, :-1].float())

@@ -1,7 +1,7 @@
 """Networks whose images grow from 4 to 7 pixels a side to their full size in training (Karras et al. 2018).
 
-They have the blocks of sngan, and for every size a layer of their own to and from images. What size they work
-in is no state: it follows from the round. Images always have their full shape, small ones being enlarged.
+They use sngan's blocks, with separate to-image and from-image layers for each size. The current size is
+computed from the round and not saved. Images always have their full shape; small ones are upsampled.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ from dance.gan.models.sngan import Down, Up, to_image
 class Growing(nn.Module):
     """A network for images of any of its sizes; 0 is the smallest, and each next one twice as large.
 
-    grown: the size in use, the largest at first. Between two sizes, as 1.25, both are mixed by what is behind
-    the point.
+    grown: the current size, initially the largest. A fractional size, such as 1.25, blends the two
+    neighbouring sizes by its fractional part.
     """
 
     def __init__(self, sizes: int) -> None:
@@ -85,16 +85,16 @@ class Discriminator(Growing):
 
 
 def grown(largest: int, rounds: int, round_index: int) -> float:
-    """Returns the size of a round: each is kept for half of its time, then the next one mixes in.
+    """Returns the size of a round: each is held for half of its phase, then the next one fades in.
 
-    rounds: those until the largest size is reached.
+    rounds: the number of rounds until the largest size is reached.
     """
     passed = min(1.0, round_index / rounds) * largest
     return int(passed) + max(0.0, 2 * (passed % 1) - 1)
 
 
 def grow(net: nn.Module, rounds: int, round_index: int) -> bool:
-    """Gives a network the size of a round. Returns whether layers join that no round before has trained."""
+    """Sets a network to the size of a round. Returns whether this activates untrained layers."""
     joins = False
     for part in net.modules():
         if isinstance(part, Growing):

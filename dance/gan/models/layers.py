@@ -18,11 +18,11 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
-# The value found is up to 6 % too small for weights as drawn at the start of a run, and exact to 0.1 % once
-# one direction leads (tests/gan/test_gan_models.py).
+# Power iterations. The estimate is up to 6 % too small for freshly initialized weights, and exact to 0.1 %
+# once one singular value dominates (tests/gan/test_gan_models.py).
 STEPS = 16
 _START_SEED = 0x5EED
-_LARGEST = 32  # places on the short side of a map: memory grows with the fourth power of it
+_LARGEST = 32  # most positions on the short side of an attended map; memory grows with its fourth power
 
 
 class _Start(nn.Module):
@@ -37,7 +37,7 @@ class _Start(nn.Module):
         self.register_buffer("start", start, persistent=False)
 
     def forward(self, weight: Tensor) -> Tensor:
-        """Returns `weight` (rows, ...) over its largest singular value as a matrix of `rows` rows."""
+        """Returns `weight` (rows, ...) divided by its largest singular value as a matrix of `rows` rows."""
         matrix = weight.flatten(1)
         with torch.no_grad():  # u and v are constants to the gradient, as in the paper
             u = self.start
@@ -109,15 +109,15 @@ def after(norm: str, features: int) -> nn.Module:
 def beside(noise: Tensor, labels: Tensor | None, shape: NetShape) -> Tensor:
     """Returns noise (n, latent), in a conditional run with the one-hot labels (n, classes) to its right.
 
-    Of several generators each has its own place for the noise and a 1, and zeros stand in the others: the
-    linear layer that follows then has weights and biases for each.
+    With several generators, each has its own columns for the noise and a 1, and all other columns are zero.
+    The next linear layer thus has separate weights and biases for each generator.
     """
     if shape.classes:
         assert labels is not None
         return torch.cat([noise, one_hot(labels, shape.classes)], dim=1)
     if shape.generators > 1:
         assert labels is not None
-        # The layer's weights are drawn for as many inputs as there are places.
+        # Compensates for the layer's initialization, whose fan-in counts the columns of all generators.
         place = one_hot(labels, shape.generators) * math.sqrt(shape.generators)
         own = torch.cat([noise, torch.ones_like(noise[:, :1])], dim=1)
         return (place.unsqueeze(2) * own.unsqueeze(1)).flatten(1)
@@ -125,7 +125,7 @@ def beside(noise: Tensor, labels: Tensor | None, shape: NetShape) -> Tensor:
 
 
 def noise_width(shape: NetShape) -> int:
-    """Returns the width of what `beside` returns."""
+    """Returns the width of the output of `beside`."""
     if shape.generators > 1:
         return shape.generators * (shape.latent + 1)
     return shape.latent + shape.classes
@@ -134,8 +134,8 @@ def noise_width(shape: NetShape) -> int:
 class Logit(nn.Module):
     """The last layer of a discriminator: features (n, features), labels (n,) or None -> logits (n, 1).
 
-    With several generators the result is (n, 2): beside the logit stands the log-probability that the
-    classifier gives to the generator with the number `labels`.
+    With several generators the result is (n, 2): the logit, and the log-probability that the classifier
+    assigns to generator number `labels`.
     """
 
     def __init__(self, norm: str, features: int, shape: NetShape) -> None:
@@ -167,13 +167,13 @@ class NetShape:
     image: tuple[int, int, int]
     """(channels, height, width)."""
     classes: int = 0
-    """Classes whose labels both are given; 0: they are called without labels."""
+    """The number of classes; 0: both networks are called without labels."""
     generators: int = 1
-    """Generators in one; if there are several, the labels are their numbers."""
+    """The number of generators that share the network; if above 1, labels are their indices."""
 
 
 class Pyramid(NamedTuple):
-    """Maps from (height, width) to the image by `doublings`; the excess is cropped."""
+    """Feature maps of (height, width) reach the image size after `doublings`; the excess is cropped."""
 
     doublings: int
     height: int
@@ -181,7 +181,7 @@ class Pyramid(NamedTuple):
 
 
 def pyramid(model: str, image: tuple[int, int, int]) -> Pyramid:
-    """Returns the maps from 4 to 7 pixels on the short side. Raises ValueError below 8 x 8 pixels."""
+    """Returns a pyramid that starts at 4 to 7 pixels on the short side. Raises ValueError below 8 x 8."""
     _, height, width = image
     if min(height, width) < 8:
         raise ValueError(
@@ -211,7 +211,7 @@ class Attention(nn.Module):
     def __init__(self, channels: int, norm: str = "none") -> None:
         super().__init__()
         narrow, half = max(1, channels // 8), max(1, channels // 2)
-        # Without biases: the softmax takes that of keys out again, and Adam would still move it.
+        # No biases: the softmax cancels that of the keys, yet Adam would still move it.
         self.query = conv(norm, (channels, narrow), 1, bias=False)
         self.key = conv(norm, (channels, narrow), 1, bias=False)
         self.value = conv(norm, (channels, half), 1, bias=False)
@@ -228,7 +228,7 @@ class Attention(nn.Module):
 
 
 def attended(maps: Pyramid) -> int:
-    """Returns after how many doublings the attention stands: at half the image's size, or 32 places."""
+    """Returns the doublings before the attention: it works at half the image size, at most 32 a side."""
     side = min(maps.height, maps.width)
     return min(maps.doublings - 1, (_LARGEST // side).bit_length() - 1)
 

@@ -21,7 +21,7 @@ Discriminate = Callable[[Tensor], Tensor]
 
 @dataclass(frozen=True, kw_only=True)
 class Loss:
-    """One game between G and D; every function takes logits (n, discriminators) and gives a scalar."""
+    """A GAN objective; each function maps logits (n, discriminators) to a scalar."""
 
     real: Callable[[Tensor], Tensor]  # the loss of D at real images: a mean
     fake: Callable[[Tensor], Tensor]  # the loss of D at generated images: a mean
@@ -44,7 +44,7 @@ class Loss:
 
 
 class _NonSaturating(Loss):
-    """The loss of nearly all runs, whose gradients take a quarter of autograd's time when written out."""
+    """The loss of nearly all runs, whose gradients take a quarter of autograd's time when derived by hand."""
 
     def slopes_of_d(self, logits: Tensor, num_reals: int) -> tuple[float, Tensor]:
         signed = logits.detach().clone()
@@ -108,10 +108,10 @@ LOSSES: dict[str, Loss] = {
 
 
 def told_apart(loss: Loss, weight: float) -> Loss:
-    """Returns the game of several generators, with a classifier of them (Hoang et al. 2018, eq. 2).
+    """Extends a loss to several generators and a classifier of them (Hoang et al. 2018, eq. 2).
 
-    The last column that its functions are given has the log-probability of the right one. D maximises its
-    mean; generators do so too, with this weight, and so learn to draw different images.
+    The last column of logits is the log-probability of the correct generator. D maximises its mean; so do the
+    generators, with this weight, and thereby learn to generate different images.
     """
     return replace(
         loss,
@@ -138,7 +138,7 @@ def gradient_penalty(discriminate: Discriminate, reals: Tensor, fakes: Tensor, m
 
 
 def _gradient_at(discriminate: Discriminate, images: Tensor) -> Tensor:
-    """Returns the gradient of each image's own logit, flat: (n, c * h * w); of several, side by side."""
+    """Returns each logit's gradient at its image, flat: (n, c * h * w); several are concatenated."""
     points = images.detach().requires_grad_(True)
     sums = [logits.sum() for logits in discriminate(points).unbind(1)]
     gradients = [torch.autograd.grad(each, points, create_graph=True)[0].flatten(1) for each in sums]

@@ -1,4 +1,4 @@
-"""The backward pass of mlp networks as matrix products, written where the optimizer reads them.
+"""The backward pass of mlp networks as matrix products that write directly into the flat gradient.
 
 It equals autograd's up to rounding, in half the time: with small batches autograd would mostly allocate, copy
 and add gradients as large as the parameters.
@@ -20,7 +20,7 @@ _SLOPE = 0.2
 
 
 class _Linear:
-    """A linear layer's parameters, and the places of their gradients."""
+    """A linear layer's parameters, and their views of the flat gradient."""
 
     def __init__(self, net: FlatModule, layer: nn.Linear) -> None:
         self.weight, self.bias = layer.weight, layer.bias
@@ -30,7 +30,7 @@ class _Linear:
         return torch.addmm(self.bias, given, self.weight.t())
 
     def backward(self, slopes: Tensor, given: Tensor) -> None:
-        """Writes both gradients, from that at the layer's output and what the layer was given."""
+        """Writes the weight and bias gradients, from the output gradient `slopes` and the input `given`."""
         torch.mm(slopes.t(), given, out=self.to_weight)
         torch.sum(slopes, 0, out=self.to_bias)
 
@@ -46,7 +46,7 @@ class Generator:
 
     @torch.no_grad()
     def __call__(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
-        """Returns images (n, c, h, w), and keeps what `backward` needs."""
+        """Returns images (n, c, h, w), and saves the activations for `backward`."""
         value = beside(noise, labels, self.shape)
         self._inputs = [value]
         for layer in self.layers[:-1]:
@@ -57,7 +57,7 @@ class Generator:
 
     @torch.no_grad()
     def backward(self, weight: Tensor) -> None:
-        """Leaves in the net's `gradient` that of the sum of the last images times `weight`."""
+        """Sets the net's `gradient` to that of (images * weight).sum(), for the last forward pass."""
         slopes = _tanh_backward(weight.reshape(self._output.shape), self._output)
         for layer, given in zip(reversed(self.layers), reversed(self._inputs), strict=True):
             layer.backward(slopes, given)
@@ -75,14 +75,14 @@ class Discriminator:
         embedding = module.logit.embedding
         self.embedding = None if embedding is None else embedding.weight
         self.to_embedding = None if embedding is None else net.place_of(embedding.weight)
-        # Of the last images: what each layer was given, and what makes logits of the last features.
+        # From the last forward pass: each layer's input, and the vectors that map features to logits.
         self._inputs: list[Tensor] = []
         self._directions = torch.empty(0)
         self._places = torch.empty(0)  # one-hot labels
 
     @torch.no_grad()
     def __call__(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
-        """Returns logits (n, 1), and keeps what the other methods need."""
+        """Returns logits (n, 1), and saves the activations for the other methods."""
         value = images.flatten(1)
         self._inputs = [value]
         for layer in self.layers:
@@ -98,7 +98,7 @@ class Discriminator:
 
     @torch.no_grad()
     def backward(self, slopes: Tensor) -> None:
-        """Leaves in the net's `gradient` that of the sum of the last logits times `slopes`, (n, 1)."""
+        """Sets the net's `gradient` to that of (logits * slopes).sum(), for the last forward pass."""
         features = self._inputs[-1]
         self.last.backward(slopes, features)
         if self.to_embedding is not None:
@@ -112,11 +112,11 @@ class Discriminator:
 
     @torch.no_grad()
     def at_images(self, slopes: Tensor) -> Tensor:
-        """Returns the gradient of the last logits, times `slopes`, at their images, (n, c * h * w)."""
+        """Returns the gradient of (logits * slopes).sum() with respect to the images, (n, c * h * w)."""
         return self._down(slopes * self._directions, len(slopes))[-1]
 
     def _down(self, slopes: Tensor, count: int) -> list[Tensor]:
-        """Returns the gradient behind each layer, the last one first, and at the first `count` images."""
+        """Returns gradients for the first `count` images: at each layer's output, last first, then input."""
         found = []
         for k in reversed(range(len(self.layers))):
             slopes = _leaky_backward(slopes, self._inputs[k + 1][:count], _SLOPE, True)

@@ -41,7 +41,7 @@ _WIDTHS, _DEPTHS = (64, 64, 48, 32), (1, 3, 3, 1)  # at a sixteenth of the image
 _FIRST_NOISE = 16  # channels
 _FEATURES = (64, 128, 256)  # of ResNet-18; a node without a discriminator needs no weights to know them
 _HEAD = 64
-_MEASURED = 96  # paintings whose statistics stand in for those of a batch
+_MEASURED = 96  # samples from which BatchNorm's statistics are computed for evaluation
 _PROJECTION_SEED = 0x5EED
 
 
@@ -66,7 +66,7 @@ def resized(images: Tensor, size: Sequence[int]) -> Tensor:
 
 
 def _last(maps: Tensor) -> Tensor:
-    """Returns maps with their channels last in memory, where convolutions are fastest."""
+    """Returns maps in channels_last format, in which convolutions are fastest."""
     return maps.contiguous(memory_format=torch.channels_last)
 
 
@@ -153,8 +153,8 @@ class Generator(nn.Module):
 class Sketched(nn.Module):
     """Noise (n, latent), labels (n,) if conditional -> images (n, c, h, w) in [-1, 1].
 
-    fits: the Gaussians of nodes. painters: one for all of these, or one for each. shares: of the nodes among
-    the images; none given: by their numbers of images.
+    fits: the Gaussians of nodes. painters: one for all fits, or one for each. shares: each node's share of
+    the samples; by default proportional to its number of images.
     """
 
     def __init__(
@@ -200,7 +200,7 @@ def painting(shape: NetShape, painter: nn.Module, fits: Sequence[Fit]) -> Callab
 def _settled(shape: NetShape, painter: nn.Module, fits: Sequence[Fit]) -> nn.Module:
     """Returns a copy on the CPU whose BatchNorm has the statistics of its paintings of these sketches.
 
-    They follow from the weights, so that nodes need not send, average or save them.
+    They can be recomputed from the weights, so nodes need not send, average or save them.
     """
     painter = copy.deepcopy(painter).cpu()
     for norm in (each for each in painter.modules() if isinstance(each, nn.BatchNorm2d)):
@@ -213,7 +213,7 @@ def _settled(shape: NetShape, painter: nn.Module, fits: Sequence[Fit]) -> nn.Mod
 
 
 class _Spectral(nn.Conv2d):
-    """A convolution over its largest singular value, found by squaring the weight's small Gram matrix."""
+    """A convolution with spectral normalization, by repeated squaring of the weight's small Gram matrix."""
 
     def forward(self, input: Tensor) -> Tensor:
         matrix = self.weight.flatten(1)
@@ -226,7 +226,7 @@ class _Spectral(nn.Conv2d):
 
 
 class Discriminator(nn.Module):
-    """A thumbnail and ResNet's maps, labels (n,) if conditional -> of each, logits of places, (n, places)."""
+    """A thumbnail and ResNet's maps, labels (n,) if conditional -> logits (n, positions) for each map."""
 
     def __init__(self, shape: NetShape) -> None:
         super().__init__()

@@ -52,7 +52,7 @@ def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
         raise UnavailableError(f"{name} is neither a folder nor a name on huggingface.co, such as {DINOV2}")
     try:
         return _cached(name, files) or _downloaded(name, files)
-    except Exception as error:  # the hub's client raises those of several libraries
+    except Exception as error:  # the hub's client raises exceptions of several libraries
         cause = remedy("it", error) if isinstance(error, ImportError) else None
         raise UnavailableError(
             f"{name} is not on this machine, and the download failed ({cause or _cause(error)}). Check the "
@@ -93,7 +93,7 @@ def _downloaded(name: str, files: Sequence[str]) -> Path:
 
 
 def _cause(error: BaseException) -> str:
-    """Returns the first line of the error that the others wrap."""
+    """Returns the first line of the root cause of an error."""
     while error.__cause__ is not None:
         error = error.__cause__
     return str(error).strip().partition("\n")[0] or type(error).__name__
@@ -110,11 +110,11 @@ def normalized(images: Tensor) -> Tensor:
 class FrozenResNet:
     """The first stages of a ResNet-18, with BatchNorm folded into the convolutions.
 
-    It is no ``nn.Module``, so that it never counts among the parameters or the state of a network that
+    It is not an ``nn.Module``, so that it never counts among the parameters or the state of a network that
     holds it. Its weights follow the input's dtype and device; gradients reach only the input.
 
     Attributes:
-        channels: Those of the map after each stage.
+        channels: The number of channels after each stage.
     """
 
     def __init__(self, weights: dict[str, Tensor], stages: int) -> None:

@@ -14,7 +14,7 @@ from dance.codecs.packet import derive_seed
 def plain_torch() -> Iterator[None]:
     """Sets float32, the CPU and gradients as defaults in the block, or in a function that it decorates.
 
-    Networks and evaluations would have other bits under the settings of the surrounding program.
+    Otherwise the calling program's settings would change the results of training and evaluation.
     """
     dtype = torch.get_default_dtype()
     torch.set_default_dtype(torch.float32)

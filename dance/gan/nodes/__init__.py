@@ -1,1 +1,1 @@
-"""What all algorithms are made of: G-Nodes and D-Nodes, their images and optimizers, and their messages."""
+"""Building blocks of all algorithms: G-Nodes and D-Nodes, their images, optimizers and messages."""

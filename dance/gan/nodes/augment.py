@@ -11,8 +11,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
-SHIFT = 1 / 8  # the farthest, of a side
-HOLE = 1 / 2  # a side of what `cutout` covers, of the image's
+SHIFT = 1 / 8  # the largest shift, as a fraction of the image's side
+HOLE = 1 / 2  # the side of the cutout, as a fraction of the image's side
 
 
 def augmented(images: Tensor, kinds: Sequence[str], seed: int) -> Tensor:
@@ -22,7 +22,7 @@ def augmented(images: Tensor, kinds: Sequence[str], seed: int) -> Tensor:
     grey rectangle of half the height and width).
     """
     random = torch.Generator().manual_seed(seed)
-    # Drawn whatever is asked for, so that one kind does not change the numbers of another.
+    # Always draw all numbers, so that enabling one kind does not change those of another.
     numbers = torch.rand(7, len(images), 1, 1, 1, generator=random).to(images.device)
     if "colour" in kinds:
         images = images + (numbers[0] - 0.5)
@@ -58,5 +58,5 @@ def mirrored(images: Tensor, seed: int) -> Tensor:
 
 
 def _whole(numbers: Tensor, low: int, high: int) -> Tensor:
-    """Returns numbers from 0 to 1 as whole ones from `low` to `high`, all equally often."""
+    """Maps uniform numbers in [0, 1) to uniform integers from `low` to `high`, inclusive."""
     return (low + numbers * (high - low + 1)).floor().long().clamp(max=high)

@@ -1,6 +1,6 @@
 """Messages between the nodes of a run: choosing codecs, encoding, delivery, checks and decoding.
 
-Where the config says "auto", a policy at each sender chooses the codecs by what its links can carry. A link
+Where the config says "auto", a policy at each sender chooses the codecs by the bandwidth of its links. A link
 is measured at its receiving end, so receivers report to senders every `REPORT_EVERY` rounds: eight numbers
 beside other messages, 96 bytes with their header, counted as the kind "link".
 """
@@ -34,7 +34,7 @@ REPORT_EVERY = 5
 _LINK_NUMEL = len(fields(LinkEstimate))
 _MAX_RATE = 1e30  # stands for an unlimited link's rate: a packet holds no infinity
 
-_ROUND_MS = 100.0  # where the config has none
+_ROUND_MS = 100.0  # the time budget of a round, unless the config sets one
 # Candidates of "auto" by kind of message, least lossy first. Images do not tolerate sign; gossip through a
 # hub does not tolerate 1 % top-k (it ends in NaN); a model that replaces another, or half of it, tolerates
 # nothing coarser than int8; with error feedback a gradient tolerates int4 and a difference of models sign.
@@ -98,9 +98,9 @@ class Network:
         codec: Codec | None = None,
         reports: bool | None = None,
     ) -> dict[Edge, Tensor]:
-        """Sends a tensor along each edge and returns those that arrived here, in memory of their own.
+        """Sends a tensor along each edge and returns those that arrived here, as new tensors.
 
-        edges: of all nodes of the run, equal at each. outgoing: the tensors of the nodes that live here.
+        edges: those of the whole run, identical at every node. outgoing: the tensors that local nodes send.
         every, codec: as in `packet`. reports: as in `deliver`.
         """
         reports = reports if kind in self.texts else False
@@ -142,7 +142,7 @@ class Network:
         return {node: tensor for (_, node), tensor in arrived.items()}
 
     def decoded(self, inbox: Sequence[Message]) -> dict[Edge, Tensor]:
-        """Returns what messages of one kind hold, by edge, and charges the time to the targets' clocks."""
+        """Decodes messages of one kind, by edge, and charges the time to the targets' clocks."""
         arrived = {}
         for message in inbox:
             with self.computing(message.target):
@@ -156,7 +156,7 @@ class Network:
     ) -> Codec:
         """Chooses the codec of one packet of `numel` elements from `source` to all of `targets`.
 
-        It is sent once in `every` rounds, whose time it may take; the slowest link counts.
+        The packet is sent once in `every` rounds and may use their whole time budget on the slowest link.
         """
         codec = self.fixed.get(kind)
         if codec is None:
@@ -176,7 +176,7 @@ class Network:
         self, kind: str, tensor: Tensor, source: int, target: int, round_index: int, **options: Any
     ) -> Message:
         """Encodes `tensor` for one target; do not change it before it is delivered. options: of `packet`."""
-        # The target is part of the seed's key: what a node sends to several is rounded independently.
+        # The seed depends on the target, so that messages to several targets are rounded independently.
         packet = self.packet(kind, tensor, source, [target], round_index, key=f"{kind}.{target}", **options)
         return Message(source=source, target=target, kind=kind, packet=packet)
 
@@ -195,8 +195,8 @@ class Network:
     ) -> Packet:
         """Encodes `tensor`, of any device, once for all `targets`; the time is charged to the sender's clock.
 
-        every: as in `codec`. codec: None takes that of `kind`. residual: what earlier packets lost, which is
-        sent along; changed in place. key: what the packet's seed follows from; None: `kind`.
+        every: as in `codec`. codec: None takes that of `kind`. residual: the error feedback buffer, which is
+        added to `tensor` and updated in place. key: determines the packet's seed; None: `kind`.
         """
         if codec is None and kind in self.texts:
             codec = self.codec(kind, tensor.numel(), source, targets, round_index, every=every)
@@ -225,10 +225,10 @@ class Network:
         *,
         reports: bool | None = None,
     ) -> list[Message]:
-        """Delivers messages that travel together and returns what arrived, in the order of `expected`.
+        """Delivers messages that travel together and returns those received, in the order of `expected`.
 
-        reports: whether measurements of the links travel along `edges`, of all nodes of the run, beside them;
-        None: every fifth round, if a policy needs them.
+        reports: whether link measurements are sent with them along `edges`, which cover the whole run; None:
+        every fifth round, if a policy needs them.
         """
         if not (self.is_auto and round_index % REPORT_EVERY == 0 if reports is None else reports):
             return self._judged(self.exchange.deliver(outbox, expected))
@@ -250,7 +250,7 @@ class Network:
         """Returns the messages. Raises OutlierError if one is much larger than the others of its kind."""
         if self._outlier is not None:
             kinds = {message.kind for message in inbox} & {*self.texts}
-            for kind in sorted(kinds - {"image"}):  # whose values have bounds
+            for kind in sorted(kinds - {"image"}):  # images are bounded anyway
                 sizes = {message.source: size_of(message.packet) for message in inbox if message.kind == kind}
                 if found := outliers(sizes, self._outlier):
                     raise OutlierError(found)
@@ -262,8 +262,8 @@ class Network:
     def computing(self, *nodes: int, share: float = 0.0) -> Iterator[None]:
         """Charges the block's time to the clocks of `nodes`, an equal part to each.
 
-        share: the part of a node's training of a round that the block is, for clocks that model it. `message`
-        and `packet` charge their own time, so call them outside of the block.
+        share: the block's fraction of a node's work in one round, for simulated compute times. `message` and
+        `packet` charge their own time, so call them outside of the block.
         """
         began = time.perf_counter()
         yield
@@ -276,7 +276,7 @@ class Network:
         self.policies[node], self.used[node], self.reported[node] = Auto(self.candidates), {}, {}
 
     def state_dict(self, node: int) -> dict[str, Any]:
-        """Returns what the codecs of a node's next messages depend on."""
+        """Returns the state that determines the codecs of a node's next messages."""
         reported = [[peer, vars(link)] for peer, link in sorted(self.reported[node].items())]
         return {
             "policy": self.policies[node].state_dict(),
@@ -293,7 +293,7 @@ class Network:
         }
 
     def _link(self, source: int, target: int) -> LinkInfo:
-        """Returns the link to a target as it was reported, or as the link back was measured."""
+        """Returns the link to a target as the target reported it, or else the measured reverse link."""
         # A link without a meter yet counts as an empty meter: the policy sends the smallest packet.
         return self.reported[source].get(target) or self.exchange.links.get((target, source), LinkMeter())
 
@@ -323,7 +323,7 @@ def encoded(
     key: str,
     residual: Tensor | None = None,
 ) -> Packet:
-    """Encodes a tensor of any device, with a seed that follows from run, step, sender and key."""
+    """Encodes a tensor of any device, with a seed derived from run, step, sender and key."""
     seed = derive_seed(run_seed, step, source, key, "packet")
     if residual is None:
         if isinstance(codec, Lossless):  # it keeps NaN, for which other codecs raise
@@ -336,7 +336,7 @@ def encoded(
 
 
 def content(packet: Packet) -> Tensor:
-    """Decodes a packet into memory of its own, on the CPU."""
+    """Decodes a packet into a new CPU tensor."""
     out = torch.empty(packet.shape)
     dance.decode(packet, out=out)
     if isinstance(packet.codec, Lossless) and not out.isfinite().all():
@@ -345,5 +345,5 @@ def content(packet: Packet) -> Tensor:
 
 
 def codec_named(text: str, image_numel: int) -> Codec:
-    """Returns the codec of a text in which `block=image` may stand."""
+    """Parses a codec's text, which may contain `block=image`."""
     return dance.codec(codec_text(text, image_numel))

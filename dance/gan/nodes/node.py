@@ -1,4 +1,4 @@
-"""G-Nodes and D-Nodes: pure steps on tensors, no messages; the algorithms decide what travels between them.
+"""G-Nodes and D-Nodes: pure steps on tensors, no messages; the algorithms do the communication.
 
 Noise and batches are functions of (run seed, round, node), so a node has no random state to save. So are the
 labels of generated images in a conditional run: G-Nodes and D-Nodes derive them alike, and they need not
@@ -37,7 +37,7 @@ from dance.gan.nodes.parts import NodeData
 class Batches:
     """Private images in batches: an epoch is one seeded permutation, without its last incomplete batch.
 
-    weights: how often an epoch has each image, (n,), float64, with mean 1; None: once.
+    weights: each image's expected count per epoch, (n,), float64, with mean 1; None: once.
     device: of the batches, where a copy of all images stays; None: the CPU.
     """
 
@@ -48,7 +48,7 @@ class Batches:
     weights: Tensor | None = None
     device: torch.device | None = None
     _placed: dict[str, Tensor] = field(default_factory=dict, init=False, repr=False, compare=False)
-    # The permutation of the last epoch, by its number: an epoch has hundreds of batches.
+    # Caches the current epoch's permutation by epoch number: an epoch has hundreds of batches.
     _order: dict[int, Tensor] = field(default_factory=dict, init=False, repr=False, compare=False)
 
     @property
@@ -87,7 +87,7 @@ class Batches:
 def _repeated(weights: Tensor, generator: torch.Generator) -> Tensor:
     """Returns n indices below n, in order, each repeated by its weight with stochastic rounding."""
     ends = weights.cumsum(0).clamp_(max=len(weights))
-    ends[-1] = len(weights)  # without what the sum was rounded by
+    ends[-1] = len(weights)  # removes the rounding error of the sum
     offset = torch.rand(1, generator=generator, dtype=torch.float64)
     counts = (ends + offset).floor().diff(prepend=torch.zeros(1, dtype=torch.float64)).long()
     return torch.repeat_interleave(torch.arange(len(weights)), counts)
@@ -105,7 +105,7 @@ class _Node:
         return self.net.theta.device
 
     def _begin(self, round_index: int) -> None:
-        """Gives growing networks the size of a round, which follows from its number."""
+        """Records the round, and sets growing networks to its size."""
         self._round = round_index
         if self.config.grow_rounds and grow(self.net.module, self.config.grow_rounds, round_index):
             # Adam's first steps for weights that had no gradients would be 30 times as long as others.
@@ -143,16 +143,16 @@ class GNode(_Node):
         return dict(zip(keys, torch.split(self._output.detach(), self.batch_size), strict=True))
 
     def generate_for(self, d: DNode, round_index: int) -> Tensor:
-        """Returns a batch of images for a discriminator in the same place."""
+        """Returns a batch of images for a discriminator on the same node."""
         return self.generate(round_index, [d.node])[d.node]
 
     def step_from_feedback(self, feedback: Mapping[int, Tensor], num_images: int) -> None:
-        """Takes one step along each key's gradient of the loss at its images; `num_images` in all."""
+        """Backpropagates each key's feedback and takes one step; `num_images` is the total over all keys."""
         self.differentiate(feedback, num_images)
         self.step(self._round)
 
     def differentiate(self, feedback: Mapping[int, Tensor], num_images: int) -> None:
-        """Leaves in `net.gradient` the gradient along which `step_from_feedback` takes its step."""
+        """Sets `net.gradient` as `step_from_feedback` does, without taking the step."""
         assert self._output is not None
         assert set(feedback) == set(self._keys)
         weight = torch.cat([feedback[key] for key in self._keys]).to(self.device).div_(num_images)
@@ -193,7 +193,7 @@ class GNode(_Node):
 
     @contextmanager
     def _evaluated(self, *, raw: bool) -> Iterator[None]:
-        """Gives the network the averaged weights, unless raw, for as long as the block lasts."""
+        """Loads the moving average of the weights, unless `raw`, for the duration of the block."""
         kept = self.net.theta.clone()
         if self.config.grow_rounds:
             grow(self.net.module, self.config.grow_rounds, self.ema.rounds)
@@ -237,7 +237,7 @@ class DNode(_Node):
         self._manual = manual_discriminator(net) if suits else None
         # Generated images per round of one G-Node, as all G-Nodes draw the same labels; None: all.
         self.fakes_of_one: int | None = None
-        self._changes = 0  # of batches in this round, by `augment`
+        self._changes = 0  # batches augmented so far in this round
         self.d_loss = self.g_loss = math.nan  # of the last step
 
     def local_update(self, round_index: int, fakes: Tensor) -> None:
@@ -247,7 +247,7 @@ class DNode(_Node):
             self.step(round_index)
 
     def differentiate(self, round_index: int, step: int, fakes: Tensor) -> None:
-        """Leaves in `net.gradient` the gradient of the round's local step number `step`."""
+        """Sets `net.gradient` for local step number `step` of the round."""
         fakes = fakes.to(self.device)
         if step == 0:
             self._begin(round_index)
@@ -257,7 +257,7 @@ class DNode(_Node):
         if self.config.mirror:
             reals = mirrored(reals, derive_seed(self.config.seed, number, self.node, "mirror", "data"))
         real_labels = [self.batches.labels(number)] if self.config.conditional else []
-        if self.config.mixture > 1:  # no generator made them, and the loss does not ask which one
+        if self.config.mixture > 1:  # placeholders: the loss ignores the generator index of real images
             real_labels = [torch.zeros(len(reals), dtype=torch.int64, device=self.device)]
         fake_labels = self._labels(len(fakes), self.fakes_of_one)
         both = [torch.cat(pair) for pair in zip([reals, *real_labels], [fakes, *fake_labels], strict=True)]
@@ -288,7 +288,7 @@ class DNode(_Node):
     def feedback(self, images: Tensor) -> Tensor:
         """Returns the gradient of the generator's loss at each image; not averaged over them.
 
-        The images are of the round of the last local step.
+        The images must belong to the round of the last local step.
         """
         labels = self._labels(len(images))
         if self._manual is not None:
@@ -310,7 +310,7 @@ class DNode(_Node):
         return gradient, logits.detach().view(-1)
 
     def _given(self, labels: list[Tensor]) -> Discriminate:
-        """Returns the discriminator of images whose labels (if any) are these."""
+        """Returns the discriminator as a function of images alone, with these labels (if any) bound."""
         return lambda images: self.net.module(self._seen(images), *labels)[:, : self.loss.discriminators]
 
     def _seen(self, images: Tensor) -> Tensor:
@@ -335,7 +335,7 @@ class DNode(_Node):
 
 
 def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) -> GNode:
-    """Returns a G-Node; all of a run start from the same weights."""
+    """Returns a G-Node; all G-Nodes of a run start from the same weights."""
     seed = derive_seed(config.seed, 0, 0, "w", "init")
     net = seeded_generator(seed, config, image_shape, node_device(config))
     rates = Rates(learning_rate=g_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
@@ -347,7 +347,7 @@ def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) ->
 
 
 def _painting(name: str) -> Any:
-    """Returns a subclass of this module's nodes."""
+    """Returns a class from painting.py, which imports this module and so is imported lazily."""
     return pkgutil.resolve_name(f"{__package__}.painting:{name}")
 
 
@@ -380,7 +380,7 @@ def under(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 
 def fits_state(fits: Mapping[int, Fit]) -> dict[str, Tensor]:
-    """Returns the Gaussians of several nodes as entries of a state; `fits_in` finds them there."""
+    """Returns the Gaussians of several nodes as state dict entries; `fits_in` is the inverse."""
     return {f"sketch.{node}.{name}": each for node, fitted in fits.items() for name, each in fitted.items()}
 
 
@@ -390,9 +390,9 @@ def fits_in(state: Mapping[str, Tensor]) -> dict[int, Fit]:
 
 
 def drawn_labels(config: RunConfig, round_index: int, batch: int, num_images: int | None = None) -> Tensor:
-    """Returns the labels of `num_images` in a round, int64, which are those of one batch, repeated.
+    """Returns a round's labels for `num_images`, int64: those of one batch, repeated.
 
-    They are in random order, and their counts within one of the batch's size times the shares (systematic
+    They are in random order, and each count is within one of the batch size times its share (systematic
     sampling).
     """
     generator = rng(config.seed, round_index, 0, "label", "noise")
@@ -405,5 +405,5 @@ def drawn_labels(config: RunConfig, round_index: int, batch: int, num_images: in
 
 
 def shown_labels(num_images: int, num_classes: int) -> Tensor:
-    """Returns the labels 0, 1, ..., 0, 1, ... of a sample to look at or to evaluate."""
+    """Returns the labels 0, 1, ..., 0, 1, ... of samples for display or evaluation."""
     return torch.arange(num_images) % num_classes

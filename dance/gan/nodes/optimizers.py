@@ -41,7 +41,7 @@ class Optimizer(ABC):
             tensor.zero_()
 
     def move_to(self, places: Mapping[str, Tensor]) -> None:
-        """Continues with the state in other memory, which holds it already: a row of many nodes' matrix."""
+        """Rebinds the state to `places`, such as rows of a stack, which must already hold its values."""
         for name in self._tensors:
             self._tensors[name] = places[name]
             setattr(self, name, places[name])
@@ -66,7 +66,7 @@ class BlockAdam(Optimizer):
         m = b1 m + (1 - b1) g;   theta_j -= lr * m_j / (1 - b1^t) / (sqrt(v_j / (1 - b2^r)) + eps)
     and, once per round, u_j = b2 v_j + (1 - b2) mean(g_j^2) over its steps; v_j = mean of u_j over nodes.
     v lags one round: round r uses the v that was shared after round r - 1, and round 0 the node's own u, so
-    that sharing costs no phase of its own. So does a round whose own squares are more than 1 / (1 - b2) times
+    that sharing needs no additional phase. So does a round whose own squares are more than 1 / (1 - b2) times
     v_j: no step is then longer than Adam's longest, and a discriminator whose gradients had faded does not
     overshoot further with each round when they come back.
 
@@ -129,12 +129,12 @@ class Adam(Optimizer):
         self.m = torch.zeros(numel, device=device)
         self.v = torch.zeros(numel, device=device)
         self.count = torch.zeros(1, dtype=torch.int64)
-        self._steps = torch.zeros((), device=device)  # where torch's kernel reads the count
+        self._steps = torch.zeros((), device=device)  # the step count as torch's fused kernel needs it
         super().__init__(rates, m=self.m, v=self.v, count=self.count)
 
     def step(self, theta: Tensor, gradient: Tensor, scale: float = 1.0) -> None:
         rates = self.rates
-        self._steps.copy_(self.count[0])  # which torch counts up
+        self._steps.copy_(self.count[0])  # torch increments it
         self.count += 1
         options: dict[str, Any] = {"beta1": rates.beta1, "beta2": rates.beta2, "eps": rates.epsilon}
         options |= {"weight_decay": 0.0, "amsgrad": False, "maximize": False, "fused": True}
@@ -196,7 +196,7 @@ def make_optimizer(
 ) -> Optimizer:
     """Returns the optimizer of that name for parameter tensors of these sizes on `device` (None: the CPU).
 
-    Its counts of steps stay on the CPU, which needs them in every step.
+    Its step counters stay on the CPU, where every step reads them.
     """
     if name == "block-adam":
         return BlockAdam(sizes, rates, device)
@@ -214,7 +214,7 @@ class Ema:
     """The exponential moving average of a flat vector, started at its first value.
 
     After t rounds the decay of a round is at most (1 + t) / (10 + t), as in TensorFlow's
-    ExponentialMovingAverage, so that a short run's average is of its last tenth and not of its first rounds.
+    ExponentialMovingAverage, so that a short run averages its last tenth and not its first rounds.
     """
 
     def __init__(self, theta: Tensor, decay: float) -> None:

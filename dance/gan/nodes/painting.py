@@ -1,7 +1,7 @@
 """The G-Node and the D-Node of `--model painter`: their losses and their steps.
 
-A D-Node fits Gaussians to its thumbnails. It judges paintings of its own sketches, so that it never rejects
-one for a kind of image that only other nodes have. One pass through ResNet serves both players.
+A D-Node fits Gaussians to its thumbnails. It scores paintings of its own sketches, so it never rejects one
+for showing content that only other nodes have. One pass through ResNet serves the losses of both D and G.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ from dance.gan.nodes.node import DNode, GNode, drawn_labels, fits_in, fits_state
 _LOG = logging.getLogger("dance.gan")
 
 _ANCHOR, _CELLS = 5.0, 4  # weight of the squared distance to the sketch, over so many cells a side
-_OUTSIDE = 10.0  # weight of what lies outside of [-1, 1]
+_OUTSIDE = 10.0  # weight of the penalty on values outside of [-1, 1]
 _SEEN = 64  # pixels, to which the shorter side of smaller images is enlarged for ResNet
-_MEASURED = 64  # images by which features are standardised
-_KEPT_NBYTES = 1 << 28  # of a node's real features, which are kept if all of them fit
+_MEASURED = 64  # images from which the features' mean and deviation are estimated
+_KEPT_NBYTES = 1 << 28  # a node's real features are cached if all of them fit in so many bytes
 _BFLOAT16: bool = getattr(torch.cpu, "_is_avx512_bf16_supported", bool)()  # elsewhere it is slower
-_OWN = -1  # in place of a node's id: the D-Node in the same place
+_OWN = -1  # in place of a node's id: the discriminator on the same node
 
 
 def _mixed_precision() -> torch.autocast:
@@ -122,12 +122,12 @@ class CriticNode(DNode):
 
     @cached_property
     def fitted(self) -> Fit:
-        """The Gaussians of this node's thumbnails. They follow from images and seed, and need no saving."""
+        """The Gaussians of this node's thumbnails. Images and seed determine them, so they are not saved."""
         config, batches = self.config, self.batches
         size = layout(net_shape(config, batches.data.shape[1:]))
         thumbnails = resized(batches.data.images, size.shape[1:])
         labels = batches.data.labels if config.conditional else None
-        if batches.weights is not None:  # of a plan; repeated images would pass for several
+        if batches.weights is not None:  # subsample by the plan; duplicates would count as distinct images
             chance = torch.rand(len(thumbnails), generator=rng(config.seed, 0, self.node, "sketch", "data"))
             chosen = chance < batches.weights / batches.weights[batches.weights > 0].quantile(0.75)
             thumbnails, labels = thumbnails[chosen], None if labels is None else labels[chosen]
@@ -169,7 +169,7 @@ class CriticNode(DNode):
         return [each.repeat(num_images // batch).to(self.device) for each in labels]
 
     def _features_of(self, fakes: Tensor) -> tuple[Tensor, list[Tensor]]:
-        """Returns generated images as a leaf and their features; those of the last call if they are equal."""
+        """Returns generated images as a leaf and their features; cached while the images are equal."""
         fakes = fakes.to(self.device)
         if self._passed is None or not torch.equal(self._passed[0], fakes):
             points = fakes.detach().clone().requires_grad_(True)
@@ -179,7 +179,7 @@ class CriticNode(DNode):
 
     @torch.no_grad()
     def _real_features(self, number: int) -> list[Tensor]:
-        """Returns the features of a batch. A view, an image or its mirror image, always has one shift."""
+        """Returns the features of a batch. Each view (an image or its mirror image) has a fixed shift."""
         views = self.batches.chosen(number).cpu() * 2
         if self.config.mirror:
             views += torch.randint(
@@ -240,7 +240,7 @@ class CriticNode(DNode):
 
 
 def _maps(images: Tensor) -> list[Tensor]:
-    """Returns what the heads look at: a thumbnail, and the maps of ResNet's stages."""
+    """Returns the heads' inputs: a thumbnail, and the maps of ResNet's stages."""
     thumbnails = resized(images, (THUMBNAIL, THUMBNAIL)).contiguous(memory_format=torch.channels_last)
     if (side := min(images.shape[2:])) < _SEEN:
         images = resized(images, [math.ceil(each * _SEEN / side) for each in images.shape[2:]])

@@ -36,8 +36,8 @@ _NAMED = 8  # nodes whose numbers of images are printed
 class NodeData:
     """One D-Node's private images, (n, c, h, w), and their labels, (n,), or None.
 
-    The images of a node in another process are a meta tensor, which has a shape and no values.
-    class_names: of the labels, where nodes may number their classes differently. source: as of ImageData.
+    The images of a node in another process are a meta tensor, which has a shape and no values. class_names:
+    the labels' names, as nodes may number their classes differently. source: as in ImageData.
     """
 
     images: Tensor
@@ -60,7 +60,7 @@ class NodeData:
 class Folders:
     """The images in the folders of D-Nodes, by their numbers from 1, and in PATH/test, if there is one.
 
-    A process that starts the nodes of a run reads all folders once, before.
+    A process that starts the nodes of a run reads all folders once, before it starts them.
     """
 
     nodes: Mapping[int, ImageData]
@@ -117,7 +117,7 @@ def run_data(
 
 
 def check_labels(data: ImageData) -> None:
-    """Raises ValueError for labels that are no classes, as those of a caller's own ImageData may be."""
+    """Raises ValueError for labels that are not class indices, as a user's ImageData may have."""
     for labels in (data.labels, data.test_labels):
         if labels is None or not len(labels):
             continue
@@ -190,13 +190,13 @@ def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None
     nodes: dict[int, ImageData] = {}
     try:
         folders = read or _read_folders(config, root, here, nodes)
-    except DanceError as error:  # raised after the others know of it
+    except DanceError as error:  # raised after the other nodes have been notified
         folders, failure = Folders(nodes=nodes, public=None), error
     own = {number: data for number, data in folders.nodes.items() if first_d + number - 1 in here}
     mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(first_d + config.d_nodes)])
     if failure is not None:
         mine[here, 0] = _UNREAD
-    if config.spec.private:  # how many there are is private
+    if config.spec.private:  # the number of images is private
         mine[:, 0] = torch.where(mine[:, 0] > 0, config.batch_size, mine[:, 0])
     rows = mine if gather is None else gather(mine[here[0]])
     ranges = [row[6:] for row in rows.tolist() if any(row[6:])]
@@ -248,14 +248,14 @@ def _read_folders(
                 unclear = unclear or error
     if unclear is not None:
         raise unclear
-    # Images that may be seen at the G-Node; without any nothing is measured.
+    # Public images for evaluation at the G-Node; without them nothing is measured.
     public = test_folder(root) if 0 in here and root.is_dir() else None
     real = None if public is None else as_declared(config, load_path(public, fit_of(config)))
     return Folders(nodes=nodes, public=real)
 
 
 def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:
-    """Raises DanceError that names the first node whose images differ in kind from those before."""
+    """Raises DanceError that names the first node whose images differ in shape, classes or range."""
     first = described[0]
     ranges: dict[tuple[int, ...], int] = {}
     for number, row in enumerate(described, start=1):
@@ -285,7 +285,7 @@ def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:
 def _lines(
     name: str | None, described: Sequence[Sequence[int]], own: Mapping[int, ImageData], real: ImageData | None
 ) -> tuple[str, ...]:
-    """Returns a line about all images, if `name` is given, and one for each of `own` with other files."""
+    """Returns a line about all images, if `name` is given, and one for each of `own` with skipped files."""
     besides = {number: left_out_text(data.left_out) for number, data in own.items()}
     lines = [f"node-{number}: {text.removeprefix('; ')}" for number, text in besides.items() if text]
     if name is None:
@@ -343,7 +343,7 @@ def is_one_node(config: RunConfig) -> bool:
 
 
 def declared_range(config: RunConfig) -> tuple[float, float] | None:
-    """Returns `ImageData.value_range` of a private run, which must not tell whether any image is deep."""
+    """Returns `ImageData.value_range` of a private run, which must not reveal the images' bit depth."""
     low, high = config.image_range or BYTES
     return None if (low, high) == BYTES else (float(low), float(high))
 

@@ -1,6 +1,6 @@
 """The discriminators of one process: computed one by one, or stacked, as one network with a row for each.
 
-Numbers of a stack agree with those of `DNode` up to rounding: matrix products of many nodes are summed in
+Results of a stack agree with those of `DNode` up to rounding: matrix products of many nodes are summed in
 another order.
 """
 
@@ -24,15 +24,15 @@ from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import DNode
 from dance.gan.nodes.optimizers import Adam, BlockAdam, Optimizer, Rates, Sgd, decayed, is_sudden
 
-# So many nodes at a time: their parameters and gradients stay in cache from the gradient to the step, and
-# what autograd makes for them is small enough that the allocator keeps it.
+# Nodes per chunk: their parameters and gradients stay in cache from the backward pass to the step, and
+# autograd's temporaries are small enough for the allocator to reuse.
 _CHUNK = 8
 
 
 class DiscriminatorGroup:
     """The D-Nodes of this process, and the clocks that their computing is charged to.
 
-    Make it before anything keeps a reference to the nodes' parameters: a stack moves them to its own memory.
+    Create it before keeping any reference to the nodes' parameters: a stack moves them to its own memory.
     """
 
     def __init__(self, config: RunConfig, network: Network, nodes: Mapping[int, DNode]) -> None:
@@ -88,8 +88,8 @@ class _WeightsFirst(TorchFunctionMode):
 class StackedNodes:
     """D-Nodes of one process, whose networks have one architecture, as one network: all compute together.
 
-    Each keeps its place and its state; its parameters become a row of `theta` (N, P). Raises ValueError for a
-    network that torch cannot compute so.
+    Each node keeps its state; its parameters become a row of `theta` (N, P). Raises ValueError for a network
+    that `vmap` cannot batch.
     """
 
     def __init__(self, nodes: Sequence[DNode]) -> None:
@@ -126,7 +126,7 @@ class StackedNodes:
         return logits
 
     def local_update(self, round_index: int, fakes: Mapping[int, Tensor]) -> None:
-        """Calls `DNode.local_update` for every node, with its own of `fakes`, all of one shape."""
+        """Calls `DNode.local_update` for every node, with its entry of `fakes`, all of one shape."""
         for first in range(0, len(self.nodes), _CHUNK):
             nodes = self.nodes[first : first + _CHUNK]
             stacked = torch.stack([fakes[d.node] for d in nodes]).to(self.theta.device)
@@ -144,7 +144,7 @@ class StackedNodes:
         for d, value in zip(nodes, loss.tolist(), strict=True):
             d.d_loss = value
         total = loss.sum()
-        # Penalties are means over the images of all nodes, which are as many at each.
+        # Penalties are means over the images of all nodes, and every node has equally many.
         discriminate = partial(self._flat, parameters)
         if like.r1 and round_index % like.r1_every == 0:
             penalty = r1_penalty(discriminate, reals.flatten(0, 1))
@@ -164,7 +164,7 @@ class StackedNodes:
         return self._logits(parameters, images.view(num_nodes, -1, *images.shape[1:])).flatten(0, 1)
 
     def feedback(self, images: Mapping[int, Tensor]) -> dict[int, Tensor]:
-        """Returns `DNode.feedback` of every node at its own of `images`, all of one shape."""
+        """Returns `DNode.feedback` of every node at its entry of `images`, all of one shape."""
         found: dict[int, Tensor] = {}
         for first in range(0, len(self.nodes), _CHUNK):
             nodes = self.nodes[first : first + _CHUNK]

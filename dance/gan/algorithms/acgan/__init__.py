@@ -1,4 +1,4 @@
-"""AC-GAN: generators and discriminators on different nodes, both at every worker, or first so and then apart.
+"""AC-GAN in three layouts: model parallel, data parallel, and adaptive, which may switch between them.
 
 Reconstructed from what the DANCE paper publishes openly (its phases: local update, discriminators
 aggregation, iterative training; model and data parallel), with a recipe of our own.

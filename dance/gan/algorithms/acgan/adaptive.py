@@ -1,8 +1,8 @@
 """Adaptive AC-GAN: begins data parallel and becomes model parallel, at an exchange, if the data is skewed.
 
 Per byte the data parallel layout learns faster at first, but on skewed data it stops at a poor average, where
-the model parallel one continues. So at every exchange the hub measures how much the workers differ in the
-same way as at the one before (skew.py, 4 kB per worker), and decides once, after enough rounds: the run
+the model parallel one continues. So at every exchange the hub measures how much of the workers' differences
+persists from the one before (skew.py, 4 kB per worker), and decides once, after enough rounds: the run
 switches if the mean of the last measurements is above a threshold (benchmarks/results/skew.md). A switch
 sends one byte per node and direction: after an exchange all nodes hold the same reference and continue from
 it, with a fresh Adam at the G-Nodes.
@@ -56,7 +56,7 @@ class Adaptive(Algorithm):
         layout.round(round_index)
         if not average.measures or not layout.exchanges(round_index):
             return
-        if average.skew is not None:  # here is the hub
+        if average.skew is not None:  # only at the hub
             self.skews = [*self.skews, average.skew][-WINDOW:]
         if done == self.decides_after:
             skew = self._skew()  # the hub decides for all nodes
@@ -84,7 +84,7 @@ class Adaptive(Algorithm):
         self.layout.admit(nodes)
 
     def metrics(self) -> dict[str, Any]:
-        """Returns the skew that is or was judged, and after which round the run switched."""
+        """Returns the skew that the decision is based on, and the round after which the run switched."""
         return {"skew": self._skew(), "switched": self.switched}
 
     def codecs(self, node: int) -> dict[str, str]:
@@ -103,7 +103,7 @@ class Adaptive(Algorithm):
 
 
 def decides_after(settings: AcganConfig) -> int:
-    """Rounds until the run decides, at an exchange; the first, of models that know little, is not judged."""
+    """Returns the rounds until the decision, at an exchange; the first, barely trained models are ignored."""
     exchanges = max(math.ceil(settings.switch_after / settings.sync_period), 1 + WINDOW)
     return exchanges * settings.sync_period
 

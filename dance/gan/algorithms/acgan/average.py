@@ -4,7 +4,7 @@
     hub:     u = e_s + mean of q_i;  p = C(u);  e_s = u - p;  send p to all
     all:     take p for the mean
 
-What a codec could not send stays in e_i and e_s and is sent later (Karimireddy et al. 2019, both ways as in
+The compression error stays in e_i and e_s and is sent later (Karimireddy et al. 2019, both ways as in
 Tang et al. 2019). With codec none p is the mean itself. Models travel as differences to the last average:
 
     x_i = P_i - ref;  ref += the mean of x;  P_i = ref
@@ -32,12 +32,12 @@ SKETCH = "sketch"
 class FeedbackAverage:
     """Averages vectors of `numel` elements as messages of one `kind`; `followers` get the mean, too.
 
-    down: the kind of the hub's messages, where they have a codec of their own. every: rounds from one average
-    to the next. num_moments: second moments that travel along, uncompressed; `moment` is their last mean.
-    Without `feedback` what a codec could not send is lost here, and `sent` has each worker's last packet.
-    keys: what the seeds of workers' and of the hub's packets follow from; None: `kind`.
-    While `measures` is set, equally at all nodes, workers add a sketch of their vectors, from which the hub
-    knows the `skew` of the last two averages (skew.py), None until there are two.
+    down: the kind of the hub's messages, if they have their own codec. every: rounds between two averages.
+    num_moments: second moments that are sent along, uncompressed; `moment` is their last mean. Without
+    `feedback` no residuals are kept here, and `sent` has each worker's last packet. keys: the seed keys of
+    the workers' and the hub's packets; None: `kind`. While `measures` is set (at all nodes alike), workers
+    also send a sketch of their vectors, from which the hub computes the `skew` of the last two averages
+    (skew.py); it is None until there are two.
     """
 
     def __init__(
@@ -75,10 +75,10 @@ class FeedbackAverage:
     ) -> Tensor | None:
         """Returns the mean of the workers' vectors, as every node of this process knows it.
 
-        All nodes call it together. `vectors` and `moments` are those of the workers that live here. `turn` is
+        All nodes call it together. `vectors` and `moments` are those of this process's workers. `turn` is
         a number that no other average of this kind has. weights: of the workers that send a vector; None: all
         send one, and all count equally. receivers: the workers that get the mean; None: all.
-        Returns None where neither the hub lives nor a node that gets the mean.
+        Returns None if this process has neither the hub nor a node that gets the mean.
         """
         network, vectors = self.network, {node: vector.cpu() for node, vector in vectors.items()}
         senders = network.d_ids if weights is None else list(weights)
@@ -103,7 +103,7 @@ class FeedbackAverage:
             known = self._relayed(inbox, turn, weights, receivers)
             outbox = addressed(HUB, targets, known)
         inbox = self._deliver(self.down, outbox, [(HUB, node) for node in targets], turn)
-        # All got the same packets, and the hub made them.
+        # Every receiver got the same packets, which the hub encoded.
         known = known or {message.kind: message.packet for message in inbox}
         if not known:
             return None
@@ -218,7 +218,7 @@ class ModelAverage:
         }
         mean = self.average.mean(vectors, turn, **options)
         self.average.sent.clear()
-        if mean is None:  # this process holds only workers that are no receivers
+        if mean is None:  # this process holds only workers that do not receive the mean
             return
         self.reference += mean
         self.give(generators, discriminators, discriminators if receivers is None else receivers)

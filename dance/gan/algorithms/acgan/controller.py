@@ -1,6 +1,6 @@
 """Chooses the recipe for all nodes of an AC-GAN: the one that reaches the target first over their links.
 
-Every `DWELL` rounds each D-Node reports its link from the hub (96 bytes); the hub measures the way back,
+Every `DWELL` rounds each D-Node reports its link from the hub (96 bytes); the hub measures the reverse link,
 decides by the slowest links and answers with a recipe's number (72 bytes per node). Then all change the
 codecs that the config leaves to "auto", the gossip period and its step size. Links of further G-Nodes do not
 count. The times come from a table (recipes.py), or from a forecast without calibration:
@@ -46,7 +46,7 @@ from dance.gan.nodes.network import HUB, Network, addressed, codec_named, conten
 DWELL = 30  # a multiple of every period, so that each window has as many gossips per round
 RECIPE = "recipe"
 _GAIN = 0.04  # the least gain for which recipes change: less may be noise
-_QUANTILE = 0.84  # standard deviations below the mean: the lower fifth of a normal rate
+_QUANTILE = 0.84  # standard deviations below the mean: the 20th percentile of a normal distribution
 _LOG = logging.getLogger("dance.gan")
 _KEPT = 8  # times of rounds; medians ignore one that an evaluation or a stall lengthened
 _APART = 0.2  # the least relative difference of two messages' times that gives a slope
@@ -55,7 +55,7 @@ _APART = 0.2  # the least relative difference of two messages' times that gives 
 def make_guide(
     config: RunConfig, texts: Mapping[str, str], image_numel: int, theta_numel: int
 ) -> RecipeTable | Forecast:
-    """Returns what chooses the recipes of a run: its table, or a forecast.
+    """Returns the estimator that ranks the recipes of a run: its calibration table, or a forecast.
 
     texts: the run's codecs by kind, which replace a recipe's unless they are "auto". theta_numel: parameters
     of a discriminator.
@@ -90,7 +90,7 @@ def make_guide(
 
 
 def _cautious(link: LinkEstimate) -> LinkEstimate:
-    """Returns the link with the lower fifth of its rate."""
+    """Returns the link with the 20th percentile of its rate."""
     mbps = max(link.rate_mbps - _QUANTILE * link.rate_deviation_mbps, 0.1 * link.rate_mbps)
     return replace(link, rate_mbps=mbps)
 
@@ -185,7 +185,7 @@ class Controller:
         return {"recipe": self.index, "digest": self.guide.digest, "forecast": forecast}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Takes over a state; ValueError where it is of a run with another table."""
+        """Loads a state. Raises ValueError if it comes from a run with other recipes."""
         if state["digest"] != self.guide.digest:
             raise ValueError(
                 "recipes: not those that the run began with; resume with its version of dance, and with its "
@@ -221,7 +221,7 @@ class Forecast:
         self.rounds: Array = np.array(list(rounds.values()))
         self.traffic = tuple(traffic)
         self.num_workers = num_workers
-        self.queue = math.sqrt(num_workers)  # before it is measured: neither of the two ends
+        self.queue = math.sqrt(num_workers)  # until measured: the geometric mean of both extremes
         self._windows: deque[tuple[float, float]] = deque(maxlen=_KEPT)  # seconds of messages, of a round
         self._last: tuple[int, float] | None = None
 

@@ -1,8 +1,8 @@
 """Data parallel AC-GAN: every worker holds a generator and a discriminator, so that no images travel.
 
 One round, at every worker: L local steps of D, one step of G against it, on noise and images of its own.
-What keeps the workers one GAN (`g_sync`):
-    delta     every H rounds the hub averages what (G, D) have moved since the last exchange, compressed with
+`g_sync` selects how workers are synchronized:
+    delta     every H rounds the hub averages the change of (G, D) since the last exchange, compressed with
               error feedback both ways, and all workers continue from the same average (average.py)
     choco     generators gossip, every H rounds
     gradient  generators' gradients are averaged every step, compressed with error feedback both ways
@@ -29,8 +29,8 @@ from dance.gan.nodes.parts import NodeData
 class DataParallel(Algorithm):
     """Workers have a generator and a discriminator, the hub a generator, which is evaluated.
 
-    With delta, choco and gradient the hub's is what the workers' have in common. Where there is no hub, the
-    first worker's is evaluated.
+    With delta, choco and gradient the hub's generator is the workers' consensus. Without a hub, the first
+    worker's is evaluated.
     """
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:

@@ -1,4 +1,4 @@
-"""The D-Nodes of a run: their local steps, and how they stay one discriminator (discriminators aggregation).
+"""The D-Nodes of a run: their local steps, and their synchronization (discriminators aggregation).
 
 "parameters": local steps, and every H rounds a compressed gossip of the weights. "gradient": the gradients
 are averaged through the hub before each step, with error feedback both ways, so all D-Nodes hold equal bits.
@@ -26,7 +26,7 @@ from dance.gan.nodes.stacked import DiscriminatorGroup
 
 
 class SyncedDiscriminators(DiscriminatorGroup):
-    """`nodes` are the D-Nodes of this process; `start` is the discriminator that all of the run now have."""
+    """`nodes` are the D-Nodes of this process; `start` is the discriminator that all D-Nodes now hold."""
 
     def __init__(
         self,
@@ -39,7 +39,7 @@ class SyncedDiscriminators(DiscriminatorGroup):
     ) -> None:
         super().__init__(config, network, nodes)
         self.local_steps = config.local_steps
-        # The optimizers that share their second moments, if these do.
+        # The block Adam optimizers, which share their second moments; empty for other kinds.
         self.optimizers = {
             node: d.optimizer for node, d in nodes.items() if isinstance(d.optimizer, BlockAdam)
         }

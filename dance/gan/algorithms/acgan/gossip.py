@@ -1,7 +1,7 @@
 """Gossip between nodes: one flat vector each, through a relay at the hub or along a graph.
 
 With block Adam the nodes' second moments travel along, a few floats. Every 8 gossips all nodes halve the step
-size if the guard of one of them asks for it.
+size if any node's divergence guard raises an alarm.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ class Gossip:
             peers = [HUB] if isinstance(gossip, HubNode) else gossip.peers
             gossip.codec = self._codec(node, peers, round_index)
             with self.network.computing(node):
-                gossip.theta.copy_(self.thetas[node])  # nothing where it is the same memory
+                gossip.theta.copy_(self.thetas[node])  # a no-op if both share memory
                 if isinstance(gossip, HubNode):
                     outbox += addressed(node, peers, {self.kind: gossip.encode()})
                 else:
@@ -235,7 +235,7 @@ class Gossip:
                     optimizer.set_second_moment(mixed)
 
     def _agree(self) -> None:
-        """Halves the step size of all nodes if the guard of one asks for it."""
+        """Halves the step size of all nodes if any node's divergence guard raises an alarm."""
         if self.network.exchange.any(any(gossip.alarm for gossip in self.nodes.values())):
             for gossip in self.nodes.values():
                 gossip.halve()
@@ -258,7 +258,7 @@ class Gossip:
 
 
 def _graph(config: RunConfig, num_nodes: int) -> topology.Topology:
-    """Returns the graph of the nodes that are there: a ring, where the config's is not for so many."""
+    """Returns the graph of the live nodes; a ring if the configured topology does not suit their number."""
     try:
         graph = topology.named(config.topology, num_nodes, seed=config.seed)
     except ValueError:
@@ -276,7 +276,7 @@ def _sent(state: Mapping[str, Any]) -> Tensor:
 
 
 def _fitted(part: GossipNode, own: dict[str, Tensor]) -> dict[str, Tensor]:
-    """Returns a node's vectors for the graph that it is on; `admit` brings those of its neighbours."""
+    """Adapts a node's saved vectors to its current graph; `admit` fetches those of its neighbours."""
     wanted = [name for name, value in part.state_dict().items() if isinstance(value, Tensor)]
     if own.keys() == set(wanted):
         return own

@@ -3,11 +3,11 @@
 For every matrix V_i (gradient plus residual), with the directions Q of the last average:
     worker:  P_i = Q V_i';  send C(P_i) to the hub, which sends back P = C(mean of C(P_i))
     all:     make the rows of P orthonormal
-    worker:  Q_i = P V_i;  send C(Q_i) and what is no matrix; get back Q = C(mean of C(Q_i)), likewise
+    worker:  Q_i = P V_i;  send C(Q_i) and unfactored tensors; get back Q = C(mean of C(Q_i)), likewise
     all:     take P' Q for the mean; worker: keep V_i - P' C(Q_i)
 A worker's residual is the error of its own message, not that of the mean: otherwise residuals of workers
 whose data differ would always grow, and the rounding errors of their factors too. The error of the hub's
-second rounding of Q is lost. What must be equal everywhere follows from packets by elementwise operations.
+second rounding of Q is lost. Values that must agree on all nodes are computed elementwise from packets.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ LEFT, RIGHT = "d-factor-p", "d-factor-q"
 class LowRankAverage:
     """Averages gradients of `start`'s shapes as `mean` of `FeedbackAverage` does, by two messages each way.
 
-    A tensor goes whole where `rank` factors would not be at most half as large.
+    A tensor is sent unfactored if factors of this `rank` would exceed half of its size.
     """
 
     def __init__(self, network: Network, start: FlatModule, rank: int) -> None:
         self.network = network
         settings = PowerSGD(rank=rank)
         tensors = [tensor for _, tensor in sorted(start.module.named_parameters())]
-        # (rows, columns, rank) of each, rank 0: it goes whole.
+        # (rows, columns, rank) of each tensor; rank 0: unfactored.
         self.shapes = [
             (len(each) if each.dim() else 1, math.prod(each.shape[1:]), settings.rank_of(each.shape))
             for each in tensors
@@ -49,7 +49,7 @@ class LowRankAverage:
         }
         seed = derive_seed(network.seed, 0, 0, "directions", "init")
         generator = torch.Generator().manual_seed(seed >> 1)
-        # Uniform, for these bits are the same on every CPU.
+        # Uniform, because `torch.rand` gives the same bits on every CPU.
         self._noise = [torch.rand(r, m, generator=generator) - 0.5 for _, m, r in self.shapes]
         self.directions = [noise.clone() for noise in self._noise]
         # Elements of a message of either kind.
@@ -89,7 +89,7 @@ class LowRankAverage:
 
     def _bases(self, values: Mapping[int, list[Tensor]], turn: int) -> list[Tensor] | None:
         """Returns P of every matrix, with orthonormal rows, or None like `FeedbackAverage.mean`."""
-        if not self.numels[0]:  # every tensor goes whole
+        if not self.numels[0]:  # no tensor is factored
             return self._split(torch.empty(0), whole=False)
         lefts: dict[int, Tensor] = {}
         for node, matrices in values.items():
@@ -137,7 +137,7 @@ class LowRankAverage:
         return [part.view(shape) for part, shape in zip(parts, shapes, strict=True)]
 
     def _product(self, left: Sequence[Tensor], right: Sequence[Tensor]) -> Tensor:
-        """Returns P' Q of every matrix, by elementwise operations, and the whole tensors, as one vector."""
+        """Returns P' Q of every matrix, computed elementwise, and the unfactored tensors, as one vector."""
         out = []
         for p, q in zip(left, right, strict=True):
             if not len(p):

@@ -6,7 +6,7 @@ One round:
     2. D-Nodes take L local steps against them and their private images
     3. D-Nodes aggregate (discriminators.py)
     4. every D-Node answers the G-Nodes it serves with the gradient of its loss at the images; all G-Nodes
-       take one step. With feedback weights all D-Nodes judge one and the same batch, and answer with their
+       take one step. With feedback weights all D-Nodes score the same batch, and answer with their
        logits and the gradient of these (dance.gan.models.losses)
 Order "overlap" sends the gossip of 3 together with the answers of 4, which are then computed before
 discriminators move: a round waits for fewer messages in a row.
@@ -34,7 +34,7 @@ from dance.gan.nodes.network import Edge, addressed, content
 from dance.gan.nodes.node import build_generator, discriminator_net, discriminator_optimizer
 from dance.gan.nodes.parts import NodeData
 
-# Stands for a D-Node's id, from which noise follows, where one batch goes to all D-Nodes.
+# Replaces the D-Node's id in the noise seed when all D-Nodes get the same batch.
 _ALL = -1
 _LOGIT = "logit"
 _ANSWERS = ("feedback", _LOGIT)
@@ -112,7 +112,7 @@ class ModelParallel(Algorithm):
         self._step([message for message in inbox if message.kind in _ANSWERS])
 
     def _set_period(self) -> None:
-        """Takes over the gossip period of the recipe in use; the controller has set the network's codecs."""
+        """Applies the gossip period of the recipe in use; the controller has set the network's codecs."""
         if self.controller is not None and self.team.gossip is not None:
             self.team.gossip.period = self.controller.recipe.period
 
@@ -150,7 +150,7 @@ class ModelParallel(Algorithm):
     def _answers(
         self, round_index: int, images: Mapping[Edge, Tensor], edges: Sequence[Edge]
     ) -> tuple[list[Message], list[Expected]]:
-        """Returns D-Nodes' answers, gradients of losses or logits at the images, and those expected."""
+        """Returns messages to send and to expect: gradients of losses or logits at the images."""
         network = self.network
         served = {d_id: self.served(d_id, round_index) for d_id in self.discriminators}
         batches = {d_id: [images[g_id, d_id] for g_id in g_ids] for d_id, g_ids in served.items()}

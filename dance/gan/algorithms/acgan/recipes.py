@@ -68,7 +68,7 @@ ROUNDS: dict[Recipe, float] = {
 class RecipeTable:
     """`seconds[i, j, r]` to the target with recipes[r] over a link of mbps[i] Mbit/s on average.
 
-    deviations[j] is the link's standard deviation over its mean. Axes rise. `about` is a note for people.
+    deviations[j] is the link's standard deviation over its mean. Axes are ascending. `about` is metadata.
     """
 
     mbps: tuple[float, ...]

@@ -1,7 +1,7 @@
-"""Lasting differences between workers' vectors, measured by short sketches.
+"""Persistent differences between workers' vectors, measured by short sketches.
 
 A sketch sums the vector's elements, each with a random sign, into `SIZE` random buckets. It is linear and
-keeps energies on average: E |sketch(x)|^2 = |x|^2, with a relative standard deviation of at most
+preserves squared norms in expectation: E |sketch(x)|^2 = |x|^2, with a relative standard deviation of at most
 sqrt(2 / SIZE), 4 % (Charikar, Chen, Farach-Colton 2002). The packets of a coarse codec cannot replace it, as
 their rounding errors look like differences.
 """
@@ -32,7 +32,7 @@ class Sketcher:
 
 
 def skew(before: Tensor, now: Tensor) -> float:
-    """Returns the energy of workers' lasting differences at two exchanges, over that of what they share.
+    """Returns the squared norm of workers' persistent differences, relative to that of their shared part.
 
     before, now: sketches (N, SIZE) with equal seeds, in the same order of workers. With x_i = shared + own_i,
     all orthogonal, it is the mean of <own_i before, own_i now> over the geometric mean of both |shared|^2.
@@ -53,7 +53,7 @@ def skew(before: Tensor, now: Tensor) -> float:
 
 
 def _shared(vectors: Tensor, own: Tensor) -> float:
-    """Returns the energy of the shared part: that of the mean less the rest of workers' own parts in it."""
+    """Returns the squared norm of the shared part: that of the mean, less the bias from individual parts."""
     count = len(vectors)
     energy = vectors.mean(0).square().sum() - own.square().sum() / (count * (count - 1))
     return max(0.0, float(energy))

@@ -6,7 +6,7 @@
            (rounding.py), as a difference to the common initial weights                    -> hub
     hub:   a mixture of all generators, or one distilled from them (hub.py)
 
-experts.py carries the messages. That similar nodes specialise by a plan is our own idea. Related: a generator
+experts.py sends the messages. That similar nodes specialise by a plan is our own idea. Related: a generator
 for each part of the space (Armandpour et al. 2021), clusters in one message (k-FED, Dennis et al. 2021).
 """
 

@@ -28,7 +28,7 @@ CENTRE, COUNT, WEIGHT, EXPERT = "centre", "count", "weight", "expert"
 
 
 class Experts(Algorithm):
-    """Carries the messages between `hub` and `experts`, the nodes of this process.
+    """Exchanges the messages between `hub` and `experts`, the nodes of this process.
 
     Nodes may lag by some rounds; `state`, `losses` and `collect` train those first. A node that was lost
     resumes from its own last state and catches up.
@@ -44,11 +44,11 @@ class Experts(Algorithm):
             if node in self.network.local_nodes:
                 self._build(node, part)
         self._waiting: list[int] = []  # rounds that the nodes have not trained yet
-        # One node gains nothing, and modelled compute times belong to their own rounds.
+        # A single node gains nothing from deferring, and simulated compute times must stay in their rounds.
         self._most_waiting = TOGETHER if len(self.experts) > 1 and config.compute is None else 1
         self.collected = 0  # the round after which generators were sent
         self.plans: dict[int, list[float]] = {}  # the weights of all nodes, at the hub
-        self.rounds: dict[int, int] = {}  # after which the hub has received each generator
+        self.rounds: dict[int, int] = {}  # by node: the round after which the hub received its generator
         if config.experts.distil and HUB in self.network.local_nodes:
             new_student(config, self.shape, len(parts))  # fails early if a custom network takes no labels
 
@@ -105,15 +105,15 @@ class Experts(Algorithm):
             expert.trained = round_index + 1
 
     def admit(self, nodes: Collection[int]) -> None:
-        """Sends joining nodes their part of the plan; one that has trained by another plan starts again."""
+        """Sends joining nodes their part of the plan; one that has trained under another plan restarts."""
         super().admit(nodes)
-        self.collected = 0  # an interrupted collection may have ended at some nodes
+        self.collected = 0  # an interrupted collection may have completed at some nodes only
         edges, outgoing = [(HUB, node) for node in sorted(nodes)], {}
         if HUB in self.network.local_nodes:
             outgoing = {edge: torch.tensor(self.plans.get(edge[1], [0.0] * CLUSTERS)) for edge in edges}
         for (_, node), weights in self.network.transfer(WEIGHT, outgoing, edges, (CLUSTERS,), 0).items():
             expert = self.experts[node]
-            # A state that does not count its rounds is of version 0.2, whose hub has kept no plans.
+            # States without a round count are from version 0.2, whose hub did not save plans.
             if expert.weights is not None and expert.trained is None:
                 continue
             if not torch.equal(weights, torch.zeros(CLUSTERS) if expert.weights is None else expert.weights):
@@ -137,7 +137,7 @@ class Experts(Algorithm):
         changes = {node: expert.change(codec) for node, expert in self.experts.items()}
         if when == "preview" and not self.config.experts.previews:
             alone = HUB in network.local_nodes and len(changes) == len(network.d_ids)
-            if alone:  # what would have arrived
+            if alone:  # all nodes are local: simulate the codec without sending
                 sent = {node: content(dance.encode(each, codec, seed=node)) for node, each in changes.items()}
                 self.hub.fits |= {node: expert.fitted for node, expert in self.experts.items()}
                 self.hub.receive(sent, keep=False)

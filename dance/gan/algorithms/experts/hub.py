@@ -30,7 +30,7 @@ from dance.gan.nodes.node import build_generator, fits_in, fits_state, shown_lab
 from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
 
 BATCH = 128
-# Times the rate of a GAN, whose generator follows a discriminator that moves.
+# Factor on the GAN's learning rate: unlike a discriminator, the distillation target is fixed.
 _FASTER = 3
 _GOLDEN = (math.sqrt(5) - 1) / 2
 
@@ -39,7 +39,7 @@ class Hub:
     """Node 0, in a run over a network or offline. It has no images; the others are nodes 1 to N.
 
     sizes: their numbers of images. A generator arrives as its difference to `first`, the initial weights.
-    `received` has those that arrived; `shown` those to sample from, which a simulated run need not have sent.
+    `received` has those that arrived; `shown` those to sample from, including a simulation's unsent previews.
     """
 
     def __init__(self, config: RunConfig, shape: Sequence[int], sizes: Sequence[int] = ()) -> None:
@@ -63,7 +63,7 @@ class Hub:
         return dict(zip(summaries, plan.weights, strict=True))
 
     def receive(self, changes: Mapping[int, Tensor], *, keep: bool = True) -> None:
-        """Samples from these generators, and from those that other nodes have sent before."""
+        """Adds these generators to those received earlier; without `keep` they serve only as a preview."""
         found = self.received | {node: self.first + change for node, change in changes.items()}
         self.shown = dict(sorted(found.items()))
         if keep:
@@ -128,7 +128,7 @@ class Hub:
         return state if self.student is None else {**state, "student": self.student.theta}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        """Loads a state, also one of more or fewer nodes; new ones count by their images."""
+        """Loads a state, also one of more or fewer nodes; new nodes are weighted by their images."""
         saved, count = state["shares"].tolist(), len(self.shares)
         part = 1.0 if len(saved) == count else sum(self.shares[: len(saved)]) / sum(saved[:count])
         self.shares[: len(saved)] = [part * share for share in saved[:count]]
@@ -167,7 +167,7 @@ def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> 
         with torch.no_grad():
             wanted = mixture(noise)
         given = noise[:, : mixture.latent], mixture.choice(noise[:, mixture.latent])
-        # The gradient of the distance |x - y|: the squared one forgives small errors, and images blur.
+        # The gradient of the L1 loss: the squared loss tolerates small errors, which blurs images.
         if manual is not None:
             manual.backward((manual(*given) - wanted).sign_() / BATCH)
         else:
@@ -180,7 +180,7 @@ def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> 
 class Mixture(nn.Module):
     """Noise (n, noise_size), float32, standard normal -> images (n, c, h, w) in [-1, 1].
 
-    experts: generators of noise (n, latent), with the shares of all images that they stand for. The last
+    experts: generators of noise (n, latent), with the shares of all images that they represent. The last
     column of noise chooses the expert of an image.
     """
 
@@ -195,7 +195,7 @@ class Mixture(nn.Module):
         self.register_buffer("fading", None, persistent=False)
 
     def keep_means(self) -> None:
-        """Lets truncated noise give images near each expert's mean; an mlp's would fade to a common grey."""
+        """Makes truncated noise give images near each expert's mean; an mlp's would fade to a common grey."""
         noise = torch.randn(BATCH, self.latent, generator=torch.Generator().manual_seed(0))
         self.fading = torch.stack([(each(noise) - each(noise / 2)).mean(0) for each in self.experts])
 

@@ -34,16 +34,16 @@ from dance.gan.nodes.painting import CriticNode
 from dance.gan.nodes.parts import NodeData
 
 _IMAGES = 500
-# Halvings of the range in which the scale is sought: 1/32 of it is less than the error of so many images.
+# Bisection steps for the scale: 1/32 of its range is below the sampling error of `_IMAGES` images.
 _STEPS = 5
-# What the largest scale must add, at least, of the variance that images lack. Layers that normalise undo it.
+# The least share of the missing variance that the largest scale must add. Normalization layers undo scaling.
 _HELPS = 0.1
 
 
 class Expert:
     """One node, in a run over a network or offline.
 
-    trained: its rounds; None before the first. weights: the plan's, for the clusters of `summary`.
+    trained: the rounds completed; None before the first. weights: the plan's, for the clusters of `summary`.
     """
 
     def __init__(self, config: RunConfig, images: NodeData | Tensor, node: int) -> None:
@@ -79,7 +79,7 @@ class Expert:
         del self._rows
 
     def change(self, codec: Codec) -> Tensor:
-        """Returns the message: the averaged generator, scaled and rounded, less the initial weights."""
+        """Returns the message: the averaged generator, scaled and rounded, minus the initial weights."""
         config, batches = self.config, self.d.batches
         net = build_generator(config, self.data.shape[1:], HUB).net
         first = net.theta.clone()
@@ -95,7 +95,7 @@ class Expert:
 
 
 def variance(images: Tensor, weights: Tensor | None = None) -> float:
-    """Returns the sum over pixels of their variance among images (n, ...), which count by `weights`, (n,)."""
+    """Returns the sum over pixels of their variance among images (n, ...), weighted by `weights`, (n,)."""
     rows = images.flatten(1)
     shares = torch.full((len(rows),), 1 / len(rows)) if weights is None else (weights / weights.sum()).float()
     shares = shares.to(rows.device)
@@ -104,7 +104,7 @@ def variance(images: Tensor, weights: Tensor | None = None) -> float:
 
 
 def spread_out(net: FlatModule, latent: int, wanted: float, most: float, seed: int) -> float:
-    """Scales, in place, what noise is multiplied by until images vary as `wanted`, and returns the factor.
+    """Scales the noise's weights in place until samples have the `wanted` variance. Returns the factor.
 
     It is between 1 and `most`. Networks without such weights stay as they are.
     """
@@ -132,7 +132,7 @@ def spread_out(net: FlatModule, latent: int, wanted: float, most: float, seed: i
 
 @torch.no_grad()
 def _layer_of_noise(module: nn.Module, noise: Tensor) -> nn.Linear | None:
-    """Returns the layer whose weights may be scaled in place of noise, which nothing else then uses."""
+    """Returns the linear layer for which scaling the weights equals scaling the noise, or None."""
     for layer in module.modules():
         if type(layer) is nn.Linear and layer.in_features == noise.shape[1]:
             expected = module(2 * noise)

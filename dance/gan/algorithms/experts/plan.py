@@ -16,11 +16,11 @@ from dance.gan.models.gaussians import k_means
 Floats = NDArray[np.float64]
 
 _STARTS, _STEPS = 8, 20
-_CLEAR = 16  # clusters that nodes with the same images agree on
+_CLEAR = 16  # up to this many clusters match well between nodes with IID data
 
 
 class Plan(NamedTuple):
-    """What each node learns, and for which share of all images its generator stands."""
+    """Each node's sampling weights, and the share of all images that its generator represents."""
 
     weights: list[Tensor]
     """For each node (clusters,), float32: the sampling weight of each of its clusters; 1: unchanged."""
@@ -28,29 +28,29 @@ class Plan(NamedTuple):
 
 
 class _Problem(NamedTuple):
-    """What each of N nodes has of each of K groups of clusters: m parts, whose images all count equally."""
+    """The linear program's input: m parts, each merging the clusters that one node has in one group."""
 
     centres: Floats  # (m, d)
     mass: Floats  # (m,): the share of all images
     owner: NDArray[np.int64]  # (m,)
     group: NDArray[np.int64]  # (m,)
-    cap: Floats  # (m,): the largest share that a part may stand for
+    cap: Floats  # (m,): the largest share that a part may be given
     far: Floats  # (m,): its squared distance to its group's centre
-    part: NDArray[np.int64]  # of every cluster of the nodes, one after the other
+    part: NDArray[np.int64]  # the part of each cluster, node by node
 
 
 def planned(summaries: Sequence[Summary], sizes: Sequence[int], *, least: int, seed: int) -> Plan:
     """Returns the plan for the nodes with these summaries.
 
-    sizes: the numbers of images of the nodes. least: images that an expert is to learn from, at least, where
-    its node has as many. A node whose summary is empty learns its images as they are.
+    sizes: the numbers of images of the nodes. least: the minimum number of images to train an expert on, if
+    its node has that many. A node whose summary is empty learns its images as they are.
 
-    K-means over the clusters of all nodes finds groups. With c what a node has of a group g, x_c its mean and
+    K-means over the clusters of all nodes finds groups. With c a node's part of a group g, x_c its mean and
     h_c its share of all images, each expert i has a target t_i, and the plan is the shares a_c that minimise
         sum_c a_c (|x_c - t_i|^2 + |x_c - x_g|^2) + P sum_i |s_i - 1/N|,   s_i = sum of a_c at node i
-        with the sum of a_c over each group as it is, and 0 <= a_c <= r_i h_c,
-    in turns with t_i = the mean of what expert i learns. r_i is how much more often a node may sample an
-    image than it is there, from 1 to 2 N; P is the largest distance.
+        with the sum of a_c over each group unchanged, and 0 <= a_c <= r_i h_c,
+    alternating with t_i = the weighted mean of the parts of expert i. r_i is the largest oversampling factor
+    of node i, from 1 to 2 N; P is the largest distance.
     """
     total = sum(sizes)
     known = [summary.counts > 0 for summary in summaries]
@@ -62,7 +62,7 @@ def planned(summaries: Sequence[Summary], sizes: Sequence[int], *, least: int, s
     shares = _best(problem, len(taking_part), seed)
     part = sum(sizes[node] for node in taking_part) / total
     ratio = shares / problem.mass
-    ratio[np.abs(ratio - 1) < 1e-6] = 1.0  # what the program leaves as it is, up to rounding
+    ratio[np.abs(ratio - 1) < 1e-6] = 1.0  # unchanged weights, up to rounding
     weights = torch.from_numpy(ratio[problem.part]).float()
     counts = [int(known[node].sum()) for node in taking_part]
     for place, (node, own) in enumerate(zip(taking_part, torch.split(weights, counts), strict=True)):
@@ -76,8 +76,8 @@ def _problem(summaries: Sequence[Summary], least: int, seed: int) -> _Problem:
     centres = torch.cat([summary.centres[own] for summary, own in zip(summaries, kept, strict=True)])
     counts = torch.cat([summary.counts[own] for summary, own in zip(summaries, kept, strict=True)])
     owner = np.repeat(np.arange(len(kept)), [int(own.sum()) for own in kept])
-    # As many as a node has clusters, so that with IID data it has one in each group. Many clusters match less
-    # well between nodes: with three quarters as many groups most nodes still have one in each.
+    # As many groups as a node has clusters, so that with IID data it has one in each group. Many clusters
+    # match less well between nodes: with three quarters as many groups most nodes still have one in each.
     clusters = len(centres) / len(kept)
     groups = _groups(centres, counts, round(max(min(clusters, _CLEAR), 0.75 * clusters)), seed)
     group = torch.cdist(centres, groups).argmin(1).numpy()
@@ -105,7 +105,7 @@ def _groups(centres: Tensor, counts: Tensor, k: int, seed: int) -> Tensor:
 
 
 def _best(problem: _Problem, num_nodes: int, seed: int) -> Floats:
-    """Returns the cheapest shares from several first targets: the nodes' own means, then distant clusters."""
+    """Returns the cheapest shares over several starting targets: the nodes' means, then distant clusters."""
     random = np.random.default_rng(seed)
     best: tuple[float, Floats] | None = None
     for start in range(_STARTS):
@@ -126,7 +126,7 @@ def _best(problem: _Problem, num_nodes: int, seed: int) -> Floats:
 
 
 def _means(problem: _Problem, shares: Floats, num_nodes: int, before: Floats | None = None) -> Floats:
-    """Returns the mean of what each expert learns, (N, d); of one that learns nothing that of `before`."""
+    """Returns each expert's weighted mean, (N, d); an expert without a share keeps its row of `before`."""
     sums = np.zeros((num_nodes, problem.centres.shape[1]))
     np.add.at(sums, problem.owner, problem.centres * shares[:, None])
     total = np.bincount(problem.owner, shares, num_nodes)[:, None]
@@ -164,7 +164,7 @@ def _transport(problem: _Problem, targets: Floats) -> tuple[Floats, float]:
     num_nodes, num_clusters = len(targets), len(problem.mass)
     cost = np.square(problem.centres - targets[problem.owner]).sum(1) + problem.far
     clusters, nodes = np.arange(num_clusters), np.arange(num_nodes)
-    # A row for each group, then one for each node, with what its share has too much and what it lacks.
+    # A row for each group, then one for each node, with slack variables for its share's excess and deficit.
     num_groups = int(problem.group.max()) + 1
     rows = [problem.group, num_groups + problem.owner, num_groups + nodes, num_groups + nodes]
     columns = [clusters, clusters, num_clusters + nodes, num_clusters + num_nodes + nodes]
@@ -183,7 +183,7 @@ def _transport(problem: _Problem, targets: Floats) -> tuple[Floats, float]:
         bounds=np.column_stack([np.zeros(len(upper)), upper]),
         method="highs",
     )
-    if found.status != 0:  # images as they are always satisfy it, but for rounding
+    if found.status != 0:  # the unchanged shares are always feasible, up to rounding
         return problem.mass, float("inf")
     shares: Floats = np.clip(found.x[:num_clusters], 0.0, problem.cap)
     return shares, float(found.fun)

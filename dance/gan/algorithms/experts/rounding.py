@@ -7,7 +7,7 @@ et al. 2023, GPTQ, after Hassibi and Stork 1992):
     error of a layer   sum over outputs of (q - w)^T H (q - w),   H = mean of x x^T over its inputs x
     column j           q_j = the nearest step;   w_k -= (w_j - q_j) U_jk / U_jj for k > j,   U^T U = H^-1
 
-What is rounded is the difference to weights that the receiver has. The codec then finds each value on a step.
+The difference to weights that the receiver has is rounded. Each value then lies on a level of the codec.
 """
 
 from __future__ import annotations
@@ -33,10 +33,10 @@ Paint = Callable[[Tensor], Tensor]  # from noise to images
 def rounded(
     net: FlatModule, known: Tensor, codec: Codec, latent: int, seed: int, paint: Paint | None = None
 ) -> Tensor:
-    """Returns the difference of a generator's weights to `known`, on the steps of `codec` where it has steps.
+    """Returns the difference of a generator's weights to `known`, on the levels of `codec` if it has any.
 
-    Weights of linear layers are rounded together, or of convolutions if `paint` runs the net, a painter.
-    Others are left to the codec. The net's own change.
+    GPTQ is applied to linear layers, or to convolutions if `paint` is given, which runs a painter. Other
+    weights are left to the codec. The net's weights are modified in place.
     """
     change = net.theta - known
     if not isinstance(codec, Int2 | Int4 | Int8) or not bool(torch.isfinite(change).all()):
@@ -57,14 +57,14 @@ def rounded(
         for each, columns in zip(names, torch.split(found, sizes, 1), strict=True):
             views[0][each].copy_(columns.reshape(views[0][each].shape))
         with torch.no_grad():
-            net.theta.copy_(known + change)  # whose outputs the next layer will be given
+            net.theta.copy_(known + change)  # the next layer sees the outputs of the rounded ones
     return change
 
 
 def _steps(change: Tensor, codec: Int2 | Int4 | Int8) -> tuple[Tensor, Tensor]:
-    """Returns each value's distance between two steps, and whether it is the largest of its block.
+    """Returns each value's quantization step, and whether it is the largest of its block.
 
-    The largest decides on the steps, and so must stay as it is.
+    The largest value sets the block's scale, and so must not change.
     """
     size = change.abs()
     most = torch.cat([block.amax().expand(len(block)) for block in torch.split(size, codec.block)])
@@ -94,7 +94,7 @@ def _rows(layer: nn.Linear | nn.Conv2d, inputs: Tensor) -> Tensor:
 
 
 def _by_columns(wanted: Tensor, steps: Tensor, largest: Tensor, inputs: Tensor, levels: int) -> Tensor:
-    """Returns a matrix (out, in) like `wanted` whose elements are whole steps, at most `levels` of them."""
+    """Returns a matrix (out, in) like `wanted` of integer multiples of `steps`, up to `levels`."""
     moment = (inputs.T @ inputs).double() / len(inputs)
     moment.diagonal().add_(_DAMPING * moment.diagonal().mean() + torch.finfo(torch.float32).tiny)
     # The largest inputs first, whose errors the others can still make up for.

@@ -21,17 +21,17 @@ from dance.gan.models.gaussians import grouped, k_means
 from dance.gan.nodes.parts import NodeData
 
 CLUSTERS = 32  # of a node, at most
-SUMMARY_SEED = 0  # of all runs and nodes: a summary may be older than the run that it is for
+SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run
 # A mean of few images reveals those images.
 LEAST = 100
-# Images among which clusters are sought; all are then counted.
+# The most images that k-means sees; all images are then assigned to its clusters.
 _SOUGHT = 4000
-_LARGEST, _WHOLE = 16, 8  # pixels on a side of a thumbnail, and of images that are their own
-SIZE, CLASS_SIZE = 256, 32  # numbers that are kept of an image, and of its class
-# Classes then differ by about a quarter as much as images do. Without them nodes mix look-alikes.
+_LARGEST, _WHOLE = 16, 8  # pixels on a side of a thumbnail, and the largest side that is not reduced
+SIZE, CLASS_SIZE = 256, 32  # feature dimensions of an image, and of its class
+# Classes then differ about a quarter as much as images do. Without labels, nodes mix similar classes.
 _CLASS_WEIGHT = 7.0
 _SIDE = 32  # pixels, of the network's images
-_CELLS = 4  # on a side of an image, in each of which the network's answers are averaged
+_CELLS = 4  # features are average-pooled to so many cells a side
 _TOGETHER = 100  # images that stay in cache
 
 
@@ -93,7 +93,7 @@ def image_weights(rows: Tensor, summary: Summary, weights: Tensor) -> Tensor:
 
 @cache
 def _layers() -> tuple[nn.Module, Tensor]:
-    """Returns the network's first two convolutions, and the random directions in which they are measured."""
+    """Returns the network's first two convolutions, and a random projection of their output."""
     layers = photograph_network().layers[:8]
     layers.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
     numel = _CELLS**2 * layers(torch.zeros(1, 3, _SIDE, _SIDE)).shape[1]
@@ -104,7 +104,7 @@ def _layers() -> tuple[nn.Module, Tensor]:
 def class_features(data: NodeData) -> Tensor:
     """Returns a row (n, CLASS_SIZE) for the class of each image, far from those of other classes; else zeros.
 
-    It follows from the class's name alone, so that nodes need not number their classes alike.
+    It depends only on the class's name, so that nodes need not number their classes alike.
     """
     if data.labels is None:
         return torch.zeros(len(data), CLASS_SIZE)

@@ -1,8 +1,8 @@
 """The privacy budget of images, from the ledgers above them, below them and behind links.
 
-A ledger is FOLDER/privacy.json, or FILE.privacy.json beside a file of arrays (docs/privacy.md). An image has
-spent the runs in all ledgers on its path, and is bound by all limits there. Runs on different images do not
-add up, so a folder has spent as much as its most used image.
+A ledger is FOLDER/privacy.json, or FILE.privacy.json beside a file of arrays (docs/privacy.md). An image is
+charged for the runs in all ledgers on its path, and is bound by all limits there. Runs on different images do
+not add up, so a folder has spent as much as its most used image.
 """
 
 from __future__ import annotations
@@ -33,15 +33,15 @@ _VERSION = 1
 
 @dataclass(frozen=True)
 class _Balance:
-    """Of the images at one path: the noise of each run that has used them, and the ledgers with limits."""
+    """For the images at one path: the noise of each run that used them, and the ledgers with limits."""
 
     noises: tuple[float, ...]
     limited: tuple[Ledger, ...]
 
     def rest(self, ledger: Ledger) -> float:
-        """Returns what is left of a ledger's limit as 1 / noise^2, which adds up over runs."""
+        """Returns a ledger's remaining budget as 1 / noise^2, which adds up over runs."""
         epsilon, delta = ledger.limit or (math.inf, 0.5)
-        if not (epsilon > 0 and 0 < delta < 1):  # also what earlier versions stored unchecked
+        if not (epsilon > 0 and 0 < delta < 1):  # earlier versions stored limits without checking them
             return 0.0
         whole = math.inf if epsilon == math.inf else _noise_for(epsilon, delta) ** -2
         return max(0.0, whole - sum(noise**-2 for noise in self.noises))
@@ -74,7 +74,7 @@ class Account:
         runs = ledger.runs if (ledger := self._read(folder)) else ()
         for name in {name for run in runs for name in run.files or ()}:
             yield os.path.join(folder, os.path.basename(name)), hidden
-        with suppress(OSError), os.scandir(folder) as entries:  # what cannot be read holds no image either
+        with suppress(OSError), os.scandir(folder) as entries:  # unreadable folders supply no images
             for entry in entries:
                 hides = hidden or entry.name.startswith(".")
                 if entry.name.endswith(LEDGER):
@@ -117,7 +117,7 @@ class Account:
         return _Balance(noises, tuple(ledger for ledger in ledgers if ledger.limit is not None))
 
     def entries(self) -> dict[str, frozenset[str] | None]:
-        """Returns the places that a run on these images is entered at, each with its `Spent.files`."""
+        """Returns the places whose ledgers record a run on these images, each with its `Spent.files`."""
         files: dict[str, set[str]] = {}
         for path in filter(os.path.isfile, self.linked):
             files.setdefault(os.path.dirname(path), set()).add(os.path.basename(path))
@@ -133,7 +133,7 @@ def _upwards(path: str) -> Iterator[str]:
 
 
 def _tightest(accounts: Sequence[Account]) -> tuple[float, Ledger | None]:
-    """Returns what each of these nodes may spend, as 1 / noise^2, and the ledger whose limit decides."""
+    """Returns the budget of each of these nodes, as 1 / noise^2, and the ledger whose limit decides."""
     found: tuple[float, Ledger | None] = math.inf, None
     for account in accounts:
         for path in account._over:
@@ -163,7 +163,7 @@ def allow(data: str | Path, limit: tuple[float, float] | None) -> None:
 
 
 def check(places: Iterable[Path | None], params: PrivacyParams | None) -> None:
-    """Raises DanceError if a run would pass a limit.
+    """Raises DanceError if a run would exceed a limit.
 
     places: of each node's images, None where they have none. params: None for a run without noise.
     """
@@ -188,9 +188,9 @@ def _check(accounts: Sequence[Account], params: PrivacyParams | None) -> None:
 
 
 def spend(places: Sequence[Path | None], params: PrivacyParams) -> None:
-    """Enters a run for each of these nodes into the ledgers of its images, under names made here.
+    """Records a run for each of these nodes in the ledgers of its images, under a new random id.
 
-    Raises DanceError, before anything is written, if a limit would be passed or a ledger is read-only.
+    Raises DanceError, before anything is written, if a limit would be exceeded or a ledger is read-only.
     """
     known = [place for place in places if place is not None]
     if len(known) < len(places):
@@ -199,7 +199,7 @@ def spend(places: Sequence[Path | None], params: PrivacyParams) -> None:
     for account in map(Account, known):
         needed |= {*account.entries(), *(each.place for each in account.ledgers.values() if each.limit)}
     with locked(needed):
-        accounts = [Account(place) for place in known]  # as they are now that nobody else can write
+        accounts = [Account(place) for place in known]  # read again under the lock
         _check(accounts, params)
         changed: dict[str, Ledger] = {}
         for account in accounts:
@@ -214,7 +214,7 @@ def spend(places: Sequence[Path | None], params: PrivacyParams) -> None:
 
 
 def _is_writable(place: str, account: Account) -> bool:
-    """Returns False for a read-only target of links without a limit. Raises DanceError for other such."""
+    """Returns False for a read-only link target without a limit; other read-only places raise DanceError."""
     if os.access(os.path.dirname(os.path.realpath(path_of(place))), os.W_OK):
         return True
     if place == account.place or any(each.limit for each in map(read_ledger, _upwards(place)) if each):

@@ -40,7 +40,7 @@ def epsilon_of(noise: float, delta: float) -> float:
 
 
 def together(noises: Iterable[float]) -> float:
-    """Returns the deviation of one message that tells as much as several with these."""
+    """Returns the deviation of one message that is as private as several with these deviations."""
     return 1 / math.sqrt(sum(noise**-2 for noise in noises))
 
 

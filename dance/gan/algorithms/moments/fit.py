@@ -18,14 +18,14 @@ from dance.gan.algorithms.moments.stages import MOST_PARTS, Sizes
 from dance.gan.algorithms.moments.sums import Means, Spreads
 from dance.gan.models.gaussians import k_means
 
-# Images of a class, in units of their noise, that make another part worthwhile.
+# Images of a class, in units of their noise, that justify one more component.
 _IMAGES_OF_A_PART = 400
 _MOST_DIRECTIONS = 60
-# A count below so many deviations of its noise tells nothing.
+# A count below so many standard deviations of its noise is not significant.
 _CLEAR = 3.0
-_DRAWS = 1500  # of a class, among which its parts are sought
-_CLEAR_PART = 5.0  # likewise for a part
-# Radius within which images count as they are, in units of their root mean square distance.
+_DRAWS = 1500  # samples per class from which k-means finds the initial centres
+_CLEAR_PART = 5.0  # as _CLEAR, for a component
+# The clipping radius, in units of the images' root mean square distance.
 _WIDE = 1.2
 # Noise grows with the radius: where a class has fewer images than this, in units of their noise, less is lost
 # by clipping more of them.
@@ -33,15 +33,15 @@ _FEW, _NARROW = 200.0, 0.8
 # Each direction is scaled by this power of its variance. Noise is equal in all, and grows with the square of
 # the radius, so this one makes the sum of squared errors in a covariance least.
 _SCALE = -0.25
-# Neighbouring coordinates that shrink together: frequencies, directions of a mean, and of a covariance.
+# Sizes of the bands that shrink together: frequencies, directions of a mean, and of a covariance.
 _BAND, _MEAN_BAND, _SPREAD_BAND = 14, 10, 6
 
 
 @dataclass(frozen=True, kw_only=True)
 class Start:
-    """What the first sums tell: of c classes the numbers of images and their means, (c, frequencies).
+    """Estimates from the first sums: image counts of the c classes, and their means, (c, frequencies).
 
-    held: whose sums of a class count, (n, c). unclear: classes whose images do not stand out from the noise.
+    held: which nodes' sums of a class are used, (n, c). unclear: classes whose counts are not significant.
     """
 
     counts: Tensor
@@ -55,9 +55,9 @@ class Start:
 
 
 def holders(counts: Tensor, noise: float) -> Tensor:
-    """Returns which nodes' slots of a class to add up, (n, c), so that images stand out most from noise.
+    """Returns which nodes' sums of a class to add up, (n, c), for the best signal-to-noise ratio.
 
-    counts: noisy numbers of images, (n, c). Those that are clear by themselves always count.
+    counts: noisy numbers of images, (n, c). Counts that are significant on their own are always included.
     """
     ordered, order = counts.sort(0, descending=True)
     sizes = torch.arange(1, len(counts) + 1, dtype=counts.dtype).unsqueeze(1)
@@ -108,8 +108,8 @@ def counted(nodes: Sequence[Means], noise: float, vector_noise: float, unit: flo
 class Fit:
     """The hub between messages 2 and 5.
 
-    start: what the first message told. weights: of its frequencies. seed: of the random draws among
-    which parts are sought.
+    start: the estimates from the first message. weights: of its frequencies. seed: of the samples from which
+    the initial centres are found.
     """
 
     def __init__(self, start: Start, weights: Tensor, seed: int) -> None:
@@ -129,7 +129,7 @@ class Fit:
     def turn(self, spread: Tensor, noise: float) -> None:
         """Chooses directions and first centres.
 
-        spread: sum of the products of images, less the mean of their class, (f, f). noise: the deviation of
+        spread: sum of the outer products of images minus their class means, (f, f). noise: the deviation of
         each coordinate of `packed`.
         """
         total, sizes = self.number.sum(), self.sizes
@@ -166,9 +166,9 @@ class Fit:
         self.centres = torch.stack(found)
 
     def move(self, sums: Means, count_noise: float, noise: float) -> None:
-        """Moves the centres to where the images are, and the radius to how far these are from them.
+        """Moves the centres to the means of their images, and shrinks the radius to match their distances.
 
-        sums: of images less the nearest centre of their class, by part. Noise: the deviation of a count and
+        sums: of images minus the nearest centre of their class, by part. Noise: the deviation of a count and
         of a coordinate of a vector, of one node.
         """
         count, step = self._step(sums.counts, sums.vectors, noise)
@@ -197,7 +197,7 @@ class Fit:
         found = sums.products / count.view(-1, 1, 1) - step.unsqueeze(2) * step.unsqueeze(1)
         errors = noise[2] * self.per_part.sqrt() / count
         estimate = torch.zeros(0)
-        # First what all images have in common, then what sets a class apart, then each part of it.
+        # Estimate the pooled covariance first, then refine it for each class, then for each component.
         for groups in dict.fromkeys((1, len(self.means), len(found))):
             share = held.clamp(min=1e-9).view(groups, -1)
             share = share / share.sum(1, keepdim=True)
@@ -222,7 +222,7 @@ class Fit:
 def root(matrix: Tensor) -> Tensor:
     """Returns a factor f of the covariance f f^T that is nearest to a noisy one and has its trace.
 
-    Noise makes some eigenvalues negative and lifts as many; both lose the same, and none is below 0.
+    Noise makes some eigenvalues negative and inflates others; all are lowered equally and clamped at 0.
     """
     values, vectors = torch.linalg.eigh(matrix)
     highest = values.flip(0)
@@ -232,16 +232,16 @@ def root(matrix: Tensor) -> Tensor:
 
 
 def _shrunk_vectors(away: Tensor, errors: Tensor, band: int) -> Tensor:
-    """Returns what to keep of differences (m, d), whose coordinates have noise of deviation errors (m,)."""
+    """Shrinks differences (m, d) towards 0, band by band; errors: the deviation of their noise, (m,)."""
     groups = _bands(away.shape[1], band)
     expected = errors.square().unsqueeze(1) * groups.sum(0)
     return away * (_kept(away.square() @ groups, expected) @ groups.T)
 
 
 def _shrunk_matrices(away: Tensor, errors: Tensor, band: int) -> Tensor:
-    """Returns what to keep of differences of symmetric matrices (m, d, d), block by block.
+    """Shrinks differences of symmetric matrices (m, d, d) towards 0, block by block.
 
-    errors: the deviation of the noise on their diagonals, (m,); beside them it is smaller by sqrt(2).
+    errors: the deviation of the noise on their diagonals, (m,); off the diagonal it is smaller by sqrt(2).
     """
     groups = _bands(away.shape[1], band)
     noise = groups.T @ (0.5 + 0.5 * torch.eye(away.shape[1], dtype=away.dtype)) @ groups

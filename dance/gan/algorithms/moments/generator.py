@@ -17,13 +17,13 @@ from dance.gan.nodes.node import shown_labels
 
 
 class Fitted(NamedTuple):
-    """What the hub has learnt: c classes of k parts each, in d directions of images with `numel` values.
+    """The fitted mixture: c classes of k components (parts), in d directions of images of `numel` values.
 
     An image of a part is directions @ (centre + factor @ noise) + rest, with values in [-1/2, 1/2].
     """
 
     shares: Tensor
-    """(c, k): how often each part of a class is drawn."""
+    """(c, k): the relative weight of each component of a class."""
     centres: Tensor
     """(c, k, d)."""
     factors: Tensor
@@ -31,7 +31,7 @@ class Fitted(NamedTuple):
     directions: Tensor
     """(numel, d)."""
     rests: Tensor
-    """(c, numel): what the mean of a class has outside of the directions."""
+    """(c, numel): the remainder of each class mean outside the span of the directions."""
 
 
 class MixtureOfNormals(nn.Module):
@@ -52,7 +52,7 @@ class MixtureOfNormals(nn.Module):
         self.parts = fitted.centres.shape[1]
         self.latent = fitted.centres.shape[2] + 1
         below = fitted.shares.double().cumsum(1) / fitted.shares.double().sum(1, keepdim=True)
-        # Between part k and k + 1 the normal distribution function has the sum of the shares up to k.
+        # The bound between components k and k + 1 is the normal quantile of the sum of the shares up to k.
         self.register_buffer("bounds", torch.special.ndtri(below[:, :-1].clamp(max=1.0)).float())
         self.register_buffer("centres", fitted.centres.flatten(0, 1).float())
         self.register_buffer("factors", fitted.factors.flatten(0, 1).float())

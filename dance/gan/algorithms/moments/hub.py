@@ -18,7 +18,7 @@ from dance.gan.algorithms.moments.sums import dct_basis, dct_weights
 
 
 class Hub:
-    """The hub of a run, which reads no image. `hear` and `answer` take turns.
+    """The hub of a run, which reads no image. Calls of `hear` and `answer` alternate.
 
     class_names: for the error about a class whose images drown in the noise; None: such classes are left out.
     seed: of its own random choices. After the last stage `fitted` is the generator.
@@ -43,7 +43,7 @@ class Hub:
         return self._fit.start.counts
 
     def hear(self, sent: Sequence[Tensor]) -> None:
-        """Takes the sums of all nodes in a stage, or their total alone, as whole numbers of steps."""
+        """Processes all nodes' sums of a stage, or only their total, as integer multiples of `unit`."""
         fit = self._fit
         stage, noise = self.params.noises(1 if fit is None else fit.sizes.parts)[self._done]
         self._done += 1
@@ -91,7 +91,7 @@ class Hub:
         return Fit(start, dct_weights(self.params.image_shape, self.params.frequencies), self._seed)
 
     def answer(self) -> Tensor:
-        """Returns what the nodes need for their next sum, float32."""
+        """Returns the values that the nodes need for their next sum, float32."""
         fit = self._fit
         assert fit is not None
         parts = [torch.tensor([fit.radius], dtype=torch.float64)]

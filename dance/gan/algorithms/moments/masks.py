@@ -1,12 +1,12 @@
 """Masks that cancel between nodes, so that the hub learns the sum of their messages and no single one.
 
-As Bonawitz et al. 2017 describe: each two nodes agree on a key (X25519, HKDF), and one adds what the other
-subtracts (the stream of ChaCha20). Keys are made for one run and never stored.
+As Bonawitz et al. 2017 describe: each pair of nodes agrees on a key (X25519, HKDF), and one adds what the
+other subtracts (the stream of ChaCha20). Keys are made for one run and never stored.
 
-Whoever replaces keys on their way, the hub or the network, can take the masks off and sees each node's
-smaller noise. Under invitations each key is signed by its site; otherwise sites must compare `fingerprint`.
-There are no shares of keys for nodes that drop out: a run without one of them ends, for a second sum of the
-others would reveal, by its difference to the first, what the lost node had sent.
+An attacker who replaces keys in transit (the hub or the network) can remove the masks and sees each sum with
+only that node's smaller noise. With invitations each site signs its key; otherwise sites must compare
+`fingerprint`. Keys are not secret-shared, so a run ends if a node drops out: a second sum of the others would
+reveal, by its difference to the first, the lost node's message.
 """
 
 from __future__ import annotations
@@ -53,7 +53,7 @@ class Masks:
             self.public += self._invitation.sign(_PURPOSE + self.public)
 
     def agree(self, keys: Sequence[bytes]) -> None:
-        """Takes the public keys of all nodes, this one's among them, in the order that all nodes see."""
+        """Derives pairwise keys from all nodes' public keys, its own included, in one common order."""
         from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PublicKey
         from cryptography.hazmat.primitives.hashes import SHA256
         from cryptography.hazmat.primitives.kdf.hkdf import HKDF
@@ -82,7 +82,7 @@ class Masks:
                 self._shared.append((1 if own < other else -1, derived))
 
     def hidden(self, numbers: Tensor, stage: int) -> Tensor:
-        """Returns whole numbers with all masks of a stage, modulo 2^24, float32. A stage has one message."""
+        """Adds a stage's masks to integers, modulo 2^24, float32. Call it only once per stage."""
         total = numbers.flatten().to(torch.int64).numpy()
         for sign, key in self._shared:
             total = total + sign * _stream(key, stage, len(total))
@@ -95,7 +95,7 @@ def fingerprint(keys: Sequence[bytes]) -> str:
 
 
 def revealed(hidden: Sequence[Tensor]) -> Tensor:
-    """Returns the sum of what all nodes hid, float64, of at most `LARGEST`."""
+    """Returns the sum of all nodes' unmasked values, float64; its magnitude must be at most `LARGEST`."""
     total = torch.stack([each.to(torch.int64) for each in hidden]).sum(0) % _MODULUS
     return torch.where(total >= _MODULUS // 2, total - _MODULUS, total).double()
 

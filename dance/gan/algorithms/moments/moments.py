@@ -32,7 +32,7 @@ KEY, SIZE, SUM, ANSWER = "key", "size", "sum", "answer"
 class Moments(Algorithm):
     """The hub is node 0, which has no images.
 
-    draw: noise of the nodes; only tests set another than the system's.
+    draw: the nodes' source of noise; only tests replace the operating system's.
     """
 
     def __init__(self, config: RunConfig, exchange: Exchange, parts: Sequence[NodeData]) -> None:
@@ -93,7 +93,7 @@ class Moments(Algorithm):
                 stages = [stage for stage, _ in params.noises(sizes.parts)]
 
     def _spend(self, parts: Sequence[NodeData]) -> None:
-        """Enters the run into the ledgers of this process's nodes, once all nodes are ready and allowed."""
+        """Records the run in the ledgers of this process's nodes, once all nodes are ready and allowed."""
         import_module("safetensors.torch")  # without it the result could not be saved
         places = [part.source for part in parts if len(part) and is_private(self.config)]
         account.check(places, self.params)

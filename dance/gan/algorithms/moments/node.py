@@ -1,4 +1,4 @@
-"""A node's part: a sum for each stage, with its share of the budget, and what it receives from the hub."""
+"""The node's side of a private run: a noisy sum for each stage, and the handling of the hub's answers."""
 
 from __future__ import annotations
 
@@ -47,7 +47,7 @@ class Node:
         return self.params.noises(1 if self.sizes is None else self.sizes.parts)
 
     def next_sum(self) -> Tensor:
-        """Returns the sum of the next stage, as whole numbers of steps (`PrivacyParams.unit`), float32."""
+        """Returns the sum of the next stage, as integer multiples of `PrivacyParams.unit`, float32."""
         if self._sent != self._heard:
             raise _unfit(f"a sum is requested after {self._sent} sums and {self._heard} answers")
         stage, noise = self._stages[self._sent]
@@ -66,7 +66,7 @@ class Node:
         nearest = torch.empty(len(points), dtype=torch.int64)
         for number, centres in enumerate(self._centres.view(-1, parts, self.sizes.directions)):
             own = self._labels == number
-            distances = centres.square().sum(1) - 2 * sums.matmul(points[own], centres.T)  # less |point|^2
+            distances = centres.square().sum(1) - 2 * sums.matmul(points[own], centres.T)  # minus |point|^2
             nearest[own] = distances.argmin(1) + number * parts
         away, slots = points - self._centres[nearest], self.params.classes * parts
         if stage == "step":
@@ -74,7 +74,7 @@ class Node:
         return sums.spreads(away, nearest, slots, self._radius)
 
     def hear(self, answer: Tensor) -> None:
-        """Takes the hub's answer. Whatever it says, the next sum tells no more than it may."""
+        """Applies the hub's answer. No answer can make the next sum exceed its privacy budget."""
         answer = answer.flatten().float().double()  # a copy, in a range in which no product overflows
         if self._heard == len(self._stages) - 1:
             raise _unfit("the hub answers after the last stage")

@@ -1,4 +1,4 @@
-"""What happens to a sum before it leaves a node: unseeded noise, rounding, and packing into few bytes.
+"""Prepares a sum to leave its node: adds unseeded noise, rounds it, and packs it into few bytes.
 
 Most rounded numbers are near 0, and take two to three bits each. They have their noise already, so neither
 the bytes nor their number reveal more than epsilon allows.
@@ -16,7 +16,7 @@ from torch import Tensor
 
 from dance.errors import DanceError
 
-# Returns so many standard normal numbers, float64. Tests pass their own.
+# Returns the given number of standard normal numbers, float64. Tests pass their own.
 Draw = Callable[[int], Tensor]
 # Bytes travel as whole numbers in float32, which holds 24 bits of them exactly.
 _BYTES, _PLACES = 3, np.array([1, 1 << 8, 1 << 16])
@@ -37,11 +37,11 @@ def from_system(count: int) -> Tensor:
 
 
 def released(sums: Tensor, noise: float, draw: Draw, steps: int = 1) -> Tensor:
-    """Returns sums with noise of this deviation, in steps of it, as whole numbers, float32.
+    """Adds noise of this deviation, and returns the sums as integers in units of noise / steps, float32.
 
-    sums: float64, to which one image adds a vector of norm 1 at most. Rounding takes away the last digits of
-    floats, which can tell a sum in spite of its noise (Mironov 2012), and adds 4 % to the noise,
-    or 1 % in two steps.
+    sums: float64, to which one image adds a vector of norm 1 at most. Rounding removes the low-order bits of
+    floats, which can reveal a sum despite its noise (Mironov 2012). It adds 4 % to the noise, or 1 % with
+    `steps=2`.
     """
     noisy = sums / noise + draw(sums.numel()).view(sums.shape)
     return (noisy * steps).round().float()
@@ -65,7 +65,7 @@ def pack(numbers: Tensor) -> Tensor:
 
 
 def unpack(packed: Tensor, count: int) -> Tensor:
-    """Returns the `count` numbers of `pack`, float64. Raises DanceError for what it cannot have made."""
+    """Returns the `count` numbers of `pack`, float64. Raises DanceError for malformed input."""
     values = packed.numpy().astype(np.int64)
     data = ((values[:, None] // _PLACES) & 0xFF).astype(np.uint8).tobytes()
     try:

@@ -16,35 +16,35 @@ from typing import NamedTuple
 
 from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 
-# Each stage's share of the budget, with one part of a class and with several: they add up to 1.
+# Each stage's share of the budget, with one mixture component (part) per class or several; they sum to 1.
 ONE_PART = {"first": (0.12,), "second": (0.16,), "last": (0.72,)}
 SEVERAL_PARTS = {"first": (0.12,), "second": (0.16,), "step": (0.07, 0.07), "last": (0.58,)}
 MOST_PARTS, MOST_FREQUENCIES = 10, 196
-# Of the longest image: few are longer in weighted DCT coefficients.
+# Clipping norm as a fraction of the largest possible norm: few images exceed it in weighted DCT space.
 _USUAL = 0.5
-# Steps in a deviation of a node's noise, where totals of rounded numbers are summed.
+# Rounding steps per standard deviation of a node's noise with secure sums, where rounding errors add up.
 SECURE_STEPS = 2
 
 
 class Sizes(NamedTuple):
-    """What the hub concludes from the noisy counts, and all nodes need to know."""
+    """The sizes that the hub chooses from the noisy counts and sends to all nodes."""
 
     parts: int
-    """Of each class."""
+    """Mixture components per class."""
     frequencies: int
     directions: int
 
 
 @dataclass(frozen=True)
 class PrivacyParams:
-    """What all nodes of a run know before the first message."""
+    """The public parameters of a run, which all nodes know before the first message."""
 
     image_shape: tuple[int, ...]
     classes: int
     epsilon: float
     delta: float
     secure: int = 0
-    """Nodes whose sums the hub receives only together, 0: it receives each."""
+    """The number of nodes under secure aggregation; 0: the hub receives each node's sums."""
 
     @property
     def frequencies(self) -> int:
@@ -70,16 +70,16 @@ class PrivacyParams:
 
     @property
     def part_of_noise(self) -> float:
-        """The part of a stage's noise that each node adds.
+        """The fraction of a stage's noise deviation that each node adds.
 
-        Where the hub receives totals alone, nodes share the noise. That of a third of them, and of one at
-        least, is not counted on: they may tell the hub theirs, and each node knows its own.
+        With secure aggregation nodes split the noise. That of a third of them, and of at least one, is
+        discounted: they may collude with the hub, and each node knows its own noise.
         """
         return (self.secure - max(1, self.secure // 3)) ** -0.5 if self.secure else 1.0
 
     @property
     def own_noise(self) -> float:
-        """What protects a node's messages by themselves, without masks: the ledger counts this."""
+        """The noise that protects a node's messages without masks; the ledger records this value."""
         return self.whole_noise * self.part_of_noise
 
     @property
@@ -88,7 +88,7 @@ class PrivacyParams:
 
     @property
     def heard_noise(self) -> float:
-        """The noise of what the hub receives, each node's sum or their total, in units of a stage's noise."""
+        """The noise in each sum, or in the total, that the hub receives, in units of a stage's noise."""
         return self.part_of_noise * math.sqrt(max(1, self.secure))
 
     @property
@@ -97,7 +97,7 @@ class PrivacyParams:
         return self.part_of_noise / (SECURE_STEPS if self.secure else 1)
 
     def sums_shape(self, stage: str, sizes: Sizes | None) -> tuple[int, int]:
-        """Returns the shape of what a node sends. sizes: None before the first answer."""
+        """Returns the shape of a node's message. sizes: None before the first answer."""
         if sizes is None:
             return self.classes, 2 + self.frequencies
         slots, numel = self.classes * sizes.parts, sizes.directions
@@ -108,7 +108,7 @@ class PrivacyParams:
         }[stage]
 
     def answer_numel(self, stage: str, sizes: Sizes | None) -> int:
-        """Returns how many numbers the hub answers."""
+        """Returns the number of elements in the hub's answer."""
         if sizes is None:
             return len(Sizes._fields) + 1 + self.classes * self.frequencies
         directions = sizes.frequencies * sizes.directions if stage == "second" else 0

@@ -19,8 +19,8 @@ from torch import Tensor
 _MARGIN = 1 - 1e-6
 # Clipped vectors are multiples of 1 / _GRID, their products of 2^-28.
 _GRID = 2.0**14
-# How much of an image's norm each part of a sum may take: a one, a square of a norm, a vector, its products
-# with itself. The squares add up to 1.
+# Weights of the terms of a sum, which split an image's norm: [1, |v|^2, v], or [1, v, v v^T] for LAST. Their
+# squares add up to 1.
 FIRST = (0.5, 0.25, math.sqrt(1 - 0.5**2 - 0.25**2))
 STEP = (0.45, 0.27, math.sqrt(1 - 0.45**2 - 0.27**2))
 LAST = (0.3, 0.55, math.sqrt(1 - 0.3**2 - 0.55**2))
@@ -30,7 +30,7 @@ _COARSER = 3.0
 
 
 class Means(NamedTuple):
-    """Sums over images by slot: how many, squares of norms (s,), and vectors (s, d)."""
+    """Sums over images by slot (a class or component): counts, squared norms (s,), and vectors (s, d)."""
 
     counts: Tensor
     squares: Tensor
@@ -38,7 +38,7 @@ class Means(NamedTuple):
 
 
 class Spreads(NamedTuple):
-    """Sums over images by slot: how many, vectors (s, d), and their products with themselves (s, d, d)."""
+    """Sums over images by slot: counts, vectors (s, d), and their outer products (s, d, d)."""
 
     counts: Tensor
     vectors: Tensor
@@ -73,7 +73,7 @@ def means(vectors: Tensor, slots: Tensor, num_slots: int, radius: float, parts: 
 
 
 def products(vectors: Tensor, radius: float) -> Tensor:
-    """Sums up the products of vectors (n, d) with themselves, flat (`packed`), float64."""
+    """Sums up the outer products of vectors (n, d), flat (`packed`), float64."""
     v = within(vectors, radius)
     return packed(v.T @ v)
 
@@ -107,13 +107,13 @@ def unpacked(flat: Tensor, size: int) -> Tensor:
 
 
 def read_means(flat: Tensor, radius: float, parts: tuple[float, ...]) -> Means:
-    """Returns what `means` summed up, in the units of the vectors that it was given."""
+    """Splits the output of `means` into its sums, in the units of the original vectors."""
     one, square, vector = parts
     return Means(flat[:, 0] / one, flat[:, 1] / square * radius**2, flat[:, 2:] / vector * radius)
 
 
 def read_spreads(flat: Tensor, radius: float, size: int) -> Spreads:
-    """Returns what `spreads` summed up, likewise."""
+    """Splits the output of `spreads` into its sums, in the units of the original vectors."""
     one, vector, product = LAST
     return Spreads(
         flat[:, 0] / one,
@@ -128,7 +128,7 @@ def dct_basis(image_shape: Sequence[int], most: int) -> Tensor:
 
 
 def dct_weights(image_shape: Sequence[int], most: int) -> Tensor:
-    """Returns a factor for each frequency, (most,), up to 1, with which a sum's noise does least harm.
+    """Returns a factor for each frequency, (most,), up to 1, that minimizes the error from the noise.
 
     In most images amplitudes fall as 1 / frequency. Noise is equal in all coordinates and grows with the norm
     of an image, so the error is least where each is divided by the root of its deviation.

@@ -1,4 +1,4 @@
-"""The settings of a private run: `--epsilon` chooses the algorithm, and what it promises in a sentence."""
+"""The settings of a private run, which `--epsilon` selects, and the statement of its privacy guarantee."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ MOST_DELTA = 1e-3
 
 
 def settled(config: RunConfig) -> RunConfig:
-    """Returns a private run's config with all that follows from its algorithm; others as they are.
+    """Returns the config with the settings that its algorithm implies, such as those of a private run.
 
     Raises ValueError for an algorithm that adds no noise, and for settings that are not private.
     """
@@ -57,7 +57,7 @@ def _check_json(name: str, value: object) -> None:
 
 
 def checked_delta(delta: object) -> float:
-    """Returns delta as a float. Raises ValueError for one that promises too little."""
+    """Returns delta as a float. Raises ValueError unless it is in (0, MOST_DELTA]."""
     if not isinstance(delta, Real) or not 0 < float(delta) <= MOST_DELTA:
         text = f"{delta!r} must be above 0 and at most {MOST_DELTA}: well below 1 / images of a node"
         raise refusal("delta", text)
@@ -65,7 +65,7 @@ def checked_delta(delta: object) -> float:
 
 
 def params_of(config: RunConfig, image_shape: Sequence[int]) -> PrivacyParams:
-    """Returns the terms of a settled config that has its number of classes."""
+    """Returns the privacy parameters of a config from `settled` whose `num_classes` is set."""
     assert config.epsilon is not None
     secure = config.d_nodes if config.secure_sums else 0
     return PrivacyParams(tuple(image_shape), config.num_classes, config.epsilon, config.delta, secure)
@@ -74,7 +74,7 @@ def params_of(config: RunConfig, image_shape: Sequence[int]) -> PrivacyParams:
 def check_private(config: RunConfig) -> None:
     """Raises ValueError if the config promises privacy with an algorithm that adds no noise.
 
-    `settled` takes the default algorithm for none; only `resolve` knows that it was named.
+    `settled` treats the default algorithm as unset; only `resolve` knows whether the user named it.
     """
     if config.epsilon is not None and config.algorithm != "moments":
         text = f"{config.algorithm} adds no noise to its messages; drop it, or use --algorithm moments"
@@ -82,7 +82,7 @@ def check_private(config: RunConfig) -> None:
 
 
 def promise(config: RunConfig) -> dict[str, Any]:
-    """Returns what metrics.jsonl and summary.json say of a run's privacy."""
+    """Returns the privacy entries of metrics.jsonl and summary.json."""
     terms = params_of(config, ())
     factor = math.exp(min(terms.epsilon, 700.0))
     assumed = [
@@ -114,7 +114,7 @@ def promise(config: RunConfig) -> dict[str, Any]:
 
 
 def unprotected(shape: tuple[int, ...], classes: int) -> str:
-    """Returns a line about what leaves a node without noise."""
+    """Returns a line that names the information which leaves a node without noise."""
     return (
         f"not covered by epsilon: the shape ({shape_text(shape)}) and the list of {classes} classes; one "
         "image can decide them, unless --image-size, --image-channels and class folders or --num-classes do"
