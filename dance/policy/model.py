@@ -283,7 +283,7 @@ class GroupModel:
         similar = [
             (abs(other.octave - shape.octave), measured != codec, -correction.count, correction)
             for (other, measured), correction in self._corrections.items()
-            if other[:-1] == shape[:-1] and (measured.name == "none") == direct
+            if other._replace(octave=shape.octave) == shape and (measured.name == "none") == direct
         ]
         return min(similar, key=lambda each: each[:-1])[-1] if similar else None
 

@@ -79,6 +79,15 @@ def test_calls_teach_what_their_parts_do_not_tell() -> None:
     assert total_s(model, "none") == pytest.approx(0.03355, rel=0.02)
 
 
+def test_a_size_that_was_never_sent_takes_the_correction_of_the_nearest_one() -> None:
+    small, large = (
+        call("int8", 1000.0, extra_s=extra_s, numel=n) for extra_s, n in ((0.001, 1 << 14), (0.003, NUMEL))
+    )
+    model = learned(*[small] * 4, *[large] * 4)
+    parts_s = plan("all_reduce", "int8", 2 * NUMEL, 2).bytes_sent * 8e-9 + 2e-4
+    assert total_s(model, "int8", 2 * NUMEL) == pytest.approx(parts_s + 0.003, rel=0.02)
+
+
 def test_a_first_call_is_judged_by_what_calls_like_it_took() -> None:
     # Beyond its parts, 17 ms, bf16 takes the 50 ms that int8 took: its cold call is no sign of anything else.
     model = learned(*[call("int8", 1000.0, extra_s=0.05)] * 4)
