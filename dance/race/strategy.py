@@ -35,7 +35,7 @@ class Strategy:
     skewed: ClassVar[bool] = False  # races only with --by-class, or if named
     inner: Inner = "adamw"
     rate = 2e-3
-    tries: ClassVar[Mapping[str, Sequence[float]]] = {}  # other settings, and what the sweep tries for them
+    tries: ClassVar[Mapping[str, Sequence[float]]] = {}  # other settings, with the values to sweep over
     workers: Workers  # set before `start`
 
     @classmethod
