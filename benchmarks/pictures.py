@@ -14,7 +14,7 @@ FOLDER has train/KIND and val/KIND, as made from TensorFlow's flower_photos. The
     fashion  Fashion-MNIST, 8 nodes of two classes, the default algorithm
     ac-gan   the same by AC-GAN with the painter
 
-The first has rows for the Gaussians, and for real images as WebP at equal bytes, as have few and cars.
+The photographs also have rows for the Gaussians, and for real images as WebP at equal bytes.
 Scores are those of `dance evaluate`. CPU seconds are of the whole `dance train`, with its start and export.
 Finished runs in --out are not trained again; a sheet of unchosen images lies beside them.
 """
@@ -191,6 +191,7 @@ def joined(config: Config) -> Iterator[Row]:
                 dance("sample", run, "--classes", kind, "-n", 1000, "--out", file)
         _, row, kid = judged(kind, runs, config.out / "data" / kind, sources=samples)
         yield from (*rows, [f"{kind} joined: {kid / kid_alone:.2f} x the KID alone", *row[1:]])
+        yield from rivals(config, config.out / "data" / kind, config.image_size, 1)
 
 
 def rows_of(case: Case, config: Config) -> Sequence[Row]:
@@ -202,7 +203,8 @@ def rows_of(case: Case, config: Config) -> Sequence[Row]:
     if case == "small":
         data = subset(config, 60)
         flags = ["--data", data, "--image-size", config.image_size, "--d-nodes", 1, "--rounds", ROUNDS[case]]
-        return judged("one node of 60", trained(config, case, flags), data)[:2]
+        rows = judged("one node of 60", trained(config, case, flags), data)[:2]
+        return [*rows, *rivals(config, data, config.image_size, 1)]
     if case == "cars":
         assert config.cars is not None
         runs = trained(config, case, ["--data", config.cars, "--d-nodes", 1, "--rounds", ROUNDS[case]])

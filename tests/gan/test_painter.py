@@ -30,6 +30,7 @@ from dance.gan.models.build import check_models, net_shape
 from dance.gan.nodes.node import Batches, GNode, build_discriminator
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import decided, for_images, resolve
+from dance.gan.runner.stopping import Stop
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 PAINTER = RunConfig(model="painter", algorithm="experts", d_nodes=2, rounds=2, batch_size=2, simulate=True)
@@ -211,6 +212,29 @@ def test_labels_travel_as_files_although_each_node_has_another_class(photos: Pat
     assert generator.class_names == ("red", "blue")
     images = generator(torch.randn(4, generator.noise_size), torch.tensor([0, 1, 1, 0]))
     assert are_red(images).tolist() == [True, False, False, True]
+
+
+@pytest.mark.usefixtures("no_pictures")
+@pytest.mark.parametrize("conditional", [False, True])
+def test_a_stopped_offline_painter_resumes_to_the_same_file(
+    conditional: bool, photos: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    config, names = RunConfig(conditional=conditional), ["node-1", "node-2"]
+    summaries = [by_hand.summary(photos / name, name, tmp_path / name, config) for name in names]
+    plans = by_hand.plan(summaries, tmp_path, RunConfig(model="painter", rounds=2))
+    whole, resumed = tmp_path / "whole.generator", tmp_path / "resumed.generator"
+    by_hand.train(plans["node-2"], photos / "node-2", whole)
+    begun: list[int] = []
+
+    def stops_once(_: Stop, done: int) -> bool:
+        begun.append(done)
+        return len(begun) != 2
+
+    monkeypatch.setattr(Stop, "may_begin", stops_once)
+    assert by_hand.train(plans["node-2"], photos / "node-2", resumed).interrupted
+    by_hand.train(plans["node-2"], photos / "node-2", resumed)
+    assert begun.count(0) == 1
+    assert resumed.read_bytes() == whole.read_bytes()
 
 
 @pytest.mark.parametrize("image", [(1, 28, 28), (3, 33, 47), (1, 128, 29), (3, 128, 128)])
