@@ -66,6 +66,27 @@ def test_a_frozen_node_is_left_out_and_returns() -> None:
         assert [answer[:3] for answer in run.next(*ALL)] == [(ALL, (1,), 6.0)] * 4
 
 
+def _alone(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Regroups with each set of options that it hears; says the group's nodes, or why there is none."""
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    members = Members(store, node, [node])
+    while True:
+        options = hear()
+        try:
+            say(members.regroup(**options).nodes)
+        except PeerError as error:
+            say(str(error))
+
+
+def test_regroup_waits_for_min_nodes_whose_earlier_name_is_least() -> None:
+    with nodes(_alone, 0) as run:
+        run.tell({"min_nodes": 1, "least": 2}, 0)  # the new name wins
+        assert run.next(0) == [(0,)]
+        for name in ("min_nodes", "least"):
+            run.tell({name: 2, "timeout_s": 2.0}, 0)
+            assert run.next(0)[0].endswith("only nodes [0] are left, and at least 2 must be")
+
+
 def _from_env(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     os.environ |= {"RANK": str(node), "WORLD_SIZE": "3", "MASTER_ADDR": "127.0.0.1", "MASTER_PORT": hear()}
     members = Members.from_env()

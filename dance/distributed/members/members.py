@@ -56,7 +56,7 @@ class Group:
 class _Attempt:
     """One call of `Members.regroup`, which a thread carries out."""
 
-    least: int
+    min_nodes: int
     late_s: float
     start_s: float = field(default_factory=time.monotonic)
     missing: str = ""
@@ -166,20 +166,22 @@ class Members:
     def regroup(
         self,
         *,
-        least: int = 1,
+        min_nodes: int | None = None,
         timeout_s: float = 60.0,
         unless: Callable[[], bool] | None = None,
         late_s: float = math.inf,
+        least: int = 1,
     ) -> Group:
         """Agrees with all living nodes on who goes on, and returns their new group.
 
         All of them call it; operations of the former group end with an error at those that do not know yet.
-        Raises PeerError if that takes longer than ``timeout_s``, if fewer than ``least`` nodes are left, or
-        once ``unless`` returns True, which is asked every second. Living nodes that have not called it after
-        ``late_s`` are left out, if one with the model has; they join again when they call it.
+        Raises PeerError if that takes longer than ``timeout_s``, or once ``unless``, which is polled every
+        second, returns True. It waits for at least ``min_nodes`` nodes (default 1; ``least`` is its earlier
+        name). Live nodes that have not called it after ``late_s`` are left out, if a node with the model has;
+        they rejoin when they call it.
         """
         self.end_group()
-        attempt = _Attempt(least=least, late_s=late_s)
+        attempt = _Attempt(min_nodes=least if min_nodes is None else min_nodes, late_s=late_s)
         thread = threading.Thread(target=self._agree, args=(attempt,), name="dance-members", daemon=True)
         thread.start()
         until_s = time.monotonic() + timeout_s  # the store may never answer
@@ -433,8 +435,8 @@ class Members:
             if time.monotonic() - attempt.start_s < attempt.late_s or self.joins or not now.starts:
                 return f"nodes {absent} have not come"
             refused |= dict.fromkeys(absent, f"it is alive, but has been busy for {attempt.late_s:g} s")
-        if len(ready) < attempt.least:
-            return f"only nodes {sorted(ready)} are left, and at least {attempt.least} must be"
+        if len(ready) < attempt.min_nodes:
+            return f"only nodes {sorted(ready)} are left, and at least {attempt.min_nodes} must be"
         former = now.starts or dict.fromkeys(self._nodes, 0)
         proposal = Generation(
             number=now.number + 1,

@@ -197,7 +197,7 @@ class Recovery:
                 left = [node for node in self.roster.nodes if node not in gone]
                 self.members = Members(self._spares.next(gone, _ANSWERS_S), former.node, left)
         group = self.members.regroup(
-            least=least, timeout_s=self._wait_s, unless=self._checked, late_s=_LATE * self._wait_s
+            min_nodes=least, timeout_s=self._wait_s, unless=self._checked, late_s=_LATE * self._wait_s
         )
         if self.members is not former:  # a store that is gone takes long to time out
             threading.Thread(target=former.close, daemon=True).start()
