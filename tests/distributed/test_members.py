@@ -9,14 +9,16 @@ from collections.abc import Callable
 from contextlib import closing, suppress
 from functools import partial
 from signal import SIGCONT, SIGKILL, SIGSTOP
+from types import SimpleNamespace
 from typing import Any
 
+import pytest
 import torch
 import torch.distributed as dist
 from faults import nodes
 
-from dance.distributed.members import Members
-from dance.distributed.members.connection import listens
+from dance.distributed.members import Members, host
+from dance.distributed.members.connection import Meeting, listens
 from dance.errors import PeerError
 
 ALL = (0, 1, 2, 3)
@@ -114,6 +116,25 @@ def test_the_store_outlives_the_node_that_started_it() -> None:
         assert run.next(1, 2) == ["node 0 is lost: its process has ended"] * 2
         assert run.next(1, 2) == [(1, 2)] * 2
         assert run.next(1, 2) == ["left"] * 2  # then the store ends, too
+
+
+def test_the_store_outlives_a_node_that_is_killed_before_its_first_heartbeat(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    with socket.socket() as free:
+        free.bind(("127.0.0.1", 0))
+        port = free.getsockname()[1]
+    slept: list[float] = []
+
+    def sleep(seconds: float) -> None:
+        if not slept:  # a node takes a process number, and writes nothing more
+            client = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+            Meeting(client, 60.0).connect().add("starts", 1)
+        slept.append(seconds)
+
+    monkeypatch.setattr(host, "time", SimpleNamespace(sleep=sleep))
+    host.serve(port)
+    assert sum(slept) >= host._IDLE_S
 
 
 def _second_copy(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:

@@ -49,11 +49,9 @@ def serve(port: int) -> None:
     idle_s = 0.0
     while idle_s < (_ENDED_S if b"left" in heartbeats else _IDLE_S):
         time.sleep(_LOOK_S)
-        numbers = range(1, store.add("starts", 0) + 1)
-        before, heartbeats = (
-            heartbeats,
-            store.multi_get([f"sign/{number}" for number in numbers]) if numbers else [],
-        )
+        keys = [f"sign/{number}" for number in range(1, store.add("starts", 0) + 1)]
+        keys = [key for key in keys if store.check([key])]  # a process may be killed before it writes one
+        before, heartbeats = heartbeats, store.multi_get(keys) if keys else []
         idle_s = idle_s + _LOOK_S if heartbeats == before else 0.0
 
 
