@@ -24,7 +24,7 @@ class BucketPart:
     """Gradients of a bucket that are reduced as one vector with ``codec``.
 
     ``numbers`` are their positions in the bucket, ``shapes`` their sizes as flat tensors, and ``stretches``
-    the first element and the one past the last of what is contiguous.
+    the first element and the one past the last of each contiguous run.
     """
 
     codec: Any
@@ -70,7 +70,7 @@ class Bucket:
     def order_by_shape(self, buffer: torch.Tensor) -> None:
         """Puts the elements of each gradient in ``buffer`` in the order of its shape.
 
-        Blocks, rows and residuals then do not depend on the order in which a parameter lies in memory.
+        Blocks, rows and residuals then do not depend on a parameter's memory format.
         """
         for k, strides in self._strides.items():
             start, stop = self.spans[k]
@@ -132,7 +132,7 @@ def strides_in_bucket(parameters: Sequence[torch.Tensor]) -> dict[int, tuple[int
 class Batch:
     """Gradients of one step that are reduced together.
 
-    They lie in the ``buffer`` of a bucket, or are the parameters' own ``pieces`` from several buckets.
+    They are in the ``buffer`` of a bucket, or are the parameters' own ``pieces`` from several buckets.
     """
 
     bucket: Bucket
@@ -201,7 +201,7 @@ class Layout:
         self._held: list[tuple[Batch, torch.Tensor, Future[torch.Tensor]]] = []
 
     def expect(self, buckets: Sequence[Sequence[str]]) -> None:
-        """Groups the next step like ``buckets``, unless its parameters are others."""
+        """Groups the next step like ``buckets``, unless its parameters differ."""
         self.buckets = self._expected = [list(names) for names in buckets]
 
     @property

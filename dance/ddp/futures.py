@@ -1,4 +1,4 @@
-"""Work that follows collectives, and futures of which DDP waits for all of it, on GPUs too."""
+"""Runs callbacks after collectives, with futures that make DDP wait for them, on GPUs too."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from torch.futures import Future
 def after(before: Sequence[Future[Any]], body: Callable[[], object], result: torch.Tensor) -> Future[Any]:
     """Calls ``body`` after the futures ``before``, and returns a future of ``result``, which body changes.
 
-    On a GPU, whoever waits for a future is ordered behind what its callbacks have enqueued only if it has a
-    device and its value a tensor there. Collectives that are only enqueued, as by NCCL, are done at once:
-    then ``body`` runs here, on the current stream, and raises its errors. Others are those of the future.
+    On a GPU, waiting for a future synchronizes with the work of its callbacks only if it has a device and its
+    value is a tensor there. Collectives that are only enqueued, as by NCCL, are done at once: then ``body``
+    runs here, on the current stream, and raises its errors. Otherwise errors are set on the future.
     """
 
     def run(_: Any) -> torch.Tensor:

@@ -17,7 +17,7 @@ from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.ddp.buckets import Bucket
 
-_MAX_LOOKS = 512  # parameters: 0.1 ms
+_MAX_LOOKS = 512  # parameters checked per step, which takes 0.1 ms
 _COMPILED = "_orig_mod."  # torch.compile puts it before the names of the module that it wraps
 _NUMEL = 1 << 20  # elements at which the sizes of two codecs are compared
 _VECTORS = to_codec("bf16")
@@ -54,7 +54,7 @@ class GroupRef:
     """A weak reference to a process group (None: the default one), for state that callbacks use.
 
     Callbacks are dropped on gloo's threads. One that dropped the last reference to its group would wait for
-    itself, and the process be aborted.
+    itself, which aborts the process.
     """
 
     def __init__(self, group: dist.ProcessGroup | None = None) -> None:
@@ -71,7 +71,7 @@ class GroupRef:
 
 
 class ModuleRef:
-    """A weak reference to the DDP module that a state is bound to, with what the hook looks up in every step.
+    """A weak reference to the DDP module that a state is bound to, and the hook's per-step lookup tables.
 
     DDP hands its hook tensors without names.
     """
@@ -179,7 +179,7 @@ class Rules:
 class AccumulationDetector:
     """Detects whether a backward pass starts from cleared gradients or adds to existing ones.
 
-    It must look just before the gradient of a parameter arrives: when DDP calls its hook, old and new
+    It must check just before the gradient of a parameter arrives: when DDP calls its hook, old and new
     gradients are one sum. One parameter is not enough, because an optimizer may have others and clear only
     these. So ``count_missing`` counts parameters without a gradient.
     """

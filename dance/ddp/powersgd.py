@@ -45,7 +45,7 @@ _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
 _STATS = ("bytes_sent", "bytes_received", "seconds", "encode_s", "decode_s", "nonfinite")
 _EXPONENT = 0x7F800000  # these bits of a float32 are the power of two below its magnitude
 _LARGEST = 2.0**120  # in Q: with larger values the product P Q' might not be finite
-_DEGENERATE = 1e-14  # of the norm of a float64 row: a smaller rest after projection is rounding
+_DEGENERATE = 1e-14  # of the norm of a float64 row: a smaller remainder after projection is rounding error
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -215,7 +215,7 @@ class LowRank(Copyable):
 
     def finish(self) -> None:
         """Waits for the left factors of the step, and sends all right factors in one message."""
-        self.stats()  # counts the step before
+        self.stats()  # counts the previous step
         underway, self._underway = self._underway, []
         for each in underway:
             each.work.wait()
@@ -256,7 +256,7 @@ class LowRank(Copyable):
                 each.result.set_exception(error)
             return
         for each in underway:
-            # A future of GPU tensors records an event where its value lies.
+            # A future of GPU tensors records an event on the device of its value.
             each.result.set_result(
                 [low.matrices.gradient for low in each.factored] + [tensor for tensor, _ in each.dense]
             )
@@ -294,7 +294,7 @@ class LowRank(Copyable):
         return hierarchy_of(SitesOver(self.sites, self.group), self._device) if self.hierarchical else None
 
     def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
-        """Returns what this rank sends in an uncompressed all-reduce; with sites, to other sites."""
+        """Returns the bytes this rank sends in an uncompressed all-reduce; with sites, to other sites."""
         levels, world = self._levels(), dist.get_world_size(self.group)
         if levels is not None:
             numel, world = numel * len(levels.lanes) // levels.num_lanes, len(levels.sites)
@@ -356,7 +356,7 @@ class LowRank(Copyable):
         }
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        """Loads the factors of a snapshot, as copies; the next step replaces those of another rank."""
+        """Loads the factors of a snapshot, as copies; the next step replaces those of another matrix rank."""
         self._factors = Stacks({name: _unit(factor) for name, factor in state["factors"].items()})
         self._before = self._factors.copy()
         self._spikes = Spikes()

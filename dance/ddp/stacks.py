@@ -10,7 +10,7 @@ import torch
 class Stacks:
     """Tensors by name; those that are used together are stored as one tensor.
 
-    `of` returns several of one shape as (len(names), *shape). The next time it finds them without a look at
+    `of` returns several of one shape as (len(names), *shape). The next time it finds them without looking up
     each name. Nothing is changed in place, so a `copy` costs next to nothing.
     """
 

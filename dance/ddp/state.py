@@ -86,7 +86,7 @@ class CompressionState(HasRankState):
         self._rules = rules if isinstance(rules, Rules) else Rules(rules)
         self._auto: Auto | None = None  # the policy of "auto"; it keeps its measurements if the codec changes
         self._feedback = feedback
-        # A store: every call names the codec it uses.
+        # Only holds residuals: every call passes its own codec.
         self.residuals = ErrorFeedback("int8", undo=undo, residual_dtype=residual_dtype)
         self.codec = codec
         self.start_step = start_step
@@ -100,7 +100,7 @@ class CompressionState(HasRankState):
         self._unchecked: _Snapshot | None = None  # loaded before there was a module to check it
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
         self._totals = Totals()
-        self._by_shape = True  # False: residuals have the order in which parameters lie in memory
+        self._by_shape = True  # False: residuals are in the memory order of their parameters
         self._accumulation = AccumulationDetector(self.module.count_missing_gradients)
         self._in_step = False  # between the first and the last bucket of a step
         self.calls: list[Future[Any]] = []  # of this step that change residuals
@@ -181,7 +181,7 @@ class CompressionState(HasRankState):
         return bounded and self._feedback is not False
 
     def bind(self, ddp: DistributedDataParallel) -> None:
-        """Works for ``ddp`` from now on. Its first step is grouped as the last step was."""
+        """Binds the state to ``ddp``. Its first step is grouped as the last step was."""
         self.check_loaded(ddp)
         if self._in_step:  # its backward pass raised an error, after which DDP needs a new module
             for call in self.calls:
@@ -224,7 +224,7 @@ class CompressionState(HasRankState):
         return self.module.names_of(parameters)
 
     def check_loaded(self, ddp: DistributedDataParallel) -> None:
-        """Raises ValueError where the sites or a loaded snapshot do not fit the model, or its group."""
+        """Raises ValueError if the sites or a loaded snapshot do not fit the model, or its group."""
         members = dist.get_process_group_ranks(ddp.process_group)
         if self.sites is not None and sorted(sum(self.sites, ())) != sorted(members):
             raise ValueError(
@@ -241,7 +241,7 @@ class CompressionState(HasRankState):
     def begin(self, parameter: torch.Tensor | None = None) -> None:
         """Begins the reduction of a bucket that has ``parameter``; without one, gradients count as cleared.
 
-        Raises ValueError where the residuals belong to another world size.
+        Raises ValueError if the residuals belong to another world size.
         """
         group = self.module.group
         world = dist.get_world_size(group)
@@ -345,10 +345,9 @@ class CompressionState(HasRankState):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank, or of all ranks (`full_state_dict`), and copies its tensors.
 
-        The run continues with the bits of an uninterrupted one. Raises ValueError, with nothing changed, if
-        it is of another model, rank or world size (see `reshard`), or has lost residuals; without a DDP
-        module to compare with, `attach` raises it later. The state of a policy is dropped if there is none
-        now.
+        The run resumes bit-exactly. Raises ValueError, with nothing changed, if the snapshot is of another
+        model, rank or world size (see `reshard`), or has lost residuals; without a DDP module to compare
+        with, `attach` raises it later. The state of a policy is dropped if there is none now.
         """
         ranks = state.get("ranks") if isinstance(state, Mapping) else None
         group = self.module.group if self.module.is_bound else None
@@ -411,7 +410,7 @@ class _Snapshot:
     ranks: Any  # the snapshots of all ranks, or None
 
     def check(self, here: tuple[int, int], sizes: Mapping[str, int]) -> None:
-        """Raises ValueError where ``here``, rank and world size, or the parameters are others."""
+        """Raises ValueError if ``here`` (rank and world size) or the parameters differ from the saved."""
         if self.place is not None:
             check_place(self.place, here, "CompressionState", "dance.ddp.reshard")
         for name, numel in self.sizes.items():

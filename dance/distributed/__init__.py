@@ -9,13 +9,13 @@ That call passes through these modules:
     request       `choose_codecs` groups the tensors by codec; a policy may choose it
     execution     `run` calls all of the others in turn, and ends with statistics in a `Work`
     buffers       a `FlatBuffer` joins the tensors of a codec; an `EncodeBuffer` encodes them with residuals
-    all_reduce    the algorithm: who sends which part to whom, and who adds it up
-    wire_call     the messages of one call: what is expected, checked, sent and waited for
-    wire          packets as they lie in memory; sends and receives of a gloo group, and its threads
+    all_reduce    the algorithm: which rank receives and sums which part
+    wire_call     the messages of one call: registers, checks, sends and awaits them
+    wire          the memory layout of packets; sends and receives of a gloo group, and its threads
 
-`group` keeps the state of a process group, and `work` the result. `spread` has the collectives that add
-nothing up, and `device` takes the place of the last three modules over NCCL, in the stream that `streams`
-keeps. Uncompressed calls end in `execution`, with torch's own collective. `same` compares ranks' settings.
+`group` keeps the state of a process group, and `work` the result. `spread` has the collectives without a
+reduction. Over NCCL `device` replaces the last three modules, in the CUDA stream from `streams`. Uncompressed
+calls end in `execution`, with torch's own collective. `same` compares ranks' settings.
 
 Where ranks form sites (`hierarchy`), `two_level` wraps the `Request`: the algorithm then runs between sites.
 

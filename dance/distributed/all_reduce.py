@@ -53,7 +53,7 @@ class _Row:
 
 
 def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub: bool) -> list[_Row]:
-    """Cuts buffers into rows, in the same way at all ranks; the options are those of `AllReduce`."""
+    """Splits buffers into rows, in the same way at all ranks; the options are those of `AllReduce`."""
     rows: list[_Row] = []
     most_nbytes = _MESSAGE_NBYTES // 4 if at_hub else _MESSAGE_NBYTES  # the last one delays the hub's answer
     free_nbytes = 0  # in the messages of the last row
@@ -83,7 +83,7 @@ def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub
 
 
 def _chunks_of(buffer: EncodeBuffer, parts: Sequence[Span]) -> list[_Chunk]:
-    """Cuts the ``parts`` of the ranks, of which none is longer than the first, into chunks."""
+    """Splits the ``parts`` of the ranks, of which none is longer than the first, into chunks."""
     if buffer.is_one_chunk:
         return [_Chunk(buffer, parts)]
     by_rank = [chunks(buffer.codec, part) for part in parts]
@@ -106,9 +106,9 @@ class AllReduce:
     """One all-reduce of ``buffers`` in place, at one rank; `run` executes it.
 
     ``two_hops``: owners add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and encode the
-    sum again, so that what a rank sends does not grow with their number. ``window_nbytes``: size of a window;
-    None for a single one. Windows change no bit of the result. ``at_hub``: rank 0 owns the only shard, for
-    networks in which all traffic crosses its link anyway.
+    sum again, so that a rank's traffic does not grow with the world size. ``window_nbytes``: size of a
+    window; None for a single one. Windows change no bit of the result. ``at_hub``: rank 0 owns the only
+    shard, for networks in which all traffic crosses its link anyway.
 
     With ``output`` it is a reduce-scatter of the only buffer: the sum of part r ends in the output of rank r,
     and residuals of its own part are added there.

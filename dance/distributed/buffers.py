@@ -2,8 +2,8 @@
 
 A rank keeps one residual per tensor, in units of the sum over ranks. For the elements that it sends, the
 residual is the encoding error (Seide et al. 2014). For the shard that it owns, whose own part it does not
-send, it is the error of re-encoding the sum. So the sum of all residuals is exactly what is still missing
-from the sum of the inputs, and another algorithm, codec, grouping or world size does not change that.
+send, it is the error of re-encoding the sum. So the sum of all residuals is exactly the part of the inputs'
+sum that is still unsent, and another algorithm, codec, grouping or world size does not change that.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ class FlatBuffer:
     """One or more tensors of one dtype as the vector ``values`` on ``device``, without a copy if possible.
 
     Read ``values`` after `wait_for_copy`; `copy_back` writes it to the tensors. Tensors on a GPU are copied
-    to pinned host memory in the current stream, and back in a stream of their own.
+    to pinned host memory in the current stream, and back in a separate stream.
     """
 
     def __init__(self, tensors: Sequence[torch.Tensor], device: torch.device, *, read: bool = True) -> None:
@@ -57,7 +57,7 @@ class FlatBuffer:
         if read:
             for part, tensor in zip(self._parts(), self._tensors, strict=True):
                 part.copy_(tensor, non_blocking=True)
-        if self._staged:  # results are written behind whatever the caller has enqueued on the tensors
+        if self._staged:  # results are written after the work that the caller has enqueued
             self._event = torch.cuda.Event()  # type: ignore[no-untyped-call]
             self._event.record(torch.cuda.current_stream(first.device))
 
@@ -98,7 +98,7 @@ class FlatBuffer:
 
 
 def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
-    """Returns a view of all tensors as one vector; None unless they lie one behind the other in memory."""
+    """Returns a view of all tensors as one vector; None unless they are adjacent in memory."""
     first = tensors[0]
     if len(tensors) == 1:
         return first.view(-1) if first.is_contiguous() and not first.is_neg() else None
@@ -141,7 +141,7 @@ class EncodeBuffer:
         self.dtype = DTYPES.index(str(self.values.dtype).removeprefix("torch."))
 
     def spec(self, span: Span) -> PacketSpec:
-        """Returns what the packet of ``span`` holds."""
+        """Returns the codec, size and dtype of the packet of ``span``."""
         return PacketSpec(self.codec, span[1] - span[0], self.dtype)
 
     def read(self, span: Span) -> torch.Tensor:
@@ -231,7 +231,7 @@ class EncodeBuffer:
 
 @dataclass(kw_only=True)
 class ScatteredBuffer(EncodeBuffer):
-    """An `EncodeBuffer` of tensors that lie apart in memory; ``values`` is a `placeholder`."""
+    """An `EncodeBuffer` of tensors that are not adjacent in memory; ``values`` is a `placeholder`."""
 
     pieces: Pieces
 
@@ -294,9 +294,7 @@ class Residual:
             kind.assign(self.velocity, velocity)
 
     def mask_momentum(self, span: Span, sent: Packet | None) -> None:
-        """Clears the velocity of what was sent of ``span``: the elements in the sparse packet ``sent``, or
-        all of them if it is None.
-        """
+        """Clears the velocity in ``span``: at the indices of the sparse packet ``sent``; all if None."""
         if self.momentum and self._feedback.masking:
             velocity = self.velocity[span[0] : span[1]]
             if sent is None:
@@ -311,7 +309,7 @@ class Residual:
         before, velocity = self._before
         spikes = _SPIKES.setdefault(self._feedback, Spikes())
         change = _sample(self.values).float() - self._sample
-        # Per codec, because a coarser one leaves more.
+        # Per codec, because a coarser one leaves a larger residual.
         name = self._keys[0], self.values.numel(), codec
         ordinary = spikes.ordinary(name, torch.linalg.vector_norm(change))
         if not ordinary.is_cuda and ordinary:
@@ -344,7 +342,7 @@ def add_residuals(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, x: torch.
 def is_used_up(residual: torch.Tensor, dtype: torch.dtype) -> bool:
     """Returns whether `add_keeping_rounding_error` has left nothing to add to later tensors of ``dtype``.
 
-    Asking a GPU would wait. float32 leaves something only beside NaN; the next compressed call sends that.
+    Reading a GPU would block. float32 leaves a residual only at NaNs; the next compressed call sends it.
     """
     return dtype == torch.float32 if residual.is_cuda else not residual.any()
 
@@ -369,8 +367,8 @@ def check_shapes(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, device: to
             feedback.slot("residual", key, shape)
 
 
-# The vectors that were made of a feedback's arrays, by "residual" or "velocity" and keys, with the arrays'
-# shapes and the arrays themselves: looking at each of thousands takes longer than encoding all of them.
+# Cache of the vectors built from a feedback's arrays, by "residual" or "velocity" and keys, with the arrays'
+# shapes and the arrays themselves: checking thousands one by one takes longer than encoding all of them.
 _VECTORS: WeakKeyDictionary[
     ErrorFeedback, dict[tuple[str, Keys], tuple[Shapes, torch.Tensor, Sequence[Any]]]
 ] = WeakKeyDictionary()
@@ -379,7 +377,7 @@ _VECTORS: WeakKeyDictionary[
 def _known(
     feedback: ErrorFeedback, name: str, keys: Keys, shapes: Shapes, device: torch.device
 ) -> torch.Tensor | None:
-    """Returns the vector that was made of these arrays, if they still are its parts."""
+    """Returns the vector that was made of these arrays, if they are still views of it."""
     known = _VECTORS.get(feedback, {}).get((name, keys))
     if known is None or known[0] != shapes or known[1].device != device:
         return None
@@ -439,7 +437,7 @@ def _joined(
 
 _MAX_GROWTH = 30.0  # from the usual size of a step to that of the next; in ordinary training it is below 3
 _DECAY = 0.999  # of the usual size, per step
-_STRETCHES, _STRETCH = 16, 1 << 10  # elements that measure a step: all would cost a pass over memory
+_STRETCHES, _STRETCH = 16, 1 << 10  # sampled to measure a step; all elements would cost a memory pass
 
 
 class Spikes:
@@ -447,9 +445,8 @@ class Spikes:
 
     A residual is sent in later steps. After one bad batch, whose gradient is a million times the usual one,
     that would take hundreds of steps, long after the user has skipped or clipped that step. So the residual
-    of such a step is dropped. Large steps that go on or come back are soon the usual ones: only the first few
-    lose their residual. The usual sizes are kept in tensors by key, because reading one from a GPU would
-    wait.
+    of such a step is dropped. Large steps that persist or recur soon count as usual: only the first few lose
+    their residual. The usual sizes are kept in tensors by key, because reading one from a GPU would block.
     """
 
     def __init__(self) -> None:

@@ -2,7 +2,7 @@
 
 Everything is enqueued in the current stream, on the caller's thread and without waiting. There are no headers
 and no checksums: all ranks know the sizes beforehand, and the kernels check indices. Receivers derive a
-packet's seed from its sender. The same code encodes CPU tensors, where the kernels are unusable.
+packet's seed from its sender. If the CUDA kernels are unusable, the same code encodes on the CPU.
 Only for ``lossless`` does the host wait: its sizes are sent first.
 """
 
@@ -26,7 +26,7 @@ from dance.distributed.streams import Stopwatch, upload
 from dance.distributed.work import CallStats
 from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
 
-# By the names that the installed version of torch prefers: it warns of the older ones.
+# By the names that the installed version of torch prefers: it warns about the older ones.
 torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
 torch_all_gather: Any = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 
@@ -38,8 +38,8 @@ _FINITE = 2**63 - 1  # the flag of a kernel that found only finite elements
 class DeviceCall:
     """One collective on the device, executed by one of its methods.
 
-    ``via`` is the device whose tensors the group moves. ``watch`` gets the stages: coding and messages in
-    turn. ``two_hops`` is that of `dance.distributed.all_reduce.AllReduce`. ``moves`` gets each message.
+    ``via`` is the device on which the group communicates. ``watch`` times coding and communication in turn.
+    ``two_hops``: see `dance.distributed.all_reduce.AllReduce`. ``moves`` records each message.
     """
 
     group: dist.ProcessGroup
@@ -122,7 +122,7 @@ class DeviceCall:
     def all_to_all(
         self, buffer: EncodeBuffer, given: Sequence[Span], places: dict[int, torch.Tensor]
     ) -> None:
-        """Sends span r of the buffer to rank r; decodes what arrives from it into ``places[r]``."""
+        """Sends span r of the buffer to rank r; decodes the data from that rank into ``places[r]``."""
         buffer.begin()
         taken = [places[rank].numel() if rank in places else 0 for rank in range(self.world)]
         for rank, packet in self._trade(buffer, given, taken).items():
@@ -131,7 +131,7 @@ class DeviceCall:
     def neighbors(
         self, buffer: EncodeBuffer, targets: Sequence[int], places: dict[int, torch.Tensor]
     ) -> None:
-        """Sends the buffer to ``targets``; decodes what arrives from rank r into ``places[r]``."""
+        """Sends the buffer to ``targets``; decodes the data from rank r into ``places[r]``."""
         buffer.begin()
         numel = buffer.values.numel()
         one = self._filled(buffer, (0, numel), "to all") if targets else None
@@ -232,7 +232,7 @@ class DeviceCall:
         return room if buffer.codec.fixed_size else room[: packet.payload.numel()]
 
     def _sizes(self, to: Sequence[int]) -> list[int]:
-        """Tells rank r ``to[r]``, and waits for what each rank tells this one."""
+        """Sends the size ``to[r]`` to rank r; waits for and returns the sizes that the ranks sent here."""
         told = torch.tensor(to, dtype=torch.int64, device=self.via)
         self.move(partial(dist.all_to_all_single, group=self.group), sizes := torch.empty_like(told), told)
         self._count(8 * (self.world - 1), 8 * (self.world - 1))

@@ -1,8 +1,8 @@
 """Execution of a collective, the only path from the public functions to the wire: `run`.
 
 A call runs in one of three ways: by torch's own collective if nothing is compressed, over the host in packets
-(gloo), or on the device (NCCL); `GroupState.route` chooses between the last two. All that a GPU does for it
-is enqueued in the group's stream.
+(gloo), or on the device (NCCL); `GroupState.route` chooses between the last two. All its GPU work is enqueued
+in the group's stream.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def run(request: Request) -> Work | None:
 def sum_at_once(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
     """Sums a tensor over all ranks by torch's own call if that needs no preparation; returns whether it did.
 
-    A call of few bytes takes as long as what comes before and after it.
+    For a small tensor, the overhead around the call takes as long as the call itself.
     """
     if type(tensor) is not torch.Tensor or not tensor.is_cpu or tensor.requires_grad:
         return False
@@ -85,7 +85,7 @@ def sum_at_once(tensor: torch.Tensor, group: dist.ProcessGroup | None) -> bool:
 
 
 class Running:
-    """A call under way: its statistics and `Work`, and the policies that chose its codecs.
+    """A call in flight: its statistics and `Work`, and the policies that chose its codecs.
 
     It holds no reference to the group: callbacks on gloo's threads may be the last to hold this object, and a
     thread that destroys its own group waits for itself.
@@ -106,7 +106,7 @@ class Running:
         event, error, start_s = None, None, time.monotonic()
         try:
             for each in inputs:
-                each.wait_for_copy()  # and for all that a GPU had to do before, which is no cost of this call
+                each.wait_for_copy()  # and for earlier GPU work, which must not be timed as this call
             start_s = time.monotonic()
             event = body()
         except BaseException as raised:
@@ -119,7 +119,7 @@ class Running:
     ) -> None:
         """Calls ``body``, which computes on ``device`` and may return `DeviceCall.findings`; ends the call.
 
-        Nothing waits for a GPU: the statistics are completed when it is done. ``held`` is what it uses.
+        Never waits for a GPU: ``held`` is kept alive until it is done, and the statistics are completed then.
         """
         stats, watch = self.stats, Stopwatch(device)
         try:
@@ -156,9 +156,9 @@ class Running:
 
 
 def _complete(stats: CallStats, watch: Stopwatch, findings: Download | None) -> None:
-    """Fills in what a call on the device has measured and found.
+    """Fills in the timings and error flags of a call on the device.
 
-    Messages have no time of their own: a rank cannot tell it from waiting for others that began later.
+    Wire time is not reported: a rank cannot distinguish it from waiting for ranks that started later.
     """
     stages = watch.seconds()
     stats.seconds, stats.enqueued = sum(stages), None
@@ -206,8 +206,8 @@ def _run_plain(
 ) -> bool:
     """Executes torch's own collective if the call needs nothing else, and returns whether it did.
 
-    It does not where the call is asynchronous or on a GPU, has feedback or a policy, or where tensors have to
-    be copied: these are for `_run_direct`.
+    Calls that are asynchronous or on a GPU, have feedback or a policy, or need copies of their tensors are
+    left to `_run_direct`.
     """
     if request.async_op or request.feedback is not None or request.first.is_cuda:
         return False
@@ -230,7 +230,7 @@ def _run_plain(
 def _finish_plain(state: GroupState, start: Callable[[], Any], count: Callable[[], CallStats]) -> None:
     """Starts torch's own collective and waits for it.
 
-    What is counted is put together while messages travel, because gloo's threads fall asleep after some 20 us
+    Statistics are computed while messages are in flight, because gloo's threads fall asleep after some 20 us
     without work, and take longer than that to wake up.
     """
     start_s = time.monotonic()

@@ -31,7 +31,7 @@ from dance.errors import PeerError, UnavailableError
 _LOG = logging.getLogger("dance.distributed")
 _CPU = torch.device("cpu")
 _EARLY_CALLS = 3
-_GPU_CALLS = 8  # by which the host may be ahead of a GPU without waiting for figures
+_GPU_CALLS = 8  # calls by which the host may run ahead of a GPU without waiting for measurements
 
 
 class GroupState:
@@ -59,7 +59,7 @@ class GroupState:
         self.direct_timer = DirectCallTimer()
         self.routines = Routine(), Routine()  # of local SGD: of whole models, and of shards
         self.calls = 0  # compressed ones; equal at all ranks
-        # Feedback and keys whose residuals a call still changes, by call, until it ends.
+        # For each call in flight, the feedback and the keys whose residuals it may still change.
         self.encoding: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
         self._agreements: weakref.WeakKeyDictionary[Any, Agreement] = weakref.WeakKeyDictionary()
@@ -84,7 +84,7 @@ class GroupState:
         if device.type != "cuda":
             return nullcontext()
         if not self.over_host:
-            self.device = device  # NCCL links one of each rank
+            self.device = device  # NCCL uses one GPU per rank
         return self.side.entered(device)
 
     def route(self, device: torch.device, codecs: Iterable[Codec] = ()) -> tuple[torch.device, bool]:
@@ -200,23 +200,22 @@ class DirectCallTimer:
 
 
 class Agreement:
-    """Shares the figures of a policy between ranks (all-reduce MAX), so that it decides the same at each.
+    """Shares a policy's measurements (all-reduce MAX), so that it makes the same choice at all ranks.
 
-    Called on the caller's thread, in the same order at all ranks. The figures of the first calls are handed
-    to the policy at the start of the next call, later ones a call after that, which hides their exchange;
-    over NCCL 9 to 16 calls later, all at once. A lost peer shows here first: `begin` and `share` raise
-    PeerError.
+    Called on the caller's thread, in the same order at all ranks. Measurements of the first calls reach the
+    policy at the start of the next call, later ones a call after that, which hides their exchange; over NCCL
+    9 to 16 calls later, in batches. A lost peer shows here first: `begin` and `share` raise PeerError.
     """
 
     def __init__(self, policy: Any) -> None:
         self._policy = policy
-        self._pending: deque[tuple[int, Any, Download]] = deque()  # when they are due, gloo's work, figures
+        self._pending: deque[tuple[int, Any, Download]] = deque()  # due call, gloo's work, measurements
         self._calls = 0
         self._round = 0
 
     def begin(self) -> int:
-        """Hands over the figures that are due; returns the number of this call, which the policy counts if it
-        does, so that a resumed run goes on counting.
+        """Passes due measurements to the policy; returns the number of this call, based on the policy's own
+        ``round`` if it has one, so that a resumed run keeps counting.
         """
         self._calls += 1
         due = []
@@ -230,7 +229,7 @@ class Agreement:
         return self._round
 
     def share(self, group: dist.ProcessGroup, device: torch.device) -> bool:
-        """Starts to share this rank's figures if the policy wants that now; returns whether it does."""
+        """Starts sharing this rank's measurements if the policy asks for it; returns whether it did."""
         if not self._policy.shares(self._round):
             return False
         figures = upload(torch.from_numpy(np.array(self._policy.figures(), dtype=np.float64)), device)

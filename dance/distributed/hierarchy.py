@@ -30,7 +30,7 @@ GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]]
 
 # By process group: its hierarchy for given sites, and under None for those of torchrun.
 _HIERARCHIES: WeakKeyDictionary[Any, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
-# By default group, with which they end: the groups of meshes, by their ranks and backends.
+# The groups of meshes, by their ranks and backends; dropped together with the default group.
 _GROUPS: WeakKeyDictionary[Any, dict[tuple[Any, ...], dist.ProcessGroup]] = WeakKeyDictionary()
 
 
@@ -43,14 +43,14 @@ class SitesOver:
 
 
 class Hierarchy:
-    """The sites of ``group`` as this rank sees them; all ranks of the group make it together.
+    """The sites of ``group`` as this rank sees them; all ranks of the group create it together.
 
     Attributes:
         sites: The group ranks of each site; this rank is ``sites[site][index]``.
         within: The process group of this rank's site.
         lanes: The process groups of the lanes that this rank serves, whose ranks are the numbers of sites.
-        state: Stands for the group's state in two-level calls, with a site as one rank.
-        in_call: Whether a call has begun that the site has not ended together.
+        state: Replaces the group's state in two-level calls, with a site as one rank.
+        in_call: Whether a call has begun that the site's ranks have not finished together.
     """
 
     def __init__(self, group: dist.ProcessGroup, sites: Sites) -> None:
@@ -64,7 +64,7 @@ class Hierarchy:
             )
             for lane in range(self.index, self.num_lanes, self.size)
         }
-        # torch names a group with use_local_synchronization by how many a rank has: all get equally many.
+        # torch names use_local_synchronization groups by a rank's group count, so keep those counts equal.
         for spare in range(len(self.lanes), -(-self.num_lanes // min(map(len, sites)))):
             _subgroup(group, [dist.get_rank()], f"{group.group_name} {sites} spare {spare}")
         self.state = group_and_state(group)[1].for_sites(self.site, len(sites))
@@ -96,7 +96,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     if group is None or isinstance(group, dist.ProcessGroup):
         return group
     sites = sites_of(group)
-    like: Any = group if sites is None else None  # anything else is refused where it is used
+    like: Any = group if sites is None else None  # other values are rejected where they are used
     if isinstance(group, (DeviceMesh, SitesOver)):
         like = group.get_group(0) if isinstance(group, DeviceMesh) else group.like
     if sites is None:
@@ -163,8 +163,8 @@ def _machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
 def _subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> dist.ProcessGroup:
     """Returns a group of ``ranks``, in their order, with the backends and timeout of ``parent``.
 
-    Only these ranks call it. torch's new_group needs all processes, or else names groups by how many a
-    process has, which differs between sites of unequal size.
+    Only these ranks call it. torch's new_group needs all processes, or else names groups by a process's group
+    count, which differs between sites of unequal size.
     """
     name = "dance-" + hashlib.sha256(f"{purpose} {[*ranks]}".encode()).hexdigest()[:24]
     timeout: timedelta = dist.default_pg_timeout

@@ -1,4 +1,4 @@
-"""The public functions that report what a group has sent and measured."""
+"""The public functions that report a group's traffic and link measurements."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     bytes_sent, bytes_received, raw_bytes, seconds, encode_s, decode_s, check_s, wire_s, agreements,
     under_min_bytes, by_reason, by_codec, by_collective.
 
-    Of a hierarchical call the bytes are those that this rank exchanged with other sites.
+    For hierarchical calls only the bytes that this rank exchanged with other sites are counted.
     """
     return group_and_state(process_group(group))[1].totals.read()
 
@@ -31,8 +31,8 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
 def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
     """Returns the policy behind ``codec="auto"`` in ``group``, for calls without or with feedback.
 
-    Its `explain` says what it would choose for a `Send` and why, its log what it chose. `state_dict` and
-    `load_state_dict` carry it over to a resumed run, at all ranks alike.
+    Its `explain` says which codec it would choose for a `Send` and why; its log has past choices. To resume,
+    call `state_dict` and `load_state_dict` at all ranks.
     """
     found: Policy = policy_of("auto", group_and_state(process_group(group))[1], feedback=feedback)
     return found

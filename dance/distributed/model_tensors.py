@@ -1,4 +1,4 @@
-"""The tensors of a model that ranks train apart, made equal at all ranks before the first step."""
+"""The tensors of a model that ranks train independently, synchronized across ranks before the first step."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dance.distributed.verbs import broadcast
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
 
 _BROADCAST_NBYTES = 1 << 25
-_LOSSLESS_NBYTES = 1 << 16  # for less, a second message costs more than it saves
+_LOSSLESS_NBYTES = 1 << 16  # below this, a second message costs more than compression saves
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -32,7 +32,7 @@ class ModelTensors:
     """Tensors by name, in the order of their names.
 
     ``trained`` are exchanged: parameters that require a gradient, and tensors that are not parameters.
-    ``frozen`` are the other parameters, ``buffers`` those of a module. ``caller`` begins the error messages.
+    ``frozen`` are the other parameters, ``buffers`` those of a module. ``caller`` prefixes error messages.
     """
 
     caller: str
@@ -42,7 +42,7 @@ class ModelTensors:
 
     @classmethod
     def of(cls, caller: str, parameters: Parameters) -> ModelTensors:
-        """Sorts ``parameters``. Raises ValueError where nothing is trained.
+        """Classifies ``parameters``. Raises ValueError if none is trained.
 
         If all are frozen and were not given as a module, all count as trained: the caller changes them
         without gradients.
@@ -85,7 +85,7 @@ class ModelTensors:
         return torch.inference_mode(any(each.is_inference() for each in self.trained.values()))
 
     def check_frozen(self) -> None:
-        """Raises ValueError where a parameter that was frozen at the start is trained now."""
+        """Raises ValueError if a parameter that was frozen at the start is trained now."""
         for name, each in self.frozen.items():
             if each.requires_grad:
                 raise ValueError(
@@ -98,9 +98,9 @@ class ModelTensors:
     ) -> tuple[int, int]:
         """Gives the tensors of ``kinds`` the values of the group's rank 0, in place.
 
-        Ranks compare digests and copy only the tensors that differ. Returns the bytes that this rank sent
-        for each. Raises ValueError at all ranks, with nothing changed, where they differ in a name, a shape
-        or what is trained.
+        Ranks compare digests and copy only the tensors that differ. Returns the bytes that this rank sent to
+        compare and to copy. Raises ValueError at all ranks, with nothing changed, if they differ in names,
+        shapes or which parameters are trained.
         """
         layout = {name: f"{tuple(each.shape)}" for name, each in self.trained.items()}
         for name, each in (self.frozen | self.buffers).items():  # copied as they are, so dtypes count, too
@@ -139,7 +139,7 @@ def check_layouts(caller: str, layouts: Sequence[Mapping[str, Any]]) -> None:
 
 
 def digest(tensor: torch.Tensor) -> int:
-    """Returns 56 bits that tell tensors with other elements apart; not proof against forgery."""
+    """Returns a 56-bit checksum of the tensor's elements; it is not cryptographically secure."""
     pieces, sums = Pieces([tensor.detach()]), hashlib.sha256()
     for span in pieces.spans():
         # After Tensor.numpy() the tensor could never be resized again.

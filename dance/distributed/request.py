@@ -23,7 +23,7 @@ from dance.plan import plan
 from dance.policy import Auto, Outcome, Send
 from dance.policy.per_layer import for_tensor
 
-# A text, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
+# A string, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
 # feedback, with its warm-up, or int8 without feedback.
 CodecLike: TypeAlias = "str | Codec | Any | None"
 NONE = Uncompressed()
@@ -34,9 +34,9 @@ _DEFAULT = to_codec("int8")
 class Bundle:
     """Tensors that are encoded as one vector, and the ``keys`` and ``shapes`` of their residuals.
 
-    ``codec`` is what the caller passed; in the bundles that `choose_codecs` returns it is a `Codec`. If a
+    ``codec`` is the caller's argument; in the bundles that `choose_codecs` returns it is a `Codec`. If a
     ``policy`` chose it for ``send``, the policy learns the bundle's ``share`` of the call's cost. A tensor
-    may hold several arrays, one behind the other, each with a key and a shape.
+    may hold several arrays, back to back, each with a key and a shape.
     """
 
     codec: Any
@@ -94,9 +94,9 @@ class Request:
 
     ``outputs`` None: the result replaces the inputs. ``op`` None: nothing is reduced. ``source``: the root of
     a broadcast. ``num_targets``: number of ranks that receive this rank's input, if the collective does not
-    determine it. ``two_hops``: that of `AllReduce`. ``scattered``: an all-reduce of CPU tensors reads and
-    writes them where they lie, instead of a concatenated copy. In a call with two levels ``between`` takes
-    the place of the group's state, and this rank sends ``shares[0]`` of ``shares[1]`` parts of the input.
+    determine it. ``two_hops``: see `AllReduce`. ``scattered``: an all-reduce of CPU tensors reads and writes
+    them in place, without a concatenated copy. In a two-level call ``between`` replaces the group's state,
+    and this rank sends ``shares[0]`` of ``shares[1]`` parts of the input.
     """
 
     group: dist.ProcessGroup | None
@@ -231,7 +231,7 @@ def choose_codecs(request: Request, state: GroupState) -> tuple[list[Bundle], st
         request.check_codec(bundle.codec)
         chosen.append(bundle)
         if bundle.uncompressed and request.direct:
-            reason = "policy"  # for all: if large tensors do not pay, a second message for the rest does not
+            reason = "policy"  # for all bundles: if large ones gain nothing, a second message won't pay
     if asked and len(chosen) > 1:
         sizes = []
         for bundle in chosen:

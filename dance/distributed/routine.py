@@ -1,8 +1,8 @@
-"""`Routine`: lets a message go ahead over NCCL before the ranks know whether they agree on it.
+"""`Routine`: lets NCCL send a message speculatively, before the ranks know whether they agree on it.
 
-NCCL needs collectives of equal sizes at all ranks, but reading what the others are about to send stops the
-host. So ranks remember which kind of message has followed which, and only the expected kind may go ahead. A
-rank with another one waits, learns whether any peer went ahead, and if so sends zeros in the expected sizes.
+NCCL needs collectives of equal sizes at all ranks, but comparing the next messages first blocks the host. So
+ranks remember which kind of message followed which, and only the predicted kind is sent without waiting. A
+rank with another kind waits, learns whether any peer went ahead, and if so sends zeros of the predicted size.
 """
 
 from __future__ import annotations
@@ -25,13 +25,13 @@ class Move:
         self._tensors = [(each.shape, each.dtype, each.device) for each in tensors]
 
     def send_zeros(self) -> None:
-        """Enqueues it again."""
+        """Repeats the collective with tensors of zeros."""
         zeros = [torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in self._tensors]
         self._start(*zeros, group=self._group(), async_op=True).wait()
 
 
 class Routine:
-    """The order in which kinds of messages were sent; ranks that exchange them change it alike."""
+    """The order in which kinds of messages were sent; ranks that exchange them update it identically."""
 
     def __init__(self) -> None:
         self._last: int | None = None

@@ -59,7 +59,7 @@ def has_gloo(group: dist.ProcessGroup | None) -> bool:
 
 
 def has_nccl(group: dist.ProcessGroup | None) -> bool:
-    """Returns whether ``group`` moves CUDA tensors where they lie: by NCCL, or any backend but gloo."""
+    """Returns whether ``group`` moves CUDA tensors directly: by NCCL, or any backend but gloo."""
     backends = dist.get_backend_config(group)
     return "cuda:" in backends and "cuda:gloo" not in backends
 
@@ -67,7 +67,7 @@ def has_nccl(group: dist.ProcessGroup | None) -> bool:
 class GroupGather:
     """The gather function of `everyones` for ``group``; counts what it sends.
 
-    Without gloo it goes by way of ``device``, or of the current GPU if that is the CPU.
+    Without gloo it communicates on ``device``, or on the current GPU if that is the CPU.
     """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
@@ -87,7 +87,7 @@ gather_over = GroupGather
 
 
 def gather_nbytes(num_bytes: int, world: int) -> int:
-    """Returns what a rank sends in torch's all-gather of ``num_bytes``, a ring of two framed halves."""
+    """Returns the bytes a rank sends in torch's all-gather of ``num_bytes``, a ring of two framed halves."""
     return (world - 1) * (num_bytes + 2 * (SEND_FRAMING_NBYTES + RECEIVE_FRAMING_NBYTES))
 
 

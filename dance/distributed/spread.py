@@ -1,4 +1,4 @@
-"""Collectives in packets that add nothing up: all-gather, broadcast, all-to-all, exchange with neighbours."""
+"""Packet collectives without a reduction: all-gather, broadcast, all-to-all, exchange with neighbours."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ class SendPlan:
 
 @dataclass(kw_only=True)
 class Spread:
-    """Sends ``plans`` and decodes what arrives from rank r into ``places[r]``; `run` executes it.
+    """Sends ``plans`` and decodes the data from rank r into ``places[r]``; `run` executes it.
 
-    ``own``: where this rank decodes what it sends by the first plan. ``encode_first``: encode everything
+    ``own``: receives this rank's decoded copy of the first plan's data. ``encode_first``: encode everything
     before sending anything, so that all messages carry the non-finite flag. ``empty_headers``: send one to
     ranks that receive no data (`WireCall.start`).
     """

@@ -3,7 +3,7 @@
 The call has two stages. First each rank checks its input and sends all others a note of 64 bits; unless all
 notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
 adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL the
-expected message of a `Routine` does not wait for the notes, and is taken back if they differ.
+expected message of a `Routine` does not wait for the notes, and is rolled back if they differ.
 
 Between sites, whole buffers are read and reduced in two levels. Their errors are then divided equally among
 the ranks of the site, so that replicas within a site keep equal states.
@@ -51,13 +51,13 @@ class NotesDifferError(DanceError):
 
 @dataclass(frozen=True)
 class Note:
-    """What a rank is about to send.
+    """Describes the messages that a rank is about to send.
 
     Attributes:
-        kind: All that the sizes of its messages depend on.
-        position: What else must be equal at all ranks; None if this rank is not ready to send.
-        is_finite: Returns whether the input is.
-        unchecked: Returns that as a tensor, and a function that takes back what the call changes.
+        kind: Everything that the message sizes depend on.
+        position: Other values that must be equal at all ranks; None if this rank is not ready to send.
+        is_finite: Returns whether the input is finite.
+        unchecked: Returns that as a tensor, and a function that undoes the call's changes.
     """
 
     kind: object
@@ -66,7 +66,7 @@ class Note:
     unchecked: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
 
     def number(self, *, checked: bool = True) -> int:
-        """Returns what the ranks compare."""
+        """Returns the 64-bit value that the ranks compare."""
         if checked and not self.is_finite():
             return _NOT_FINITE
         return _NOT_READY if self.position is None else _digest(self.position) | 2
@@ -103,11 +103,11 @@ class StreamedMean:
     """One call; the constructor chooses the codecs, and `start` sends the buffers made for them.
 
     Args:
-        caller: Begins error messages.
+        caller: The prefix of error messages.
         sizes: Elements by key.
         codec: A codec or a policy, as for `dance.distributed.all_reduce`.
         feedback: Only checked against the codecs; buffers bring their own residuals.
-        two_hops: That of `AllReduce`.
+        two_hops: See `AllReduce`.
         levels: The sites of ``group``, if it has any.
         sharded: Whether the ranks of a site hold different shards, which only their own lanes average.
             ``sizes`` are those of all shards together.
@@ -152,9 +152,9 @@ class StreamedMean:
         with state.beside(device):
             self._bundles, _ = choose_codecs(self._request, state)
         self.codecs = [([key for key in each.keys if key is not None], each.codec) for each in self._bundles]
-        """The keys that each codec is for."""
+        """Each codec with its keys."""
         self.device, self._over_wire = state.route(device, [each for _, each in self.codecs])
-        """Where buffers are encoded and residuals lie."""
+        """The device on which buffers are encoded and residuals are stored."""
         lanes = self._request.shares[1] if self._adds else 1
         self.buffer_numel = lanes * CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL
         """The most elements that one buffer should have."""
@@ -164,7 +164,7 @@ class StreamedMean:
     def start(self, buffers: Sequence[EncodeBuffer], note: Note, *, numel: int, wait: bool) -> Work:
         """Replaces ``buffers`` by their means, in the group's stream, or its thread unless ``wait``.
 
-        They stand for ``numel`` elements. The `Work` raises NonFiniteError if the input of any rank is not
+        They represent ``numel`` elements. The `Work` raises NonFiniteError if the input of any rank is not
         finite, and `NotesDifferError` if one is not ready or their notes differ.
         """
         state = self._state
@@ -237,7 +237,7 @@ class StreamedMean:
         return None if ahead else routine.learn(kind, moves)
 
     def _gather(self, call: DeviceCall, number: int, finite: torch.Tensor | None = None) -> Download:
-        """Returns for each rank its note, and whether it goes ahead: with the tensor ``finite``."""
+        """Returns each rank's note, and whether it sends without waiting, which ``finite`` implies."""
         own = torch.tensor([number, finite is not None], dtype=torch.int64, device="cpu")
         own = upload(own, self._via if self._via.type == "cuda" else self._state.device)
         if finite is not None:

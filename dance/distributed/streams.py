@@ -1,4 +1,4 @@
-"""Work on a GPU beside the computing: a group's stream, and what the host learns from it without waiting."""
+"""GPU work that overlaps with compute: a group's side stream, and non-blocking transfers and timers."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _PACE: dict[torch.device, torch.cuda.Event] = {}
 
 
 def record_event(device: torch.device, *, timed: bool = False) -> torch.cuda.Event:
-    """Returns an event behind all that the current stream of ``device`` has enqueued."""
+    """Returns an event recorded after all work enqueued in the current stream of ``device``."""
     event = torch.cuda.Event(enable_timing=timed)  # type: ignore[no-untyped-call]
     event.record(torch.cuda.current_stream(device))
     return event
@@ -28,7 +28,7 @@ def reach(event: torch.cuda.Event | None) -> None:
 
 
 def keep_pace(device: torch.device) -> None:
-    """Waits until ``device``, if it is a GPU, is done with what was enqueued before the previous call."""
+    """Waits until ``device``, if it is a GPU, has finished the work enqueued before the previous call."""
     if device.type == "cuda":
         reach(_PACE.get(device))
         _PACE[device] = record_event(device)
@@ -43,7 +43,7 @@ def upload(values: torch.Tensor, device: torch.device) -> torch.Tensor:
 
 
 class Download:
-    """A small tensor on its way to the host, in the current stream."""
+    """An asynchronous copy of a small tensor to the host, in the current stream."""
 
     def __init__(self, values: torch.Tensor) -> None:
         self._values, self._event = values, None
@@ -59,7 +59,7 @@ class Download:
 
 
 class Stopwatch:
-    """Times the stages of a call from now on: on a GPU by events, which leave out what was queued before."""
+    """Times the stages of a call from now on: on a GPU by events, which exclude work queued earlier."""
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
@@ -79,10 +79,10 @@ class Stopwatch:
 
 
 class Enqueued:
-    """All that the current stream of ``device`` has enqueued so far.
+    """The work enqueued so far in the current stream of ``device``.
 
-    ``held`` is kept alive until that is done or another stream waits for it. Otherwise torch could give its
-    memory out again too early; `torch.Tensor.record_stream` would keep it for as long as the host is ahead.
+    ``held`` is kept alive until that is done or another stream waits for it. Otherwise torch could reuse its
+    memory too early; `torch.Tensor.record_stream` would keep it for as long as the host is ahead.
     """
 
     def __init__(self, device: torch.device, held: object) -> None:
@@ -109,7 +109,7 @@ class Enqueued:
 
 
 class SideStream:
-    """The stream in which a group's calls run, one for each GPU, and the calls that are under way there."""
+    """The stream in which a group's calls run, one for each GPU, and the calls in flight there."""
 
     def __init__(self) -> None:
         self._streams: dict[torch.device, torch.cuda.Stream] = {}
@@ -117,7 +117,7 @@ class SideStream:
 
     @contextmanager
     def entered(self, device: torch.device) -> Iterator[None]:
-        """Enqueues its block in the stream of ``device``, behind all that the current one has enqueued."""
+        """Enqueues its block in the stream of ``device``, after all work in the current stream."""
         self.collect()
         stream = self._streams.get(device)
         if stream is None:  # with a high priority, because the network waits for its short kernels
@@ -127,7 +127,7 @@ class SideStream:
             yield
 
     def enqueued(self, device: torch.device, held: object) -> Enqueued:
-        """Returns the end of a call, which `collect` completes unless someone waits for it before."""
+        """Returns a marker of the end of a call, which `collect` completes unless it is awaited first."""
         self._underway.append(enqueued := Enqueued(device, held))
         return enqueued
 

@@ -1,10 +1,10 @@
 """Collectives in two levels: torch's own within each site, and the usual compressed ones along the lanes.
 
 A reduction adds up the tensors of a site. Each lane reduces one share of that sum between the sites, and its
-ranks broadcast the result at home. So every element crosses the slow link once.
+ranks broadcast the result within their sites. So every element crosses the slow link once.
 
 Residuals keep the shape and units that they have in one level, so that snapshots fit both. A rank keeps the
-errors of its own shares. What its residual holds elsewhere, after a snapshot was loaded or tensors were
+errors of its own shares. Any residual outside of them, left after a snapshot was loaded or tensors were
 grouped differently, goes into the sum of the site.
 """
 
@@ -32,7 +32,7 @@ from dance.errors import NonFiniteError, PeerError
 from dance.plan import Span, shards
 
 Tensors = Sequence[torch.Tensor]
-_Collective = tuple[Callable[..., Any], torch.Tensor]  # one of torch, and the tensor that it changes
+_Collective = tuple[Callable[..., Any], torch.Tensor]  # a torch collective, and the tensor that it changes
 
 
 def in_two_levels(request: Request, levels: Hierarchy) -> Request:
@@ -69,7 +69,7 @@ def in_two_levels(request: Request, levels: Hierarchy) -> Request:
 
 @dataclass(kw_only=True)
 class Share(EncodeBuffer):
-    """What one lane reduces of the buffer ``whole``; ``errors`` is that part of the residual."""
+    """One lane's share of the buffer ``whole``; ``errors`` is that part of the residual."""
 
     whole: EncodeBuffer
     errors: torch.Tensor | None
@@ -229,7 +229,7 @@ class TwoLevelCall:
             request.direct(group, x, out, False)
 
     def _cross(self, *arguments: Any) -> None:
-        """Does `on_lane`; `settle` raises its error, so that other lanes and the site do not wait."""
+        """Calls `on_lane`; `settle` raises its error, so that other lanes and the site do not wait."""
         try:
             self.on_lane(*arguments)
         except Exception as error:
@@ -266,7 +266,7 @@ class TwoLevelCall:
             raise _EndedTogetherError(self._errors.pop(0) if self._errors else PeerError(text))
 
     def _most(self, values: list[int], beside: Sequence[_Collective]) -> list[int]:
-        """Returns the maxima over the site; over NCCL, where reading them would wait, the values."""
+        """Returns the maxima over the site; over NCCL, where reading would block, just ``values``."""
         most = torch.tensor(values, dtype=torch.int64, device="cpu")
         if self.vectors[0].is_cpu and not isinstance(self.call, DeviceCall):
             beside = [*beside, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), most)]
@@ -306,7 +306,7 @@ def _share(whole: EncodeBuffer, values: torch.Tensor, spans: Sequence[Span], lan
 
 
 def _put_back(share: Share, spans: Sequence[Span]) -> None:
-    """Gives the whole buffer what encoding its share has changed."""
+    """Copies the residuals and the non-finite index of an encoded share back to the whole buffer."""
     whole = share.whole
     whole.nonfinite_at = max(whole.nonfinite_at, share.nonfinite_at)
     if len(spans) > 1 and share.residual is not None and whole.residual is not None:

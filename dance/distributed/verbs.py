@@ -138,7 +138,7 @@ def all_reduce_bundles(
     two_hops: bool = False,
     window_nbytes: int | None = None,
 ) -> Work | None:
-    """Reduces the tensors of ``bundles`` in place; ``two_hops`` is that of `AllReduce`.
+    """Reduces the tensors of ``bundles`` in place; for ``two_hops`` see `AllReduce`.
 
     With ``window_nbytes`` the call takes little memory: see `AllReduce` and `Request.scattered`.
     """

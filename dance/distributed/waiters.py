@@ -1,4 +1,4 @@
-"""Threads that carry out calls of a group in order, and threads that wait for its peers."""
+"""Threads that execute the calls of a group in order, and threads that wait for its peers."""
 
 from __future__ import annotations
 
@@ -98,8 +98,8 @@ def _work(
 class Waiters:
     """Daemon threads that wait for the peers of ``group``, one for each.
 
-    gloo does not end an operation whose message is half sent or half received when a peer is lost, only at
-    its timeout. So where a group may end while its process goes on, no other thread waits in gloo.
+    When a peer is lost, gloo ends an operation with a half-transferred message only at its timeout. So if a
+    group can be interrupted while its process keeps running, only these threads wait in gloo.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
@@ -108,7 +108,7 @@ class Waiters:
         self._workers: dict[int, Worker] = {}
 
     def is_gone(self) -> bool:
-        """Returns whether the group has ended, and what still waits in gloo will not end with it."""
+        """Returns whether the group has ended, so that operations still waiting in gloo are stuck."""
         return self.may_end and is_gone(self._group())
 
     def submit(self, peer: int, task: Callable[[], None]) -> None:
@@ -117,7 +117,7 @@ class Waiters:
         self._workers[peer].submit(task)
 
     def run(self, tasks: Mapping[int, Callable[[], None]]) -> bool:
-        """Carries out a task for each peer at the same time, and waits.
+        """Runs one task per peer concurrently, and waits.
 
         Returns False if the group is gone and a task will not end before its timeout.
         """
@@ -130,7 +130,7 @@ class Waiters:
         return all(self._has_ended(done) for _ in tasks)
 
     def _has_ended(self, done: SimpleQueue[None]) -> bool:
-        """Waits for the end of one more task; returns False if the group is gone before."""
+        """Waits for the end of one more task; returns False if the group is gone first."""
         while True:
             with suppress(Empty):
                 done.get(timeout=LOOK_S if self.may_end else None)

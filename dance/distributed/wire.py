@@ -1,6 +1,6 @@
-"""Messages as they lie in memory, and one rank's end of the gloo group that carries them.
+"""The memory layout of messages, and one rank's end of the gloo group that carries them.
 
-A message is one or more packets, one behind the other. The `round` field of every packet's header holds a
+A message is one or more packets, back to back. The `round` field of every packet's header holds a
 `CallId` and two flags, so that ranks in different calls refuse each other's packets.
 """
 
@@ -99,14 +99,14 @@ def difference(mine: int, theirs: int) -> str:
 
 
 class Arena:
-    """Memory that every call uses again, because allocating fresh memory takes longer than any codec."""
+    """Memory that every call reuses, because allocating fresh memory takes longer than any codec."""
 
     def __init__(self) -> None:
         self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
         self._used = 0
 
     def reset(self) -> None:
-        """Makes all memory available again, and grows it to what was used since the last reset."""
+        """Makes all memory available again, and grows it to the amount used since the last reset."""
         if self._used > self._memory.numel():
             with torch.inference_mode(False):  # tensors made in inference mode cannot be written outside it
                 self._memory = torch.empty(self._used, dtype=torch.uint8, device="cpu")
@@ -212,7 +212,7 @@ class Incoming:
 class Wire:
     """Sends and receives for one rank of a group; keeps the group's timeout, buffers and link meters.
 
-    ``deliveries``: source, bytes and seconds of what has arrived since the meters were read.
+    ``deliveries``: source, bytes and seconds of the payloads received since the meters were last read.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
@@ -266,7 +266,7 @@ class Wire:
         return PeerError(self.broken)
 
     def keep(self, number: int, what: Sequence[Any]) -> None:
-        """Keeps works and buffers of call ``number`` for good; after 16 such calls the group is unusable."""
+        """Keeps works and buffers of call ``number`` forever; after 16 such calls the group is unusable."""
         self._kept.setdefault(number, []).extend(what)
         if len(self._kept) >= _MAX_KEPT_CALLS and self.broken is None:
             self.broken = (

@@ -1,6 +1,6 @@
 """Messages of one call of a collective, point to point over a gloo group.
 
-A collective sends in one or two phases, each a row of messages from every source. The first message of a
+A collective sends in one or two phases, each a sequence of messages from every source. The first message of a
 phase is announced: its first header is sent alone, and the rest is received only when that header has been
 checked, with the sizes that this rank expects. So a mismatched peer is noticed before it can send too much
 (gloo aborts the receiver of an over-long message). Messages of varying size are announced too. A payload to a
@@ -9,7 +9,7 @@ peer that also sends waits until that peer's first header has been checked; head
 Time on the wire is measured from an announcement on, or from this rank's own announcement if that is later:
 time that a sender spends computing first is not counted.
 
-Tags follow from the number of the call, so that what a faulty peer leaves behind is never received by a later
+Tags follow from the number of the call, so that stray messages of a faulty peer are never received by a later
 call. The first message of a phase has the same tag in every collective, and its header says which call it
 belongs to (`wire.CallId`). A rank that has no data for a peer sends it an empty header instead. So of any
 two ranks that make different calls both notice it at once.
@@ -92,14 +92,14 @@ class WireCall:
         self._under_way = False  # from `start` until everything is received and sent
         self._condition = threading.Condition()
         self._receiving = 0
-        self._accepting = 0  # threads that are using what they have received
+        self._accepting = 0  # threads that are inside `accept`
         self._inline: list[Callable[[], None]] = []
         self._intervals: list[tuple[float, float]] = []  # when payloads were on the wire, in seconds
         self._deliveries: list[tuple[int, int, float]] = []  # for the meters: source, bytes, seconds
         self._announced_s: dict[int, float] = {}  # by target: when this rank announced its own payload
         self._bytes_sent = 0
-        self.notes: dict[int, int] = {}  # by source: what its empty header carried
-        self._finalize_s = 0.0  # checksums and headers of what is sent
+        self.notes: dict[int, int] = {}  # by source: the note in its empty header
+        self._finalize_s = 0.0  # time for checksums and headers of sent packets
         # Several threads append to these.
         self._bytes_received: list[int] = []
         self.decode_s: list[float] = []
@@ -129,7 +129,7 @@ class WireCall:
 
     @contextlib.contextmanager
     def running(self, buffers: Sequence[EncodeBuffer]) -> Iterator[None]:
-        """Context of the whole collective, which encodes ``buffers``: waits for what is still under way at
+        """Context of the whole collective, which encodes ``buffers``: waits for messages still in flight at
         its end, and fills in the statistics however it ends.
 
         Raises PeerError or FrameError, and NonFiniteError at all ranks if any rank's input was non-finite and
@@ -197,13 +197,13 @@ class WireCall:
                         0, Incoming(source, 0, 0, [_EMPTY], self._tag, announced=True, empty=True)
                     )
         for source, messages in self._expected.items():
-            # Later phases may wait for what we send, and an empty header alone needs no receive that a
+            # Later phases may depend on our payloads, and an empty header alone needs no receive that a
             # payload could delay.
             if messages[0].phase == 0 and not messages[-1].empty:
                 self._held_back[source] = []
             for message in messages:
                 if message.announced:
-                    # Memory of its own: a receive that a faulty peer leaves open outlives the call.
+                    # Separate memory: a receive that a faulty peer leaves open outlives the call.
                     message.header = torch.empty(HEADER_NBYTES, dtype=torch.uint8, device="cpu")
                     message.header_work = self._wire.receive(message.header, source, message.tag)
                 message.buffer = self._wire.receiving.take(layout(message.specs)[1])
@@ -292,10 +292,10 @@ class WireCall:
             self._failure = self._failure or self._wire.fail(self._name, _ENDED)
 
     def _abort(self, error: BaseException) -> None:
-        """Accepts nothing more and marks the group as unusable, if anything is still under way.
+        """Accepts nothing more and marks the group as unusable, if anything is still in flight.
 
-        gloo may receive and send until the timeout, so all its memory is kept. But not this call: the error's
-        traceback refers to the group, which would then never end.
+        gloo may receive and send until the timeout, so all its memory is kept. This object is not: the
+        error's traceback refers to the group, which would then never be freed.
         """
         if not self._under_way:
             return
@@ -316,7 +316,7 @@ class WireCall:
         failure = None
         try:
             self._receive(source, messages, accept)
-        except Exception as error:  # from a lost peer: the call cannot go on
+        except Exception as error:  # from a lost peer: the call cannot continue
             failure = error
         with self._condition:
             self._failure = self._failure or failure
@@ -369,7 +369,7 @@ class WireCall:
             last = k + 1 == len(messages) or messages[k + 1].announced
             if last and num_bytes:
                 self._intervals.append((start_s, end_s))
-            # Of a later phase the meter sees the first message alone: the next may wait for a third rank.
+            # In later phases only the first message is metered: the next may wait for a third rank.
             if num_bytes and (last if message.phase == 0 else message.announced):
                 self._deliveries.append((source, num_bytes, end_s - start_s))
             with self._condition:
@@ -551,8 +551,8 @@ class WireCall:
         self._sends.append((self._wire.send(buffer, target, tag), target))
 
     def _release(self, target: int) -> None:
-        """Sends what `_send_or_hold` held back."""
-        with self._condition:  # so that later messages stay behind
+        """Sends the payloads that `_send_or_hold` held back."""
+        with self._condition:  # so that later messages cannot overtake them
             for buffer, tag in self._held_back.pop(target, ()):
                 self._sends.append((self._wire.send(buffer, target, tag), target))
 

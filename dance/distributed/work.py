@@ -24,8 +24,8 @@ class CallStats:
     a coalesced call. ``reason`` says why a call went direct although a codec or policy was given: "policy",
     "under min_bytes", "one rank", "dtype" or "op". ``bytes_sent`` and ``bytes_received`` include headers;
     torch does not report them for direct collectives, so there they are computed (`dance.plan`).
-    ``raw_bytes`` is what the same collective sends uncompressed. ``framing_bytes`` is what gloo adds to
-    packets on the wire.
+    ``raw_bytes`` is the traffic of the same collective without compression. ``framing_bytes`` is gloo's
+    overhead on the wire.
 
     ``seconds`` is the duration without time in a queue; ``encode_s`` and ``decode_s`` are parts of it, and
     ``check_s`` the part of those that went into headers, checksums and checks. ``wire_s`` is how long
@@ -54,7 +54,7 @@ class CallStats:
     nonfinite: bool | None = None
     nonfinite_flag: torch.Tensor | None = field(default=None, repr=False, compare=False)
     enqueued: Enqueued | None = field(default=None, repr=False, compare=False)  # until the GPU is done
-    mismatch: str = field(default="", repr=False)  # how the ranks' calls differed, as the GPU has told
+    mismatch: str = field(default="", repr=False)  # how the ranks' calls differed, as reported by the GPU
 
     def found_nonfinite(self) -> bool:
         """Returns `nonfinite`; waits until a GPU is done with the call. PeerError if the calls differed."""
@@ -115,7 +115,7 @@ class Totals:
                 self._totals[name] += getattr(call, name) or 0
 
     def count_agreement(self) -> None:
-        """Counts one all-reduce of the figures that policies decide from."""
+        """Counts one all-reduce of the measurements of a policy."""
         with self._lock:
             self._totals["agreements"] += 1
 
@@ -156,14 +156,14 @@ class Work:
         self._lock = threading.Lock()
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
         self._event: torch.cuda.Event | Enqueued | None = None  # when results are on the GPU
-        self.check: Callable[[], object] | None = None  # waits for the GPU, and raises what that has found
-        self.codecs: Sequence[tuple[Sequence[Any], Any]] = ()  # of a compressed call, with the keys sent so
+        self.check: Callable[[], object] | None = None  # waits for the GPU, and raises errors found there
+        self.codecs: Sequence[tuple[Sequence[Any], Any]] = ()  # of a compressed call: keys and their codec
 
     def wait(self, timeout: timedelta | None = None) -> bool:
         """Waits until the collective is done and returns True; raises its error if it failed.
 
-        After ``timeout`` it raises TimeoutError, and the collective goes on. Without one the group's timeout
-        ends the wait. For CUDA tensors the current stream waits; the host only for ``nonfinite="raise"``.
+        After ``timeout`` it raises TimeoutError, but the collective continues. Without one the group's
+        timeout applies. For CUDA tensors the current stream waits; the host only for ``nonfinite="raise"``.
         """
         if not self._done.wait(None if timeout is None else timeout.total_seconds()):
             raise TimeoutError(f"{self._stats.collective}: not done within {timeout}; wait again, or longer")
@@ -214,7 +214,7 @@ class Work:
 
     def finish(self, error: BaseException | None, event: torch.cuda.Event | Enqueued | None = None) -> None:
         """Marks the collective as done, or failed with ``error``; called by the code that executes it."""
-        if isinstance(error, PeerError):  # others may be faults of the code, whose place must be known
+        if isinstance(error, PeerError):  # other errors may be bugs, which need their traceback
             _forget_frames(error)
         with self._lock:
             self._error, self._event = error, event
@@ -225,7 +225,7 @@ class Work:
 
     def _complete(self, future: torch.futures.Future[list[torch.Tensor]]) -> None:
         if self._outcome() is not None:
-            # In C++, where no garbage collection finds a circle.
+            # The future lives in C++, where the garbage collector cannot find a reference cycle.
             torch._C.Future._set_unwrap_func(future, _raise_copy)
             future.set_result(self._error)  # type: ignore[arg-type]
             return
@@ -234,10 +234,10 @@ class Work:
 
 
 def copy_of(error: BaseException) -> BaseException:
-    """Returns a copy to raise of an error that is kept.
+    """Returns a copy of a stored error, to be raised in its place.
 
-    The traceback of a raised error refers to its frames, and these to the process group. Were it kept, too,
-    the group would go on with its threads and connections.
+    The traceback of a raised error refers to its frames, and these to the process group. Storing it would
+    keep the group alive, with its threads and connections.
     """
     copied = copy.copy(error)
     copied.__cause__ = error.__cause__

@@ -44,7 +44,7 @@ class Checkpoints:
     Args:
         path: A shared folder, or a local one at each machine: ranks send each other missing files, with
             checksums and without pickle.
-        keep: The number of complete checkpoints to keep. Those that `resume` did not continue are never
+        keep: The number of complete checkpoints to keep. Those that this run does not continue are never
             deleted: the first `save` moves them into a sub-folder, with a warning.
         **parts: Objects with ``state_dict`` and ``load_state_dict``: modules (also of FSDP2), optimizers,
             schedulers, `LocalSGD`, and the results of `dance.ddp.attach` and `dance.fsdp.attach`; also
@@ -75,12 +75,12 @@ class Checkpoints:
         if not parts:
             raise ValueError("Checkpoints: expected objects to save, as in model=model, optimizer=optimizer")
         self._parts = {**parts, _RANDOM: _Random()}
-        # The part whose nodes come and go, if there is one.
+        # The part with elastic membership, if there is one.
         self._elastic: Any = next((part for part in parts.values() if getattr(part, "members", None)), None)
         self._path = Path(path).expanduser()
         own = "" if self._elastic is None else f"node-{self._elastic.members.node:04d}"
         self._folder = self._path / own
-        self._own: set[int] | None = None  # steps that were continued or written here; None before the first
+        self._own: set[int] | None = None  # steps resumed from or saved here; None before the first save
         self._continued: set[int] = set()
         self._keep = keep
         self._run = ""
@@ -143,7 +143,7 @@ class Checkpoints:
     def _claimed(self) -> set[int]:
         """Moves checkpoints that this run does not continue aside; returns the steps of the others."""
         others = {k: path for k, path in _STORE.folders(self._folder).items() if k not in self._continued}
-        self._exchange({})  # all ranks have looked before one changes the folder
+        self._exchange({})  # all ranks have listed it before one changes the folder
         failure = None
         if others:
             aside = self._folder / f"previous-{self._run}"
@@ -202,7 +202,7 @@ class Checkpoints:
         return 0
 
     def _load(self, folder: Path, parts: Sequence[Part]) -> bool:
-        """Loads the checkpoint of ``parts``, in order of rank; False if some of it is nowhere to be found."""
+        """Loads the checkpoint of ``parts``, in order of rank; False if a file is missing at all ranks."""
         rank, world = self._rank_and_world()
         step, former = parts[0]["step"], parts[0]["world"]
         ranks = [part["rank"] for part in parts]
@@ -238,7 +238,7 @@ class Checkpoints:
             states = [unpack(data[file]) for file in files]
             target = self._parts[name]
             if isinstance(target, (_Random, torch.Generator)):
-                # A new rank must not repeat the numbers of another one, unless all draw the same.
+                # A new rank must not repeat another's random numbers, unless all ranks share one state.
                 if rank < former or len({part["files"][name] for part in parts}) == 1:
                     _load_random(target, states[0])
             elif target is self._elastic:
@@ -280,7 +280,7 @@ class Checkpoints:
     def _fetch(
         self, folder: Path, step: int, files: Sequence[tuple[str, str]]
     ) -> dict[tuple[str, str], bytearray] | None:
-        """Returns ``files``, some from other ranks; None, at all ranks, if one of them is nowhere."""
+        """Returns ``files``, some from other ranks; None, at all ranks, if one is missing everywhere."""
         data = {file: _read(folder, step, *file) for file in files}
         lacking = self._exchange({"files": [file for file, found in data.items() if found is None]})
         asked = sorted({(name, digest) for each in lacking for name, digest in each["files"]})
@@ -307,7 +307,7 @@ class Checkpoints:
         return {file: found for file, found in data.items() if found is not None}
 
     def _place(self) -> str:
-        """Returns what ranks have in common that write to the same folder of one machine."""
+        """Returns an id that is equal for ranks that write to the same folder on one machine."""
         try:
             about = self._folder.stat()
         except OSError:
@@ -371,5 +371,5 @@ def _state_of(part: Any) -> Any:
 
 
 def _numbered(state: dict[str, Any], rank: int, world: int) -> dict[str, Any]:
-    """Returns a snapshot as one of rank ``rank`` of those that are left, which `reshard` compares."""
+    """Renumbers a snapshot as ``rank`` of the ``world`` surviving ones, because `reshard` checks both."""
     return {**state, "rank": rank, "world": world} if state.get("world") else state

@@ -1,4 +1,4 @@
-"""Sharded tensors (FSDP2): what a rank holds of them, and the same for another number of ranks."""
+"""Sharded tensors (FSDP2): extracts a rank's shards, and reshards them for another world size."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import torch
 
 from dance.base.packing import Piece
 
-if TYPE_CHECKING:  # its import takes half a second, which a program without sharded tensors need not wait
+if TYPE_CHECKING:  # the import takes half a second, and only programs with sharded tensors need it
     from torch.distributed.tensor import DTensor
 
 
@@ -66,9 +66,9 @@ def has_pieces(state: Any) -> bool:
 
 
 def join(states: Sequence[Any], like: Callable[[Any], DTensor], at: tuple[Any, ...] = ()) -> Any:
-    """Returns the first of ``states`` with sharded tensors instead of pieces, made of those of all.
+    """Returns the first of ``states`` with each piece replaced by a DTensor built from all states' pieces.
 
-    ``like`` returns, for the keys that lead to a piece, a tensor that is sharded as it shall be.
+    ``like`` returns, for the keys that lead to a piece, a tensor with the wanted sharding.
     """
     first = states[0]
     if isinstance(first, Piece):
@@ -117,7 +117,7 @@ def _joined(pieces: Sequence[Piece], like: DTensor) -> DTensor:
 
 
 def _region(tensor: DTensor) -> tuple[tuple[int, ...], tuple[int, ...]]:
-    """Returns where the part of this rank begins, and its size."""
+    """Returns the offset and the size of this rank's shard."""
     from torch.distributed.tensor import Replicate, Shard
 
     start, size = [0] * tensor.ndim, list(tensor.shape)

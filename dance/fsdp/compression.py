@@ -25,7 +25,7 @@ from dance.errors import UnavailableError
 from dance.fsdp.message import GradientMessage, messages_of
 from dance.fsdp.replicas import Replicas, replica_group
 
-# What attach returned, by id of the FSDP module. It keeps its modules alive, so no other module gets the id.
+# Results of attach, by id of the FSDP module. Each keeps its modules alive, so that no id is reused.
 _ATTACHED: WeakValueDictionary[int, Compression] = WeakValueDictionary()
 _SAME_MODEL = "load it into the model that it was saved with"
 
@@ -172,7 +172,7 @@ class Compression(HasRankState):
         self.attached = False
 
     def options(self) -> dict[str, Any]:
-        """Returns the arguments that all its collectives have."""
+        """Returns the keyword arguments that all its collectives share."""
         return {
             "async_op": True,
             "min_bytes": self.min_bytes,
@@ -202,13 +202,13 @@ class Compression(HasRankState):
             self._nonfinite.add(stats)
 
     def forget_step(self, applied: float = 0.0) -> None:
-        """Takes back what the last step added to the residuals (`dance.ddp.CompressionState.forget_step`)."""
+        """Restores the residuals from before the last step (`dance.ddp.CompressionState.forget_step`)."""
         if self.feedback is not None and self._called:
             self.feedback.forget_step(applied)
         self._nonfinite.clear()
 
     def check(self, message: GradientMessage, numel: int) -> None:
-        """Prepares the residuals of ``message`` for ``numel`` elements; ValueError if the size is another."""
+        """Prepares the residuals of ``message`` for ``numel`` elements; ValueError if its size differs."""
         if self.feedback is None:
             return
         if numel != message.numel:
@@ -365,7 +365,7 @@ class _AllGather(_Collective):
 
 
 class _Pending(dist.Work):
-    """A running collective, in torch's class, because FSDP waits for no other.
+    """A running collective, as a subclass of torch's Work, because FSDP waits for no other type.
 
     ``output`` is filled with NaN if any input was not finite.
     """

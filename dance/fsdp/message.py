@@ -13,7 +13,7 @@ import torch
 
 @dataclass(frozen=True, kw_only=True)
 class Parameter:
-    """One parameter. FSDP cuts its gradient along ``dim`` into one part per rank and pads the last ones."""
+    """One parameter. FSDP splits a gradient along ``dim`` into one part per rank and pads the last ones."""
 
     name: str
     shape: tuple[int, ...]
@@ -98,7 +98,7 @@ Message = GradientMessage  # name of version 0.1
 
 
 def messages_of(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
-    """Returns the messages of all FSDP modules in ``module``; ValueError where there are none.
+    """Returns the messages of all FSDP modules in ``module``; ValueError if there are none.
 
     FSDP has no public interface for which parameters share a message, and in which order. This reads
     `_get_fsdp_state`, `fsdp_params`, `_orig_size`, `fsdp_placement` and `mesh_info` (torch 2.9 to 2.13).

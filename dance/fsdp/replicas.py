@@ -20,7 +20,7 @@ def replica_group(message: GradientMessage) -> dist.ProcessGroup | None:
 
 
 class Replicas(dist.ProcessGroup):
-    """Takes the place of ``group``, over which FSDP all-reduces the shards of ``message``.
+    """Replaces ``group``, over which FSDP all-reduces the shards of ``message``.
 
     FSDP takes no custom all-reduce, and its all-reduce hook runs after the uncompressed one. So it is given
     this group, which calls ``add_up(shard, group)``. Both stages add, and the mean is taken at the end: then
@@ -36,11 +36,11 @@ class Replicas(dist.ProcessGroup):
         super().__init__(group.rank(), group.size())  # type: ignore[call-arg]
         self.group, self._message, self._add_up = group, message, add_up
         self._mesh_info = message.param_group.mesh_info
-        self._divisor = 1  # that the reduce-scatter has left to the all-reduce
+        self._divisor = 1  # the division that the reduce-scatter defers to the all-reduce
         self._rest: torch.Tensor | None = None  # loaded residuals of other ranks' shards
 
     def install(self) -> None:
-        """Has FSDP use this group."""
+        """Makes FSDP use this group."""
         self._message.param_group.mesh_info = mesh_info = copy(self._mesh_info)  # others may share it
         mesh_info.replicate_process_group = self
 

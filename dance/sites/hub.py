@@ -34,11 +34,11 @@ from dance.sites.tunnel import (
     say,
 )
 
-_LOOK_S = 0.25  # between looks at the hub's invitation
+_LOOK_S = 0.25  # between checks of the hub's invitation file
 _LOGIN_S = 20.0
-_ANSWER_S = 3.0  # for an earlier connection of a site that connects again
-_ENDING_S = 60.0  # that a run may still take after a site has ended; later that site may join it again
-_MOST_STRANGERS = 20  # addresses that are reported
+_ANSWER_S = 3.0  # timeout for probing the old connection of a site that reconnects
+_ENDING_S = 60.0  # how long a run may continue after a site has finished; later that site may rejoin
+_MOST_STRANGERS = 20  # rejected addresses that are reported, at most
 
 
 class Hub(End):
@@ -55,7 +55,7 @@ class Hub(End):
         self._fixed = job.earlier  # the ranks that keep their numbers
         self._under_way = False
         self._done_s: dict[str, float] = {}
-        self._listeners: dict[Door, asyncssh.SSHWriter[bytes]] = {}  # of the plan
+        self._listeners: dict[Door, asyncssh.SSHWriter[bytes]] = {}  # sites that receive each new plan
 
     async def open(self) -> None:
         await super().open()
@@ -104,7 +104,7 @@ class Hub(End):
             running = Plan.parse(await reader.readline())
             is_done = time.monotonic() < self._done_s.get(door.name, 0.0)
             if is_done or (self.code is not None and not running.started):
-                door.connection.abort()  # it has come for the next run, and calls again
+                door.connection.abort()  # it is here for the next run, and will reconnect
                 return
             earlier = self.doors.get((door.name, CONTROL))
             if earlier is None or not await earlier.answers():
@@ -150,7 +150,7 @@ class Hub(End):
         return [name for name in names for _ in range(self.job.num_ranks(name, self.invitation.ranks[name]))]
 
     def _replan(self, also: asyncssh.SSHWriter[bytes] | None = None) -> None:
-        """Derives the plan from who is invited and present; sends it to all if it is new, and to ``also``."""
+        """Derives the plan from the invited and connected sites; sends it to ``also``, and to all if new."""
         invited, present = [*self.invitation.keys], self._present()
         added = [name for name in present if name not in self._fixed and self.job.grows]
         ranks = [*self._fixed, *self._ranks(added if self._fixed else invited)]
@@ -173,7 +173,7 @@ class Hub(End):
     async def _follow_invitation(self) -> None:
         seen = None
         while True:
-            with suppress(OSError, ValueError):  # moved or damaged: the last one holds
+            with suppress(OSError, ValueError):  # moved or damaged: the last one stays valid
                 if (now := ((found := os.stat(self._path)).st_ino, found.st_mtime_ns)) != seen:
                     seen = now
                     self._take(invitations.read(self._path))
@@ -192,7 +192,7 @@ class Hub(End):
 
 
 class Door(asyncssh.SSHServer, asyncssh.SSHListener):
-    """One SSH connection at the hub. What it does not grant here, such as a shell or files, is refused."""
+    """One SSH connection at the hub. Requests not granted here, such as for a shell or files, are refused."""
 
     def __init__(self, hub: Hub) -> None:
         super().__init__()

@@ -1,4 +1,4 @@
-"""What each rank runs: `python -m dance.sites.inside NETWORK SCRIPT|-m MODULE ...`, with gloo tunnelled.
+"""Entry point of a rank: `python -m dance.sites.inside NETWORK SCRIPT|-m MODULE ...`, with gloo tunnelled.
 
 torch has no option for the address of gloo, so the constructor of its groups is wrapped in this process.
 """
@@ -65,7 +65,7 @@ def tunnel_gloo(network: int, own: int) -> None:
 
 
 def note_members() -> None:
-    """Makes the ranks of each group known while it is formed; torch tells them to gloo only later."""
+    """Makes the ranks of each group known while it is formed; torch passes them to gloo only later."""
     c10d: Any = dist.distributed_c10d
     plain = c10d._new_process_group_helper
     world: list[int] = []  # the invited rank of each rank of the default group; none if they are unknown
@@ -84,7 +84,7 @@ def note_members() -> None:
 
 
 def meet_at_hub() -> None:
-    """Makes all ranks meet at the hub's store, also if the program names an address of its own."""
+    """Makes all ranks meet at the hub's store, even if the program specifies another address."""
     rendezvous: Any = sys.modules["torch.distributed.rendezvous"]
     plain, place = rendezvous._create_c10d_store, (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
 

@@ -26,7 +26,7 @@ class Plan:
         return [rank for rank, each in enumerate(self.ranks) if each == name]
 
     def continues(self, before: Plan, name: str) -> bool:
-        """Returns whether the processes that the site ``name`` has started for ``before`` can go on."""
+        """Returns whether the processes that the site ``name`` has started for ``before`` can continue."""
         return self.ranks_of(name) == before.ranks_of(name) and self.settings == before.settings
 
     def line(self) -> bytes:
@@ -53,7 +53,7 @@ class Job:
     """
 
     restarts = 0
-    """How often a rank is started again that the system has killed."""
+    """How often a rank that the system has killed is restarted."""
     grows = True
     """Whether sites may be added after the start."""
     resumes = False
@@ -68,7 +68,7 @@ class Job:
         return invited
 
     def settings(self, ranks: Sequence[str]) -> Mapping[str, Any]:
-        """Returns, at the hub, what all sites must know."""
+        """Returns, at the hub, the settings that are sent to all sites."""
         return {}
 
     def check(self, plan: Plan) -> None:

@@ -1,4 +1,4 @@
-"""Runs the ranks of one site behind its end of the tunnel, which has a thread of its own."""
+"""Runs the ranks of one site behind its end of the tunnel, which runs in a background thread."""
 
 from __future__ import annotations
 
@@ -23,8 +23,8 @@ from dance.sites.site import Site
 from dance.sites.tunnel import End, say
 
 _POLL_S = 0.05
-_SILENT_S = 2.0  # before the hub says whom it waits for
-# For which an end stays open after its ranks have ended: a send returns once the tunnel has the bytes.
+_SILENT_S = 2.0  # before the hub reports the sites that it waits for
+# How long an end stays open after its ranks have ended: a send returns once the tunnel has the bytes.
 _DRAIN_S, _DRAIN_FAILED_S = 600.0, 5.0
 
 
@@ -37,12 +37,12 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
 
     Args:
         path: The invitation of the hub or of a site.
-        job: What the ranks run.
+        job: The program that the ranks run.
         wait_s: How long a site waits for the hub.
 
     Raises:
         ValueError: ``path`` holds no invitation, or the job refuses the hub's settings.
-        DanceError: The invitation is refused or in use, or the hub has not come.
+        DanceError: The invitation is refused or in use, or the hub was not reached in time.
     """
     invitation = invitations.read(path)
     if warning := invitations.protect(path):

@@ -1,4 +1,4 @@
-"""A site: an SSH client that only calls out, and calls again whenever it has lost the hub."""
+"""A site: an SSH client that only makes outbound connections, and reconnects whenever it loses the hub."""
 
 from __future__ import annotations
 

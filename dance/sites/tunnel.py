@@ -1,6 +1,6 @@
-"""What the hub and a site share: TCP connections of gloo and the store, forwarded over SSH channels.
+"""Shared by the hub and the sites: TCP connections of gloo and the store, forwarded over SSH channels.
 
-Each rank has a loopback address of its own, on which gloo listens. While a group is formed, a rank tells its
+Each rank has its own loopback address, on which gloo listens. While a group is formed, a rank tells its
 `End` its own port, which others may then reach, and the ports of the others, which the `End` mirrors on this
 machine. So gloo finds every peer at the address that the peer has published.
 """
@@ -27,7 +27,7 @@ from dance.sites.plan import Job, Plan
 
 # Each site has two SSH connections, so that heartbeats never queue behind models.
 CONTROL, DATA = "control", "data"
-# What a channel leads to, in place of a host. On DATA it is the number of a rank.
+# Channel destinations, used in place of a host name. On DATA it is the number of a rank.
 STORE, PLANS, CALLBACK = "store", "plans", "callback"
 # The default window of 2 MB limits a round trip of 100 ms to 10 MB/s. Packets keep their 32 KB: they arrive
 # only whole, so larger ones would delay the hub's sums on a slow link.
@@ -129,7 +129,7 @@ class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
             self._other._transport.close()
         else:
             self._transport.write_eof()
-            if self._other._is_gone():  # discard what still comes
+            if self._other._is_gone():  # discard remaining data
                 self._transport.resume_reading()
 
 
@@ -160,7 +160,7 @@ class End:
         raise NotImplementedError
 
     def is_needed(self) -> bool:
-        """Returns whether closing this end would take anything away from other sites."""
+        """Returns whether closing this end would cut off data or service that other sites need."""
         return bool(self.pipes)
 
     async def close(self) -> None:
@@ -181,7 +181,7 @@ class End:
         task.add_done_callback(ended)
 
     def publish(self, plan: Plan) -> None:
-        """Makes ``plan`` the present one, also for the ranks (`dance.base.site_names`)."""
+        """Makes ``plan`` the current one, also for the ranks (`dance.base.site_names`)."""
         temporary = self.folder / f"{PLAN}.new"
         temporary.write_bytes(plan.line())
         temporary.replace(self.folder / PLAN)
@@ -200,7 +200,7 @@ class End:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serves a rank that forms a group.
 
-        Its first line has its own port, the second those of others, and the third asks who has called it.
+        Its first line has its own port, the second the peers' ports; the third asks for its callers' sites.
         """
         own, callers, mirrors = ("", 0), list[str](), list[asyncio.Server]()
         try:

@@ -74,7 +74,7 @@ class Exchange(Protocol):
 
     @property
     def lost(self) -> frozenset[int]:
-        """The nodes that take no part at present; no one exchanges messages with them."""
+        """The nodes that are currently excluded; no messages are exchanged with them."""
 
     @property
     def counts(self) -> Traffic: ...

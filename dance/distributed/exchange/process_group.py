@@ -54,7 +54,7 @@ class _Incoming:
     slot: tuple[int, str, int]  # source, kind, index among these in the phase; selects the buffers
     header: torch.Tensor
     work: Any
-    num_bytes: int = 0  # that arrived, accepted or not
+    num_bytes: int = 0  # received, whether accepted or not
     raw_bytes: int = 0
     payload_s: float = 0.0  # from its header to its end
     message: Message | None = None
@@ -66,7 +66,7 @@ class ProcessGroupExchange:
 
     A phase may take ``timeout_s``; None takes the timeout of the group. After a timeout or a lost peer the
     exchange can no longer be used. The errors then name the lost node if ``members`` know it. Messages travel
-    over the host: for a group with NCCL alone, all ranks make their first exchange together.
+    over the host: for a group with NCCL alone, all ranks create their first exchange together.
     """
 
     def __init__(
@@ -91,9 +91,9 @@ class ProcessGroupExchange:
         self.counts = Traffic()
         self._links = Meters()
         self.payload_s = 0.0
-        """The longest time that a payload of the last phase took to come, after its header."""
+        """The longest time that a payload of the last phase took to arrive, after its header."""
         self.meanwhile: Callable[[], None] | None = None
-        """Called once, in the next phase, while its messages travel."""
+        """Called once, in the next phase, while its messages are in flight."""
         self._start_s = time.monotonic()
         world = dist.get_world_size(group)
         self._use(
@@ -119,7 +119,7 @@ class ProcessGroupExchange:
         self.lost = frozenset(range(num_nodes)) - {*nodes}
         self._ranks = {node: dist.get_global_rank(self.group, rank) for rank, node in enumerate(nodes)}
         self._sequence = _SEQUENCES.setdefault(self.group, {})
-        # New ones, because a thread may still wait for the rest of a message in the former.
+        # New buffers, because a thread may still wait for the rest of a message in the old ones.
         self._buffers: dict[tuple[int, str, int], tuple[torch.Tensor, torch.Tensor]] = {}
         self._broken: str | None = None
         self._waiters: Waiters = Waiters(self.group)
@@ -301,7 +301,7 @@ class ProcessGroupExchange:
 
     def _payload_buffer(self, slot: tuple[int, str, int], num_bytes: int) -> torch.Tensor:
         header, payload = self._buffers[slot]
-        if payload.numel() < num_bytes:  # new memory takes longer than any codec, so buffers only grow
+        if payload.numel() < num_bytes:  # allocation takes longer than any codec, so buffers only grow
             payload = torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
             self._buffers[slot] = (header, payload)
         return payload[:num_bytes]
@@ -320,7 +320,7 @@ class ProcessGroupExchange:
             raise self._failure() from error
 
     def _wait(self, work: Any, what: str) -> bool:
-        """Waits for ``work``. After a timeout or a lost peer breaks the exchange and returns False."""
+        """Waits for ``work``. On a timeout or lost peer, marks the exchange as broken; returns False."""
         group = self._group
         try:
             # At least 1 ms, because gloo reads a timeout of 0 as no timeout.

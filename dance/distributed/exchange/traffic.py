@@ -92,7 +92,7 @@ class Meters(dict[tuple[int, int], LinkMeter]):
     """A `LinkMeter` for each link (source, target), at its receiving end.
 
     It observes the bytes and seconds of payloads alone: waiting for a header or for earlier messages says
-    nothing about the link. ``backlog`` is that of the meters.
+    nothing about the link. ``backlog`` is passed to each meter.
     """
 
     def __init__(self, backlog: int = 0) -> None:

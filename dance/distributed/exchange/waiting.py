@@ -1,4 +1,4 @@
-"""Timeouts of groups, errors of gloo operations, and the limit for payloads that are received in vain."""
+"""Timeouts of groups, errors of gloo operations, and the limit for draining rejected payloads."""
 
 import torch
 import torch.distributed as dist

@@ -1,14 +1,14 @@
-"""Members of a run that survives the loss of some: who is alive, and a process group of those who are there.
+"""Membership of a fault-tolerant run: detects lost nodes, and forms process groups of the live ones.
 
-members      `Members`: all that others use
+members      `Members`: the public interface
 beats        heartbeats in the store, written and read by a thread
-arrivals     data that comes from a node whose heartbeats are late
+arrivals     data received from a node whose heartbeats are late
 watch        idle connections that show at once when a process ends
-generation   who takes part, decided by one compare_set in the store
-groups       process groups that are made and ended while a run goes on
-connection   connections of their own to the store
+generation   the membership, decided by one compare_set in the store
+groups       process groups that are created and destroyed during a run
+connection   separate connections to the store
 interface    the network interface on which groups listen, and keepalive
-quiet        no C++ stacks for calls of a store that is gone
+quiet        suppresses C++ stack traces of calls to a lost store
 """
 
 from dance.errors import needed_by

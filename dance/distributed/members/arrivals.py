@@ -1,4 +1,4 @@
-"""What has moved over TCP: heartbeats of a node whose own heartbeats wait behind its messages."""
+"""TCP activity, which shows that a node is alive while its heartbeats queue behind its messages."""
 
 from __future__ import annotations
 
@@ -12,24 +12,24 @@ from torch._C._distributed_c10d import Store, TCPStore
 
 from dance.distributed.members.interface import address_towards, tcp_sockets
 
-# Fields of Linux's struct tcp_info: ms since data and since an acknowledgement came; bytes that the other
-# side has taken; packets that have come, and those of them with data.
+# Offsets in Linux's struct tcp_info: ms since the last data and the last acknowledgement arrived; bytes that
+# the peer has acknowledged; packets received, and those of them with data.
 _INFO_NBYTES, _LAST_DATA, _LAST_ACK, _TAKEN, _PACKETS, _DATA_PACKETS = 160, 52, 56, 120, 140, 152
 
 
 @dataclass
 class _Heard:
     packets: int
-    packet_s: float  # when the last one came
-    moved: int  # data, either way
+    packet_s: float  # when the last one arrived
+    moved: int  # grows when data moves in either direction
     moved_s: float
 
 
 class Arrivals:
-    """Tells for how long other machines have been silent, by the connections of this process.
+    """Measures how long other machines have been silent on the TCP connections of this process.
 
-    Data that comes again counts, and data that they take: where a link becomes slow, TCP repeats much, and
-    waits long before it sends more.
+    Retransmitted data counts, and so does data that they acknowledge: when a link slows down, TCP retransmits
+    a lot, and waits long before it sends new data.
     """
 
     def __init__(self, store: Store) -> None:
@@ -37,7 +37,7 @@ class Arrivals:
         self._heard: dict[tuple[str, int, int], _Heard] = {}
 
     def without_data_s(self) -> dict[str, float]:
-        """Returns for how long no data has moved, by address. From and to a frozen process it soon stops.
+        """Returns the seconds since data last moved, by address. With a frozen process it soon stops.
 
         Connections with the store do not count: it answers for nodes that are lost, too.
         """
@@ -49,7 +49,7 @@ class Arrivals:
         return found
 
     def without_packet_s(self) -> float:
-        """Returns for how long nothing has come from any machine."""
+        """Returns the seconds since the last packet from any other machine."""
         self._look()
         return time.monotonic() - max((each.packet_s for each in self._heard.values()), default=0.0)
 
@@ -67,7 +67,7 @@ class Arrivals:
 
 
 def _heard(info: bytes, before: _Heard | None, now_s: float) -> _Heard:
-    """Returns what the kernel tells of a connection, which changes nothing where no packet has come since."""
+    """Parses a connection's tcp_info; the times of ``before`` advance only if their counters did."""
     fields = (_LAST_DATA, _LAST_ACK, _TAKEN, _PACKETS, _DATA_PACKETS)
     data_ms, ack_ms, taken, packets, data_packets = (struct.unpack_from("I", info, at)[0] for at in fields)
     moved = taken + data_packets

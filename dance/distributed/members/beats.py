@@ -1,4 +1,4 @@
-"""Heartbeats of all processes of a run, which a thread writes to the store and reads there."""
+"""Heartbeats of all processes of a run, exchanged through the store by a background thread."""
 
 from __future__ import annotations
 
@@ -19,42 +19,42 @@ from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.quiet import quiet
 
-_PER_TIMEOUT = 10  # heartbeats within the timeout
-_CUT_OFF = 1.5  # timeouts without an answer: by then the others have gone on without a node that is cut off
-_TRIES = 5  # connections within the timeout to a store that does not answer
-_WAITS = 2  # intervals for an answer, before heartbeats are sent without one
-_UNHEARD = 3  # heartbeats, without which others look whether data comes
-_LONG_CUT_OFF = 12.0  # timeouts without an answer of the store, while other machines send
-# A closed connection means that a process has ended, unless two more heartbeats come: then it was reset.
-# Both ends give them every _HURRIED_S, and wait _DOUBT_S for them.
+_PER_TIMEOUT = 10  # heartbeats per timeout
+_CUT_OFF = 1.5  # timeouts without an answer: by then the others have dropped a node that is cut off
+_TRIES = 5  # connection attempts per timeout while the store does not answer
+_WAITS = 2  # intervals without an answer, after which heartbeats use the spare connection
+_UNHEARD = 3  # missed heartbeats, after which received data counts instead
+_LONG_CUT_OFF = 12.0  # replaces _CUT_OFF while packets still arrive from other machines
+# A closed connection means that a process has ended, unless two more heartbeats arrive: then it was reset.
+# Both ends then send them every _HURRIED_S, and wait _DOUBT_S for them.
 _DOUBT_S, _HURRIED_S = 0.4, 0.02
 _ALIVE = 2
 
 
 @dataclass
 class Process:
-    """One process as this one sees it. A node that is started again is another process."""
+    """One process as this one sees it. A restarted node is a new process."""
 
     node: int
     address: str = ""  # of its machine
     heartbeat: bytes = b""
     silent_s: float = 0.0
-    patience_s: float = 0.0  # for which it may be silent, because its messages fill its link
-    slow_s: float = 0.0  # that its link took for the last messages, if that is far more than usual
+    patience_s: float = 0.0  # how long it may be silent, because its messages saturate its link
+    slow_s: float = 0.0  # duration of its last messages, if far longer than usual
     ready: int = 0  # the generation that it waits for, 0: none
     joins: bool = False
     has_left: bool = False
-    closed_s: float = math.inf  # when the connection to it has closed, unless it has outlived that
+    closed_s: float = math.inf  # when the connection to it closed; inf once it has proved to be alive
     heartbeats_since: int = 0
     was_reset: bool = False
-    last_heartbeat: bytes = b""  # that the store knows as the last one of a process that has ended
+    last_heartbeat: bytes = b""  # recorded in the store as its final one, once it has ended
 
     @property
     def has_ended(self) -> bool:
         return time.monotonic() > self.closed_s + _DOUBT_S
 
     def hear_heartbeat(self, asked_s: float) -> None:
-        """Notes a new heartbeat in the answer to a question of the time ``asked_s``."""
+        """Records a new heartbeat, read by a store request that was sent at ``asked_s``."""
         self.heartbeats_since += asked_s > self.closed_s
         if self.heartbeats_since >= _ALIVE:
             self.closed_s, self.heartbeats_since, self.was_reset = math.inf, 0, True
@@ -67,9 +67,9 @@ class Process:
 class Beats:
     """Writes heartbeats of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
 
-    ``number`` is that of this process in the run. ``changed`` is called on the thread after each reading, and
-    when the store has long been silent. The thread goes on while others wait or compute in C++. Raises
-    ValueError if another process of the node is alive.
+    ``number`` identifies this process in the run. ``changed`` is called on a background thread after each
+    read, and when the store has long been silent. Heartbeats continue while other threads wait or compute in
+    C++. Raises ValueError if another process of the node is alive.
     """
 
     @quiet()
@@ -82,18 +82,18 @@ class Beats:
         self._closed = False
         self._wake = threading.Event()
         self._read_s = time.monotonic()
-        self._silent_s = 0.0  # of the store
+        self._silent_s = 0.0  # time since the store last answered
         self._hurried_s = 0.0  # until when heartbeats are frequent
-        self.patience_s = 0.0  # of others with this process
+        self.patience_s = 0.0  # how long others let this process be silent
         self.slow_s = 0.0  # see `Process`
         self._arrivals = Arrivals(meeting.root)
-        # Processes without heartbeats, and how long ago data has come from them.
+        # Processes with missing heartbeats, and the seconds since data last arrived from each.
         self._heard: dict[int, float] = {}
-        self._known: set[int] = set()  # numbers of the processes that have ever said which node they are
+        self._known: set[int] = set()  # numbers of all processes that have registered their node
         self.replaced: frozenset[int] = frozenset()  # those whose node has a later process
         self.processes: dict[int, Process] = {}  # the last one of each node, by number; replaced as a whole
         self.generation = Generation()
-        self.called, self.reason = 0, ""  # the generation that a member has asked for last
+        self.called, self.reason = 0, ""  # the latest generation that a member has requested, and why
         store = meeting.connect()
         generation.found(store)
         store.compare_set("called", "", "0 ")
@@ -110,7 +110,7 @@ class Beats:
         self._start(self._guard)
 
     def _wait_until_free(self, store: Store, node: int) -> None:
-        """Waits until an earlier process of ``node`` is known to be lost. Raises ValueError if it lives."""
+        """Waits until an earlier process of ``node`` is known to be lost. ValueError if it is still alive."""
         self._read(store)
         heartbeats = set()
         while (earlier := next((n for n, p in self.processes.items() if p.node == node), None)) is not None:
@@ -136,7 +136,7 @@ class Beats:
             self.hurry()
 
     def unanswered(self) -> str | None:
-        """Returns for how long the store has been silent, in words, or None while it answers."""
+        """Returns a message that says how long the store has been silent; None while it answers."""
         if self._meeting.is_gone:
             return f"{self._meeting} was started again"
         silent_s, limit_s = self._silent_s, max(self._timeout_s, self.patience_s)
@@ -147,13 +147,13 @@ class Beats:
         return f"{self._meeting} has not answered for {silent_s:.1f} s"
 
     def hurry(self) -> None:
-        """Reads at once instead of at the next beat."""
+        """Sends and reads heartbeats now instead of after the interval."""
         self._wake.set()
 
     def close(self) -> None:
         self._closed = True
         self._wake.set()
-        self._talker.join(self._timeout_s)  # no longer: it may wait for a store whose host is gone
+        self._talker.join(self._timeout_s)  # bounded: it may wait for a store whose host is gone
 
     def _start(self, run: Callable[[], None]) -> threading.Thread:
         thread = threading.Thread(target=run, name="dance-members", daemon=True)
@@ -161,7 +161,7 @@ class Beats:
         return thread
 
     def _talk(self, store: Store | None = None) -> None:
-        """Writes and reads until the end, or until another thread has taken over."""
+        """Sends and reads heartbeats until `close`, or until another thread has taken over."""
         answer_s = 0.0
         while True:
             # On a slow link heartbeats leave room for messages.
@@ -199,13 +199,13 @@ class Beats:
     def _guard(self) -> None:
         """Notices that the store does not answer, and opens another connection.
 
-        After an interruption TCP repeats itself later and later, and a connection may be dead for good. In a
-        tunnel all connections share one fate, and more of them would only slow down a busy hub.
+        After an outage TCP backs off exponentially, and a connection may never recover. Tunnelled connections
+        all fail together, so more of them would only slow down a busy hub.
         """
         next_s = self._timeout_s / _TRIES
         while not self._closed:
             time.sleep(self._interval_s)
-            # Counted, not measured: a process that was stopped itself has missed no answer.
+            # Counted, not measured: time in which this process was suspended must not count.
             self._silent_s += self._interval_s
             if self._silent_s > _WAITS * self._interval_s:
                 self._heartbeat_meanwhile()
@@ -218,7 +218,7 @@ class Beats:
                 self._changed()
 
     def _heartbeat_meanwhile(self) -> None:
-        """Gives a heartbeat while an answer is late: writing needs none."""
+        """Sends a heartbeat while the store's answer is late: a write does not wait for an answer."""
         try:
             if self._spare is not None and not self._closed:
                 self._count += 1
@@ -230,12 +230,12 @@ class Beats:
     def _read(self, store: Store) -> None:
         """Reads the generation and the heartbeats of all processes.
 
-        Silence counts only while this process reads: one that was stopped itself for a while, or that had no
-        connection, must not think that all others were silent.
+        Silence counts only while this process reads: after it was suspended or disconnected for a while, it
+        must not conclude that all others were silent.
         """
         while True:
             known, asked_s = dict(self.processes), time.monotonic()
-            # One question: on a slow link each takes long.
+            # A single request, because each round trip takes long on a slow link.
             keys = ["starts", generation.KEY, "called", *(f"sign/{each}" for each in known)]
             starts, now, called, *values = store.multi_get([*keys, *(f"ready/{each}" for each in known)])
             if not self._add_started(store, int(starts)):
@@ -279,9 +279,9 @@ class Beats:
         return bool(keys)
 
     def _hear_data(self, processes: dict[int, Process], heartbeats: list[bytes]) -> None:
-        """Takes data from a silent node, received here or by others, for a heartbeat.
+        """Counts data from a silent node, received here or by other nodes, as a heartbeat.
 
-        Where several nodes share a machine it is not known which of them has sent it.
+        Not for nodes that share a machine, because the sender of the data is then unknown.
         """
         heard: dict[int, float] = {}
         late_s = _UNHEARD * self._interval_s
@@ -305,5 +305,5 @@ def read_ready(store: Store, processes: dict[int, Process]) -> None:
 
 
 def write_ready(store: Store, number: int, for_generation: int, joins: bool) -> None:
-    """Says that process ``number`` waits for a generation, and whether it lacks the model."""
+    """Announces that process ``number`` waits for a generation, and whether it lacks the model."""
     store.set(f"ready/{number}", f"{for_generation} {int(joins)}")

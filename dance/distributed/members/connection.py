@@ -15,7 +15,7 @@ from dance.distributed.members.interface import keep_alive
 from dance.distributed.members.quiet import quiet
 
 _TOKEN = "dance/members"
-_OPEN = "open"  # a key that a store which was started again lacks
+_OPEN = "open"  # a key that is missing in a restarted store
 _T = TypeVar("_T")
 
 
@@ -29,9 +29,9 @@ class Meeting:
     def __init__(self, store: Store, timeout_s: float) -> None:
         self._timeout_s = timeout_s
         self.is_gone = False
-        """Whether another store has taken the place of this one."""
+        """Whether the store was restarted, and has lost its keys."""
         self.can_renew = isinstance(store, TCPStore)  # the prefixes of other stores cannot be read
-        # Short, because every question has it many times, and links may be slow.
+        # Short, because every request repeats it many times, and links may be slow.
         self._prefix = store.compare_set(_TOKEN, "", uuid.uuid4().hex[:12]).decode()
         while isinstance(store, PrefixStore):
             store = store.underlying_store
@@ -39,9 +39,9 @@ class Meeting:
         PrefixStore(self._prefix, store).compare_set(_OPEN, "", "1")
 
     def connect(self, *, again: bool = False) -> Store:
-        """Returns a connection of its own. ``again``: one has failed, so do not wait for a closed port.
+        """Returns a new connection. ``again``: one has failed, so do not wait for a closed port.
 
-        Raises RuntimeError if the store does not answer in time, or was started again.
+        Raises RuntimeError if the store does not answer in time, or was restarted.
         """
         with quiet():
             store = PrefixStore(self._prefix, self._client(again))
@@ -52,7 +52,7 @@ class Meeting:
         return store
 
     def renewed(self) -> Meeting:
-        """Returns the meeting at the store that has taken the place of this one."""
+        """Returns the meeting at the restarted store."""
         return Meeting(self._client(again=True), self._timeout_s)
 
     def _client(self, again: bool) -> Store:
@@ -70,9 +70,9 @@ class Meeting:
 
 
 class Notes:
-    """Texts by key that all members of a run share, over a connection that is replaced when it breaks.
+    """A key-value store of strings that all members of a run share; reconnects when its connection breaks.
 
-    Methods raise RuntimeError where the store is gone.
+    Methods raise RuntimeError if the store is gone.
     """
 
     def __init__(self, meeting: Meeting) -> None:

@@ -1,4 +1,4 @@
-"""Who takes part in a run: generations, each decided by one compare_set in the store."""
+"""The membership of a run: generations, each decided by one compare_set in the store."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ KEY = "generation"
 class Generation:
     """The processes of a run from one regrouping to the next.
 
-    ``starts`` has for each node the number of its process: a node that is started again gets another one.
-    ``joined`` are the nodes that lack the model. ``left_out`` has the nodes that the one before had in
-    addition, and why they are missing. ``expected`` are the nodes of a run whose store was started again.
+    ``starts`` maps each node to its process number; a restarted node gets a new one. ``joined`` are the nodes
+    that lack the model. ``left_out`` has the nodes of the previous generation that are missing, and why.
+    ``expected`` are the nodes of a run whose store was restarted.
     """
 
     number: int = 0
@@ -54,5 +54,5 @@ def read(store: Store) -> Generation:
 
 
 def decide(store: Store, before: Generation, proposal: Generation) -> None:
-    """Makes ``proposal`` the generation after ``before``, unless another one was faster."""
+    """Makes ``proposal`` the generation after ``before``, unless another proposal came first."""
     store.compare_set(KEY, before.text(), proposal.text())

@@ -1,4 +1,4 @@
-"""Process groups of gloo that are made, ended and registered with torch.distributed while a run goes on."""
+"""Creates, interrupts and destroys gloo process groups during a run, registered with torch.distributed."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from torch._C._distributed_c10d import PrefixStore, Store
 
 _UNUSED_TAG = (1 << 31) - 1  # no message ever has it
 _AT_ONCE = timedelta(milliseconds=1)  # gloo reads 0 as no timeout
-LOOK_S = 0.2  # between looks whether a group has ended
+LOOK_S = 0.2  # between checks whether a group has ended
 _MADE: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # groups made here, and when they were ended
 
 
@@ -26,7 +26,7 @@ def make(
     """Returns a gloo group of ``nodes``, whose ranks are their positions. All of them call it.
 
     It becomes the default group of a process that has none. Raises RuntimeError if a node does not come
-    within ``connect_s``. ``timeout`` is that of the group's operations.
+    within ``connect_s``. ``timeout`` applies to the group's operations.
     """
     rank, world = nodes.index(node), len(nodes)
     own_store, connect = PrefixStore(name, store), timedelta(seconds=connect_s)
@@ -42,7 +42,7 @@ def make(
         group = dist.group.WORLD
         assert group is not None
     else:
-        # torch.distributed.new_group makes groups of the processes that began together only.
+        # torch.distributed.new_group only accepts processes of the default group.
         helper: Any = c10d._new_process_group_helper
         group, _ = helper(world, rank, [], "gloo", own_store, group_name=name, timeout=connect)
         c10d._world.pg_group_ranks[group] = _global_ranks(nodes, node, dist.get_rank())
@@ -53,19 +53,19 @@ def make(
 
 
 def may_end(group: dist.ProcessGroup) -> bool:
-    """Returns whether ``group`` may end while its process goes on."""
+    """Returns whether ``group`` may be destroyed while this process keeps running."""
     return group in _MADE
 
 
 def is_gone(group: dist.ProcessGroup | None) -> bool:
-    """Returns whether ``group`` was ended, and long enough ago for gloo to have ended all that it will."""
+    """Returns whether ``group`` was interrupted long enough ago for gloo to have failed all that it can."""
     return group is None or time.monotonic() > _MADE.get(group, math.inf) + LOOK_S
 
 
 def _global_ranks(nodes: Sequence[int], node: int, own: int) -> dict[int, int]:
-    """Returns the ranks by the names that torch.distributed has for processes: here their nodes.
+    """Returns the map from global ranks to group ranks, with node numbers as global ranks.
 
-    This process must go by its rank ``own`` in the default group; a node of that name takes the free one.
+    This process must keep its rank ``own`` of the default group, so it swaps numbers with node ``own``.
     """
     names = {node: own, own: node}
     return {names.get(each, each): rank for rank, each in enumerate(nodes)}
@@ -75,7 +75,7 @@ def interrupt(group: Any) -> None:
     """Ends the operations of ``group`` with an error, here and, as connections close, at its other ranks.
 
     Any thread may call it. gloo closes all connections of a group after one timeout, so this causes one. Only
-    operations with a part of their message sent or received go on, until their own timeout
+    operations whose message is partly sent or received continue, until their own timeout
     (`dance.distributed.waiters`).
     """
     for peer in range(group.size()):

@@ -1,8 +1,8 @@
-"""Process of its own for the store of a run, so that no member's end takes the store along.
+"""Runs the store of a run in a separate process, so that it outlives any member.
 
     python -m dance.distributed.members.host 29500
 
-The first member on the host's machine starts it. Where a service manager ends all that a member has started,
+Rank 0 starts it, unless torchrun provides the store. If a service manager kills the children of a member,
 run it as a service. It ends soon after the last member has left, or ten minutes after all were killed.
 """
 
@@ -22,7 +22,7 @@ from dance.distributed.members.connection import Meeting
 _CONNECT = timedelta(minutes=5)  # machines may start one after the other
 _LOOK_S = 5.0
 _ENDED_S = 15.0  # without a heartbeat after a member has left
-_IDLE_S = 600.0  # where none has: all may have lost their power
+_IDLE_S = 600.0  # if none has left: all may have lost power
 
 
 def join(rank: int) -> Store:
@@ -30,14 +30,14 @@ def join(rank: int) -> Store:
     address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True):
         command = [sys.executable, "-m", __name__, str(port)]
-        # In a session of its own, so that Ctrl-C reaches the members only.
+        # In a new session, so that Ctrl-C reaches the members only.
         environment = {**os.environ, **SHORT_LOOKUPS}
         subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, env=environment)
     return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT)
 
 
 def serve(port: int) -> None:
-    """Runs the store until it is of no more use. Returns at once where one is running already."""
+    """Runs the store until heartbeats have stopped. Returns at once if the port is in use."""
     try:
         server = TCPStore("0.0.0.0", port, is_master=True, wait_for_workers=False)
     except RuntimeError as error:

@@ -1,4 +1,4 @@
-"""Members of a run: who is alive, who is lost and why, and a new process group of those who are there."""
+"""Membership of a run: tracks live and lost nodes, and forms new process groups of the live ones."""
 
 from __future__ import annotations
 
@@ -28,20 +28,20 @@ from dance.distributed.members.watch import Watch
 from dance.errors import DanceError, PeerError
 
 _LOG = logging.getLogger("dance.members")
-_ASKED_S = 1.0  # between two questions whether to wait on
+_ASKED_S = 1.0  # between calls of `unless`, and at most between polls of the store
 _POLL_S = 0.01
 _FAILED_S = 0.5  # between tries to reach the store
-_GRACE_S = 1.0  # after the end of a process, for those who need nothing more of it
-_WAITING_S = 1.0  # for which members wait for a node that asked to join and is not ready at once
-_EXPECTED = 2.0  # timeouts for which the nodes of a run wait for each other at a store that was started again
+_GRACE_S = 1.0  # after a process has ended, in which others may finish with the data that it has sent
+_WAITING_S = 1.0  # how long members wait for a node that has asked to join but is not ready yet
+_EXPECTED = 2.0  # timeouts for which nodes wait for each other at a restarted store
 
 
 @dataclass(frozen=True, kw_only=True)
 class Group:
-    """The nodes that go on together; their positions in ``nodes`` are their ranks in ``process_group``.
+    """The nodes that continue together; their positions in ``nodes`` are their ranks in ``process_group``.
 
-    ``joined`` are those that lack the model: they were started, or had been left out. A node belongs to them
-    in each group until it sets `Members.joins` to False.
+    ``joined`` are the nodes that lack the model, because they are new or had been left out. A node is listed
+    there in every group until it sets `Members.joins` to False.
     """
 
     generation: int
@@ -49,12 +49,12 @@ class Group:
     process_group: dist.ProcessGroup
     joined: tuple[int, ...] = ()
     left_out: Mapping[int, str] = field(default_factory=dict)
-    """Nodes that the group before had in addition, and why they are missing."""
+    """Nodes of the previous group that are missing from this one, and why."""
 
 
 @dataclass(kw_only=True)
 class _Attempt:
-    """One call of `Members.regroup`, which a thread carries out."""
+    """One call of `Members.regroup`, executed by a background thread."""
 
     min_nodes: int
     late_s: float
@@ -66,7 +66,7 @@ class _Attempt:
 
 
 class Members:
-    """Knows which nodes of a run are alive, and joins them in a new process group after a loss.
+    """Tracks which nodes of a run are alive, and forms a new process group of them after a failure.
 
         members = Members(store, node, range(4))
         group = members.regroup()
@@ -74,18 +74,17 @@ class Members:
             try: ...                                  # over group.process_group
             except PeerError: group = members.regroup()
 
-    ``store`` is one that all nodes reach, such as a TCPStore. Without it `regroup` waits, and then raises
-    PeerError; at a TCPStore that was started again the nodes meet anew, and keep their models. ``nodes`` are
-    those that begin together, and ``node`` is this one. With ``joins`` it never begins a run but waits until
-    the others admit it, as every node does that finds a run going on. A second process of a node that is
-    alive raises ValueError.
+    All nodes must reach ``store``, for example a TCPStore. While it is down `regroup` waits, and then raises
+    PeerError; at a restarted TCPStore the nodes meet again and keep their models. ``nodes`` are the initial
+    nodes, and ``node`` is this one. With ``joins`` it never starts a run but waits until the others admit it,
+    as does every node that finds a run in progress. A second process for a live node raises ValueError.
 
-    A node whose process ends is lost after 0.4 s, one that gives no heartbeat for ``timeout_s`` is lost,
-    too. Operations of the present group then end with an error, also those that wait for other nodes, and
-    `explain` names the lost one. They also end when a connection is reset, which loses no node. A node that
-    is only slow is not lost: a thread gives its heartbeats, and `allow` says where these may be late.
+    A node is lost 0.4 s after its process ends, or after ``timeout_s`` without a heartbeat. Operations of the
+    current group then fail, even those that wait for other nodes, and `explain` names the lost node. They
+    also fail when a connection is reset, but then no node is lost. A slow node is not lost either: a
+    background thread sends its heartbeats, and `allow` extends their deadline.
 
-    ``group_timeout`` is that of the groups' operations; None takes that of torch.distributed.
+    ``group_timeout`` is the timeout of the groups' operations; None uses torch.distributed's default.
     """
 
     def __init__(
@@ -108,13 +107,13 @@ class Members:
         self._group_timeout = group_timeout or dist.default_pg_timeout
         self._meeting = Meeting(store, timeout_s)
         self._lock = threading.Lock()
-        # The thread of `regroup` may outlive it, and must neither renew twice nor go on after `close`.
+        # The thread of `regroup` may outlive it, and must neither renew twice nor continue after `close`.
         self._renewal, self._closed = threading.Lock(), False
-        self._renewed = False  # this node comes from a store that is gone, with its model
-        self._came_s = time.monotonic()  # to the present store
+        self._renewed = False  # this node has moved here from a lost store, and still has its model
+        self._came_s = time.monotonic()  # when this node arrived at the current store
         self._present = Generation()
         self._group: dist.ProcessGroup | None = None
-        self._is_over = False  # the operations of the group were ended
+        self._is_over = False  # the group's operations were interrupted
         self._cut_off = ""  # why, if the store was silent
         self._watch: Watch | None = None
         self._store: Store | None = None  # the connection on which nodes regroup
@@ -122,15 +121,15 @@ class Members:
         self._beats = Beats(self._meeting, node, timeout_s, self._changed)
         atexit.register(self.close)  # threads must not wake up in an interpreter that is gone
         self.joins = joins or self._beats.generation.number > 0
-        """Whether this node lacks the model. Set it to False when it has taken over that of another."""
+        """Whether this node lacks the model. Set it to False once the node has received it from a peer."""
 
     @classmethod
     def from_env(cls, *, timeout_s: float = 5.0, joins: bool = False) -> Members:
         """Returns the members of a run that RANK, WORLD_SIZE, MASTER_ADDR and MASTER_PORT describe.
 
-        It takes the place of ``init_process_group``, which a restarted process cannot call again: the first
-        `regroup` makes the default group. The store is that of torchrun, or a process of its own on the
-        machine of rank 0, which goes on when rank 0 is killed (see `dance.distributed.members.host`).
+        It replaces ``init_process_group``, which a restarted process cannot call again: the first `regroup`
+        creates the default group. The store is torchrun's, or else a separate process on the machine of rank
+        0, which survives when rank 0 is killed (see `dance.distributed.members.host`).
         """
         from dance.distributed.members import host  # which runs as a program, too
 
@@ -139,11 +138,11 @@ class Members:
         return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
 
     def alive(self) -> tuple[int, ...]:
-        """Returns the nodes that live, this one among them, whether they take part or wait to join."""
+        """Returns the live nodes, including this one and those that wait to join."""
         return tuple(sorted(each.node for n, each in self._beats.processes.items() if not self._why(n)))
 
     def lost(self) -> dict[int, str]:
-        """Returns the nodes that the present group has lost, and the reasons."""
+        """Returns the nodes that the current group has lost, and the reasons."""
         reasons = {node: self._why(number) for node, number in self._present.starts.items()}
         return {node: why for node, why in reasons.items() if why}
 
@@ -152,11 +151,11 @@ class Members:
         return self._beats.unanswered() is not None
 
     def is_called(self) -> bool:
-        """Returns whether the present group has ended, or another node has left it for a new one."""
+        """Returns whether the current group has ended, or another node has left it for a new one."""
         return self._is_over
 
     def notes(self) -> Notes:
-        """Returns texts by key that all nodes share, over a connection of its own to the store."""
+        """Returns a key-value store of strings that all nodes share; it opens its own connection."""
         return Notes(self._meeting)
 
     def waiting(self) -> tuple[int, ...]:
@@ -172,13 +171,13 @@ class Members:
         late_s: float = math.inf,
         least: int = 1,
     ) -> Group:
-        """Agrees with all living nodes on who goes on, and returns their new group.
+        """Agrees with all live nodes on the new membership, and returns the new group.
 
-        All of them call it; operations of the former group end with an error at those that do not know yet.
-        Raises PeerError if that takes longer than ``timeout_s``, or once ``unless``, which is polled every
-        second, returns True. It waits for at least ``min_nodes`` nodes (default 1; ``least`` is its earlier
-        name). Live nodes that have not called it after ``late_s`` are left out, if a node with the model has;
-        they rejoin when they call it.
+        All of them call it; at nodes that have not yet, operations of the previous group fail. Raises
+        PeerError if that takes longer than ``timeout_s``, or once ``unless``, which is polled every second,
+        returns True. It waits for at least ``min_nodes`` nodes (default 1; ``least`` is its earlier name).
+        Live nodes that have not called it after ``late_s`` are left out, if a node with the model has; they
+        rejoin when they call it.
         """
         self.end_group()
         attempt = _Attempt(min_nodes=least if min_nodes is None else min_nodes, late_s=late_s)
@@ -202,17 +201,17 @@ class Members:
         return attempt.group
 
     def expel(self, reasons: Mapping[int, str]) -> None:
-        """Leaves nodes out of the next group, by node, for values that must not spread; call `regroup` then.
+        """Excludes nodes whose values must not spread from the next group; call `regroup` afterwards.
 
-        They are told the reason, and return as nodes that lack the model.
+        Each is told its entry in ``reasons``, and rejoins as a node that lacks the model.
         """
         self._expelled = {"after": self._present.number, "reasons": dict(reasons)}
 
     def explain(self, error: BaseException) -> PeerError:
-        """Returns an error that names the lost node for ``error`` of an operation of the present group.
+        """Converts the ``error`` of an operation of the current group into one that names the lost node.
 
-        gloo blames whoever closed a connection, often a healthy neighbour. Waits until it is known who is
-        lost, for little more than the timeout.
+        gloo blames the peer that closed a connection, often a healthy neighbour. Waits up to 1.5 timeouts for
+        the lost node to be identified.
         """
         until_s = time.monotonic() + 1.5 * self._timeout_s
         while True:
@@ -237,7 +236,7 @@ class Members:
             time.sleep(_POLL_S)
 
     def allow(self, seconds: float) -> None:
-        """Lets the others wait so long for a heartbeat of this node, if that is longer than the timeout.
+        """Lets the others wait ``seconds`` for this node's heartbeat, if that exceeds the timeout.
 
         Call it after each exchange with twice its duration: heartbeats wait behind messages on a slow
         link. Later calls lower it by half at most.
@@ -245,17 +244,15 @@ class Members:
         self._beats.patience_s = max(seconds, 0.5 * self._beats.patience_s)
 
     def tell_slow(self, seconds: float) -> None:
-        """Tells the others for how long this node's link was busy with its last messages; 0: no longer than
-        usual.
-        """
+        """Tells the others how long this node's last messages took; 0 if no longer than usual."""
         self._beats.slow_s = seconds
 
     def slowest_s(self) -> float:
-        """Returns the most that a node of the present group has told with `tell_slow`."""
+        """Returns the longest duration that a node of the current group has reported with `tell_slow`."""
         return max([self._beats.slow_s, *(each.slow_s for each in self._peers())])
 
     def end_group(self) -> None:
-        """Ends all operations of the present group, here and at the others."""
+        """Aborts all operations of the current group, at all of its nodes."""
         with self._lock:
             group, self._group = self._group, None
         if group is not None:
@@ -272,7 +269,7 @@ class Members:
             self._watch.close()
             self._watch = None
 
-    # ------------------------------------------------------------------------------------------ who is there
+    # ---------------------------------------------------------------------------------------------- liveness
 
     def _losses(self) -> str:
         reasons = self.lost()
@@ -285,7 +282,7 @@ class Members:
         return [process for process in found if process is not None]
 
     def _doubted(self) -> bool:
-        """Returns whether a connection has closed, and it is not yet known whether its process lives."""
+        """Returns whether a connection has closed, and it is not yet known if its process is alive."""
         return any(each.closed_s < math.inf and not each.has_ended for each in self._peers())
 
     def _resets(self) -> str:
@@ -296,7 +293,7 @@ class Members:
         """Returns why the process ``number`` is lost, "" if it is not."""
         process = self._beats.processes.get(number)
         if number in self._beats.replaced or (process is not None and process.has_ended):
-            return "its process has ended"  # in the second case another process of the node has begun
+            return "its process has ended"  # "replaced": a newer process of the node has started
         if process is None or number == self._beats.number:
             return ""
         if process.has_left:
@@ -314,7 +311,7 @@ class Members:
         ]
 
     def _changed(self) -> None:
-        """Ends the operations of the present group if it is of no more use. Called on threads."""
+        """Interrupts the current group if it has become unusable. Called on background threads."""
         beats, number = self._beats, self._present.number
         with self._lock:
             if self._group is None or self._is_over:
@@ -327,10 +324,10 @@ class Members:
                 groups.interrupt(self._group)
 
     def _blocks(self, number: int) -> bool:
-        """Returns whether others may wait for the lost process ``number`` without an end.
+        """Returns whether others could wait forever for the lost process ``number``.
 
-        At the end of a run processes end while others still finish with what these have sent. Who needs more
-        of them gets an error from gloo.
+        At the end of a run, processes exit while others still use the data that they have sent. A node that
+        needs more from them gets an error from gloo.
         """
         process = self._beats.processes.get(number)
         if process is not None and process.has_left:
@@ -344,7 +341,7 @@ class Members:
     def _agree(self, attempt: _Attempt) -> None:
         """Takes part in the decision on the next generation until there is a group."""
         tried, failed = self._present.number, bool(self._present.number)
-        connect_s = self._timeout_s * max(1.0, len(self._nodes) / 8)  # each two nodes connect
+        connect_s = self._timeout_s * max(1.0, len(self._nodes) / 8)  # all pairs of nodes connect
         while not attempt.over:
             asked_s = time.monotonic()
             try:
@@ -356,7 +353,7 @@ class Members:
                         tried = 0
                 if self._beats.number in self._beats.replaced:
                     raise DanceError(f"members: another process has taken over node {self.node}; end one")
-                # Kept from group to group: torch asks for the name of whoever connects, which may take long.
+                # Reused across groups: torch looks up the host name of each client, which can be slow.
                 store = self._store = self._store or self._meeting.connect(again=failed)
                 now = generation.read(store)
                 included = now.starts.get(self.node) == self._beats.number
@@ -378,12 +375,12 @@ class Members:
                 attempt.error = error
                 return
             self._beats.hurry()
-            now_s = time.monotonic()  # polls must fill neither a slow link nor a hub with many sites
+            now_s = time.monotonic()  # polling must not overload a slow link or a hub with many sites
             waited_s = min((now_s - attempt.start_s) / 10.0, _ASKED_S)
             time.sleep(max(_POLL_S, min(now_s - asked_s, _FAILED_S), waited_s))
 
     def _renew(self) -> None:
-        """Moves to the store that has taken the place of the former one, and tells whom to expect there."""
+        """Moves to the restarted store, and records there which nodes to expect."""
         if not self._meeting.can_renew:
             raise PeerError(f"members: {self._meeting} was started again; start node {self.node} again, too")
         meeting, former = self._meeting.renewed(), self._beats
@@ -406,11 +403,11 @@ class Members:
                 store.set("expelled", json.dumps(self._expelled))
             store.set("called", f"{now.number + 1} {self._losses() or self._resets()}")
         elif now.number > 0 and not (self._renewed and now.expected):
-            self.joins = True  # others have gone on without it
+            self.joins = True  # the others have continued without it
         write_ready(store, self._beats.number, now.number + 1, self.joins)
 
     def _propose(self, store: Store, now: Generation, attempt: _Attempt) -> str:
-        """Proposes the generation after ``now`` if all who belong to it are ready; says what is missing."""
+        """Proposes the generation after ``now`` if all its nodes are ready; returns the reason to wait."""
         if now.number == 0 and self.joins:
             return "there is no run to join yet"
         alive = {n: each for n, each in self._beats.processes.items() if not self._why(n)}
@@ -426,7 +423,7 @@ class Members:
             needed = set(now.expected)
         elif time.monotonic() - attempt.start_s < _WAITING_S:
             needed |= set(self.waiting())
-        # Read after all were ready, so that it includes what each of them has written before.
+        # Read after all were ready, so that it includes the expulsions that any of them wrote.
         expelled = json.loads(store.get("expelled"))
         reasons = expelled["reasons"] if expelled.get("after") == now.number else {}
         refused = {int(node): f"{why}" for node, why in reasons.items()}
@@ -460,7 +457,7 @@ class Members:
             time.sleep(_POLL_S)
         for number in now.starts.values():
             if (process := beats.processes.get(number)) is not None:
-                process.closed_s = math.inf  # the connection that is made now tells whether it lives
+                process.closed_s = math.inf  # the new connection will show whether it is alive
         choose_interface(each.address for each in beats.processes.values() if each.node in now.starts)
         FORMING.set(now.nodes)
         try:
@@ -502,7 +499,7 @@ class Members:
         if self._closed:
             self.close()
             return None
-        self._changed()  # what was heard meanwhile
+        self._changed()  # handles failures that were detected while connecting
         return Group(
             generation=now.number,
             nodes=now.nodes,

@@ -1,4 +1,4 @@
-"""Values from one node that are beyond reason beside those of the others."""
+"""Detects nodes whose updates are not finite, or far larger than those of the others."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dance.errors import PeerError
 
 
 class OutlierError(PeerError):
-    """What nodes have sent is refused: ``reasons`` by node."""
+    """The updates of some nodes were rejected; ``reasons`` says why, by node."""
 
     def __init__(self, reasons: Mapping[int, str]) -> None:
         super().__init__("; ".join(f"node {node} is refused: {why}" for node, why in reasons.items()))
@@ -22,7 +22,7 @@ class OutlierError(PeerError):
 
 
 def size_of(packet: Packet) -> float:
-    """Returns the norm of what ``packet`` holds."""
+    """Returns the L2 norm of the decoded ``packet``."""
     change = decode(packet, out=torch.empty(packet.numel, dtype=torch.float32, device="cpu"))
     return float(torch.linalg.vector_norm(change, dtype=torch.float64))
 
@@ -30,7 +30,7 @@ def size_of(packet: Packet) -> float:
 def outliers(sizes: Mapping[int, float], most: float) -> dict[int, str]:
     """Returns the nodes whose size is not finite, or more than ``most`` times the others' median, and why.
 
-    ``sizes`` are norms of what nodes have sent, by node. Where the median is 0 only finite or not counts.
+    ``sizes`` are the norms of the updates, by node. If the median is 0, only finiteness is checked.
     """
     found = {}
     for node, size in sizes.items():

@@ -1,4 +1,4 @@
-"""Spare stores, one in each process: a run that has met at the store of one does not end with it."""
+"""Backup stores, one in each process, so that a run survives the loss of the process that hosts its store."""
 
 from __future__ import annotations
 
@@ -15,12 +15,12 @@ from dance.errors import PeerError
 class Spares:
     """The stores of ``nodes`` in their order; the first is ``store``, which ``host`` runs in its process.
 
-    All nodes make it together. `next` must be called by all that are left.
+    All nodes create it together, and all surviving nodes must call `next`.
     """
 
     def __init__(self, store: Store, node: int, nodes: Collection[int], host: int) -> None:
         self.host = host
-        """The node whose process runs the present store."""
+        """The node whose process runs the current store."""
         root = store
         while isinstance(root, PrefixStore):
             root = root.underlying_store
@@ -33,7 +33,7 @@ class Spares:
         self._places = {each: (address, int(port)) for each, (address, port) in places.items()}
 
     def next(self, lost: Collection[int], timeout_s: float) -> Store:
-        """Returns the store of the first node that answers and is not ``lost``. Raises PeerError for none."""
+        """Returns the store of the first node that answers and is not ``lost``. Raises PeerError if none."""
         for node in list(self._places):
             address, port = self._places.pop(node)
             if node in lost:

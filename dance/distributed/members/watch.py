@@ -1,4 +1,4 @@
-"""Idle connections to all members, which close when a process ends: the others hear of it at once."""
+"""Idle connections to all members, which close when a process ends: the others notice it at once."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ _TAG = 1
 class Watch:
     """Calls ``ended(node)``, on a thread, when the connection to one of ``nodes`` has closed.
 
-    Nothing is ever sent, and no operation has a timeout, so only the end of a process or a reset closes a
-    connection, or `close`, which is announced in the store before. Each watch needs a part of the store for
-    itself. Raises RuntimeError if a node does not come within ``connect_s``.
+    Nothing is ever sent, and no operation has a timeout, so a connection closes only when a process ends, on
+    a reset, or on `close`, which is first announced in the store. Each watch needs its own store prefix.
+    Raises RuntimeError if a node does not connect within ``connect_s``.
     """
 
     def __init__(

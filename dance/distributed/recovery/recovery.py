@@ -16,7 +16,7 @@ from dance.distributed.same import everyones, gather_over
 from dance.errors import PeerError
 
 _LOG = logging.getLogger("dance.recovery")
-_ANSWERS_S = 5.0  # for a backup store
+_ANSWERS_S = 5.0  # timeout for connecting to a backup store
 _LATE = 0.75  # of the wait for a new group; the rest is for connecting without the late nodes
 _T = TypeVar("_T")
 
@@ -27,7 +27,7 @@ class AbortError(PeerError):
 
 @dataclass(frozen=True, kw_only=True)
 class Roster:
-    """What the nodes of a new group have told each other; equal at all of them."""
+    """The statuses and settings that the nodes of a new group have exchanged; equal at all of them."""
 
     group: Group
     statuses: Mapping[int, Mapping[str, Any]]
@@ -50,7 +50,7 @@ class Replica(Protocol):
     """The training state of one node. How an interrupted round is repaired differs between algorithms."""
 
     def status(self) -> Mapping[str, Any]:
-        """Returns what the others need to know for the repair, as JSON values; "round" is its progress."""
+        """Returns the information that peers need for the repair, as JSON; "round" is its progress."""
 
     def rebuild(self, roster: Roster) -> None:
         """Continues in a new group: repairs the interrupted round, and gives models to nodes that joined.
@@ -63,23 +63,23 @@ class Recovery:
     """Runs the rounds of a replica, and after a failure regroups, compares settings, rebuilds and retries.
 
         recovery = Recovery(members, "my method", settings)
-        roster = recovery.enter()      # tells whether a run is going on
+        roster = recovery.enter()      # tells whether a run is in progress
         recovery.attach(replica)       # which takes a model from a peer, if so
         while training:
             recovery.run(one_round)
 
     Args:
         members: The nodes of the run.
-        name: Begins error messages.
+        name: The prefix of error messages.
         settings: JSON values that must be equal at all nodes. A node that differs gets a ValueError, and the
-            others go on.
+            others continue.
         least: The number of nodes below which the others wait for more.
-        wait_s: How long they wait for a new group. After three quarters of it they go on without nodes that
-            are alive but busy; those join again later.
+        wait_s: How long they wait for a new group. After three quarters of it they continue without nodes
+            that are alive but busy; those rejoin later.
         tries: Failures in a row, without progress and with no node lost, after which the error is raised.
-        spares: Backup stores. With them nodes go on only while more than half of the group is left, because
-            the others may have met elsewhere.
-        check: Called before each regrouping and every second during it; what it raises ends the recovery.
+        spares: Backup stores. With them nodes continue only while a majority of the group is left, because
+            the others may have regrouped at another store.
+        check: Called before and every second during each regrouping; its exceptions end the recovery.
         report: Prints a line about a node that was lost or has joined.
     """
 
@@ -111,14 +111,14 @@ class Recovery:
 
     @property
     def roster(self) -> Roster:
-        """The present group."""
+        """The current group."""
         assert self._roster is not None
         return self._roster
 
     def enter(self, *, least: int | None = None) -> Roster:
         """Waits for the first group of this node, of ``least`` nodes or more. Call it again for another one.
 
-        Raises ValueError if a run is going on whose settings differ.
+        Raises ValueError if a run with other settings is in progress.
         """
         return self._meet(None, least or self._least)
 
@@ -147,9 +147,9 @@ class Recovery:
             self.recover(failure)
 
     def recover(self, error: Exception | None = None) -> None:
-        """Rebuilds the replica in a new group of all who are there. ``error`` is what has failed.
+        """Rebuilds the replica in a new group of all live nodes. ``error`` is the failure, if any.
 
-        Raises PeerError if there is no such group in time, or if failures go on without progress.
+        Raises PeerError if there is no such group in time, or if failures repeat without progress.
         """
         while True:
             self._meet(error, self._least)
@@ -157,7 +157,7 @@ class Recovery:
                 return
 
     def _meet(self, error: Exception | None, least: int) -> Roster:
-        """Makes groups until all nodes of one have told their status."""
+        """Regroups until all nodes of a group have exchanged their statuses."""
         while True:
             self._note(error)
             group = self._regroup(least)
@@ -180,7 +180,7 @@ class Recovery:
         if isinstance(error, OutlierError):
             members.expel(error.reasons)
         elif error is not None and not members.waiting():
-            explained = members.explain(error)  # waits until it is known who is lost
+            explained = members.explain(error)  # waits until the lost node is identified
             self._cause = self._cause or str(explained)
             self.failures = 0 if members.lost() else self.failures + 1
             if self.failures > self._tries:
@@ -235,7 +235,7 @@ class Recovery:
             raise PeerError(f"node {refused[0]} has other settings and cannot join")
 
     def _repaired(self) -> Exception | None:
-        """Rebuilds the replica in the present group. Returns the error if that has failed."""
+        """Rebuilds the replica in the current group. Returns the error if that has failed."""
         assert self._replica is not None
         try:
             self._compare(self.roster)

@@ -1,4 +1,4 @@
-"""A state from one node to another over gloo: length and SHA-256, then `dance.base.packing` as a packet."""
+"""Sends a state between nodes over gloo: its length and SHA-256, then the packed state as a packet."""
 
 from __future__ import annotations
 
@@ -42,7 +42,7 @@ def transfer(
         The state that this node has received, on the CPU; None if it is no receiver.
 
     Raises:
-        PeerError: A node was lost meanwhile, or what it sent is no state.
+        PeerError: A node was lost meanwhile, or sent an invalid state.
     """
     own = nodes[group.rank()]
     if own in donors:
@@ -73,7 +73,7 @@ def lacking(
 
 
 def send_state(group: Any, ranks: Sequence[int], state: Any) -> None:
-    """Sends what `dance.base.packing.pack` accepts to ``ranks``. Raises PeerError if one is lost."""
+    """Sends ``state`` (see `dance.base.packing.pack`) to ``ranks``. Raises PeerError if one is lost."""
     packed = bytearray(_shrunk(pack(state)))
     head = bytearray(len(packed).to_bytes(8, "little") + hashlib.sha256(packed).digest())
     for data in (head, packed):
