@@ -10,10 +10,10 @@ from dance.base.write_text import in_html
 
 _WIDTH, _HEIGHT = 520, 340
 _LEFT, _RIGHT, _TOP, _BOTTOM = 58, 504, 14, 284  # the area of a chart inside its axes
-# Above this ratio of the largest to the least an axis is logarithmic.
+# Above this ratio of maximum to minimum, an axis is logarithmic.
 _LOG_RATIO = 8.0
 _LEAST_SHARE = 2e-3
-_LETTER = 7.0  # pixels of a name below an axis, at most
+_LETTER = 7.0  # maximum width in pixels of a letter in an axis label
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -67,7 +67,7 @@ def scale_of(values: Sequence[float], pixels: tuple[float, float]) -> Scale:
         margin = (high / low) ** 0.03
         return Scale(low=low / margin, high=high * margin, pixels=pixels, log=True)
     margin = 0.04 * (high - low) if high > low else 0.1 * low if low > 0 else 1.0
-    # What is never negative has no axis below 0.
+    # The axis of non-negative values does not extend below 0.
     least = max(0.0, low - margin) if low >= 0 else low - margin
     return Scale(low=least, high=high + margin, pixels=pixels, log=False)
 
@@ -120,7 +120,7 @@ def bars(values: Sequence[float], colour: str, level: float, names: Sequence[str
 
 
 def strips(spans: Mapping[str, Sequence[tuple[float, float, str]]], palette: Mapping[str, str]) -> str:
-    """Returns a strip for each name: from, to and a text, whose colour `palette` has."""
+    """Returns a timeline for each name, of (start, end, label) spans; `palette` gives each label's colour."""
     row, left, right = 30, 96, _WIDTH - 4
     last = max((end for pieces in spans.values() for _, end, _ in pieces), default=1.0)
     rounds = Scale(low=0.0, high=last, pixels=(left, right), log=False)
@@ -141,7 +141,7 @@ def strips(spans: Mapping[str, Sequence[tuple[float, float, str]]], palette: Map
 
 
 def _positive(curve: Curve) -> Curve:
-    """Returns the curve without points that cost next to nothing: they would fill a logarithmic axis."""
+    """Returns the curve without points whose x is near 0: they would stretch a logarithmic axis."""
     kept = [k for k, x in enumerate(curve.x) if x > _LEAST_SHARE * curve.x[-1]]
     x, mean, low, high = (
         tuple(values[k] for k in kept) for values in (curve.x, curve.mean, curve.low, curve.high)
@@ -150,7 +150,7 @@ def _positive(curve: Curve) -> Curve:
 
 
 def _band(curve: Curve, x: Scale, y: Scale, colour: str) -> str:
-    """Returns the area between the least and the greatest seed; a line where there is one point."""
+    """Returns the area between the minimum and maximum over seeds; a line where there is one point."""
     high = [(x.at(a), y.at(b)) for a, b in zip(curve.x, curve.high, strict=True)]
     low = [(x.at(a), y.at(b)) for a, b in zip(curve.x, curve.low, strict=True)]
     if len(high) == 1:

@@ -72,10 +72,10 @@ def writing(path: Path) -> Iterator[None]:
 
 @contextmanager
 def claimed(folder: Path, run: str, say: Callable[[str], None] = lambda _: None) -> Iterator[None]:
-    """Locks `folder`, which is created if missing, for all processes of `run`, a name that no other run has.
+    """Locks `folder`, which is created if missing, for all processes of `run`, a unique run ID.
 
     Raises DanceError naming the other run if one has locked it. A file system without locks is reported by
-    `say`, and is no error.
+    `say`, and is not an error.
     """
     made = [path for path in (folder, *folder.parents) if not path.exists()]
     make_folder(folder)
@@ -86,7 +86,7 @@ def claimed(folder: Path, run: str, say: Callable[[str], None] = lambda _: None)
         try:
             holder = _lock(handle, run)
         except OSError as error:
-            say(f"{folder}: no locks there ({error.strerror}); see that no other run writes to it")
+            say(f"{folder}: no locks there ({error.strerror}); make sure that no other run writes to it")
         if os.fstat(handle).st_nlink:
             break
         os.close(handle)  # the former run has just deleted the file
@@ -129,7 +129,7 @@ def _lock(handle: int, run: str) -> dict[str, str]:
 
 
 def plain(value: Any) -> Any:
-    """Returns the value in JSON's types: arrays and numbers of any library as Python's, nan as None."""
+    """Converts a value to JSON types: arrays become lists, and NaN and infinity become None."""
     if value is None or isinstance(value, (str, bool, int)):
         return value
     if isinstance(value, float):

@@ -1,4 +1,4 @@
-"""Local processes, one per node, with torchrun's variables; they get signals and end with their launcher."""
+"""Launches a local process per node with torchrun's variables; signals are forwarded, and orphans exit."""
 
 from __future__ import annotations
 
@@ -20,11 +20,11 @@ from dance.errors import DanceError, NonFiniteError
 # Exit codes of a process that Ctrl-C stopped, whose training ended in NaN, or that only lost its peers.
 INTERRUPTED, DIVERGED, LOST = 130, 3, 4
 STOPPING = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_ORPHAN_S = 6.0  # that a process has to save its state after its parent's death
-_REPORT_S, _END_S = 5.0, 10.0  # that processes have after the first failure: to report it, and then to end
+_ORPHAN_S = 6.0  # time for a process to save its state after its parent has died
+_REPORT_S, _END_S = 5.0, 10.0  # time after the first failure: to report it, and then to exit
 _POLL_S = 0.05
-# torch asks the DNS for the name of each address that connects to a store, which serves no one meanwhile. So
-# where no DNS answers, 10 s of silence would follow; glibc reads its limits from this variable.
+# torch's store does a reverse DNS lookup for each client, and serves no other meanwhile. Without a DNS server
+# it would stall for 10 s; glibc reads its timeouts from this variable.
 SHORT_LOOKUPS = {"RES_OPTIONS": os.environ.get("RES_OPTIONS", "timeout:1 attempts:2")}
 _parent: int | None = None
 # Imports this package, not an unbuilt one in the current folder, such as the source tree.
@@ -55,15 +55,15 @@ def launch(
 ) -> bool:
     """Runs `python -m module arguments` in local processes; returns whether Ctrl-C or a signal ended them.
 
-    The processes have torchrun's variables (RANK, WORLD_SIZE and so on) and those of `environment`, print to
-    this one's terminal and inherit the open `files`. SIGINT, SIGTERM and SIGHUP are passed on to them. poll:
-    called here many times a second, and once after they have ended. restarts: how often each process is
-    started again that a signal has ended, which none of this one's was. Raises
-    NonFiniteError if training diverged in one of them, DanceError if one failed.
+    The processes get torchrun's variables (RANK, WORLD_SIZE and so on) and those of `environment`, share this
+    terminal and inherit the open `files`. SIGINT, SIGTERM and SIGHUP are forwarded to them. `poll` is called
+    many times a second, and once after they have ended. A process killed by any other signal is restarted up
+    to `restarts` times, unless the launcher was told to stop.
+    Raises NonFiniteError if training diverged in one of them, DanceError if one failed.
     """
-    from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
+    from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but not in the stubs
 
-    with socket.create_server(("127.0.0.1", 0)) as server:  # of IPv4, whose own address needs no DNS
+    with socket.create_server(("127.0.0.1", 0)) as server:  # IPv4: its loopback address needs no DNS
         port = server.getsockname()[1]
         store = TCPStore(
             "127.0.0.1", port, is_master=True, wait_for_workers=False, master_listen_fd=server.detach()
@@ -75,7 +75,7 @@ def launch(
             command(module, arguments),
             env={**common, "RANK": str(rank), "LOCAL_RANK": str(rank), **(environment or {})},
             pass_fds=files,
-            start_new_session=True,  # a terminal's Ctrl-C comes once, through this process
+            start_new_session=True,  # so that Ctrl-C arrives only once, forwarded by this process
         )
 
     codes, came = supervise(start, num_processes, poll, restarts)
@@ -119,7 +119,7 @@ def variables(port: int, world: int, local_world: int, threads: int = 1) -> dict
 def supervise(
     start: Callable[[int], subprocess.Popen[bytes]], count: int, poll: Callable[[], None], restarts: int
 ) -> tuple[dict[int, int], list[int]]:
-    """Starts `count` processes as `launch` describes; returns their exit codes and the signals that came."""
+    """Starts `count` processes as `launch` describes; returns their exit codes and the signals received."""
     processes: list[subprocess.Popen[bytes]] = []
     left = dict.fromkeys(range(count), restarts)
 
@@ -142,7 +142,7 @@ def supervise(
 
 @contextmanager
 def noted_signals() -> Iterator[list[int]]:
-    """Yields a list that gets the number of each signal to stop within the block; main thread only."""
+    """Yields a list that collects the `STOPPING` signals received within the block; main thread only."""
     came: list[int] = []
     with _handled(lambda number, _: came.append(number)):
         yield came
@@ -190,7 +190,7 @@ def _follow(
     passed_on, deadline_s = 0, float("inf")
     while time.monotonic() < deadline_s:
         poll()
-        # `poll` has read the exit codes; one that came since might be of a process that it starts again.
+        # `poll` has read the exit codes; do not poll again, or a process due for a restart would be missed.
         if None not in [process.returncode for process in processes]:
             break
         time.sleep(_POLL_S)
@@ -216,7 +216,7 @@ def _end(processes: Sequence[subprocess.Popen[bytes]]) -> None:
 
 
 def end_with(parent: int) -> None:
-    """Makes this process stop after the end of the process `parent`."""
+    """Makes this process stop when the process `parent` exits."""
     global _parent
     _parent = parent
 
@@ -231,7 +231,7 @@ def end_with(parent: int) -> None:
 
 
 def orphaned() -> bool:
-    """Returns whether the process of `end_with` has ended."""
+    """Returns whether the parent given to `end_with` has exited."""
     return _parent is not None and os.getppid() != _parent
 
 

@@ -84,5 +84,5 @@ class _Moved(MetaPathFinder, Loader):
 
 
 def install() -> None:
-    """Puts the old paths before the folders of the package, where an upgrade may have left empty ones."""
+    """Registers the old paths ahead of other finders, which could find empty folders left by an upgrade."""
     sys.meta_path.insert(0, _Moved())

@@ -1,4 +1,4 @@
-"""Nested states as bytes and back: a safetensors file whose metadata says how its tensors belong together.
+"""Serializes nested states as a safetensors file whose metadata describes their structure.
 
 Reading runs no code, whoever wrote the bytes. torch.load and torch.distributed.checkpoint unpickle.
 """
@@ -51,7 +51,7 @@ _PLAIN: Mapping[str, Callable[[Any], Any]] = {
 
 @dataclass(frozen=True)
 class Piece:
-    """The part of a sharded tensor that one rank holds: it begins at ``start`` of a whole of ``shape``."""
+    """One rank's shard of a tensor: it begins at offset ``start`` of the full tensor of ``shape``."""
 
     local: torch.Tensor
     start: tuple[int, ...]
@@ -59,11 +59,11 @@ class Piece:
 
 
 def pack(state: Any, name: str = "state") -> bytes:
-    """Returns ``state``: containers, numbers, texts, bytes, None, tensors, arrays, dtypes and pieces.
+    """Serializes ``state``: containers, numbers, strings, bytes, None, tensors, arrays, dtypes and pieces.
 
     Equal states give equal bytes. Built-in containers and those of `collections` keep their types; other
-    mappings, lists and tuples become plain ones. Raises ValueError that names what else it found, and its
-    place below ``name``.
+    mappings, lists and tuples become plain ones. Raises ValueError for any other type, naming it and its path
+    below ``name``.
     """
     tensors: list[torch.Tensor] = []
     tree = _to_json(state, tensors, name)
@@ -85,9 +85,9 @@ def pack(state: Any, name: str = "state") -> bytes:
 
 
 def unpack(data: bytearray) -> Any:
-    """Returns what `pack` was given; its tensors are on the CPU and share the memory of ``data``.
+    """Deserializes the result of `pack`; its tensors are on the CPU and share the memory of ``data``.
 
-    Raises ValueError where the bytes are no such file.
+    Raises ValueError if the bytes are not a packed state.
     """
     try:
         (size,) = struct.unpack_from("<Q", data)
@@ -104,7 +104,7 @@ def unpack(data: bytearray) -> Any:
         RuntimeError,
         OverflowError,
     ) as error:
-        raise ValueError(f"no packed state: {type(error).__name__} {error}") from error
+        raise ValueError(f"not a packed state: {type(error).__name__} {error}") from error
 
 
 def _tensor(data: bytearray, base: int, entry: Mapping[str, Any]) -> torch.Tensor:
@@ -162,7 +162,7 @@ def _to_json(value: Any, tensors: list[torch.Tensor], at: str) -> Any:
 
 
 def _kind_of(mapping: Any, tensors: list[torch.Tensor], at: str) -> dict[str, Any]:
-    """Returns what a mapping has beside its items, such as the versions in a module's state."""
+    """Returns a mapping's type and attributes, such as the version metadata of a module's state dict."""
     if type(mapping) not in _MAPPINGS.values():
         return {}
     about: dict[str, Any] = {"kind": type(mapping).__name__}

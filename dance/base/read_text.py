@@ -1,7 +1,7 @@
-"""Text files of users, in any Unicode encoding: as blocks of lines, text, JSON or TOML.
+"""Reads users' text files in any Unicode encoding: as blocks of lines, text, JSON or TOML.
 
 UTF-16 and UTF-32 are recognised by a byte-order mark or the pattern of zero bytes; other files are read as
-UTF-8. Text in another code page is an error that names line and value, but not for readers that need only its
+UTF-8. Another code page is an error that names the line and the value, except for readers that need only the
 ASCII part. Errors are ValueErrors that begin with the path.
 """
 
@@ -22,7 +22,7 @@ from typing import Any
 from dance.errors import UnavailableError
 
 LARGEST_TABLE = 500 * 10**6
-"""Most bytes of a file that is read in blocks: over 10^7 lines of a trace."""
+"""Maximum size of a file that is read in blocks: over 10^7 lines of a trace."""
 _LARGEST_DOCUMENT = 50 * 10**6
 _LARGEST_TOML = 10**6  # Python's decoder takes a minute for 50 MB
 # The decoder's memory grows with the square of the number of parts of a dotted name.
@@ -90,7 +90,7 @@ def blocks_of_lines(path: str | Path, largest: int = LARGEST_TABLE) -> Iterator[
 
 
 def read_text(path: str | Path, largest: int = _LARGEST_DOCUMENT) -> str:
-    """Returns the text of a file; lines end with LF. Raises ValueError for what is not Unicode text."""
+    """Returns the text of a file; lines end with LF. Raises ValueError if it is not Unicode text."""
     lines = [line for block in blocks_of_lines(path, largest) for line in block]
     for number, line in enumerate(lines, start=1):
         if not line.isascii() and (odd := re.search(r"\S*[\udc80-\udcff]\S*", line)) is not None:
@@ -103,7 +103,7 @@ def read_text(path: str | Path, largest: int = _LARGEST_DOCUMENT) -> str:
 
 
 def read_json(path: str | Path, largest: int = _LARGEST_DOCUMENT) -> Any:
-    """Returns the value of a JSON file. ValueError for NaN, and for a name that an object has twice."""
+    """Returns the value of a JSON file. ValueError for NaN, and for duplicate keys."""
     text = read_text(path, largest)
     try:
         return json.loads(text, object_pairs_hook=_object, parse_constant=_no_number)

@@ -1,4 +1,4 @@
-"""What a process that was started with an invitation knows of the sites of its run (`dance.sites`)."""
+"""Site names and addresses of a run, for processes started with an invitation (`dance.sites`)."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any
 
 FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
-INVITATION = "DANCE_INVITATION"  # environment variable: the file of this site
+INVITATION = "DANCE_INVITATION"  # environment variable: the invitation file of this site
 PLAN, SOCKET = "plan.json", "tunnel"
 FORMING: ContextVar[Sequence[int]] = ContextVar("forming")  # the ranks of the groups that this thread makes
 _NODES = re.compile(r"\b(?:[Nn]odes \[?\d+(?:, \d+)*\]?|[Nn]ode \d+\b)|(?<![/\w])node-\d+\b(?!/)")
@@ -27,7 +27,7 @@ def is_invited() -> bool:
 def address_of(network: int, rank: int) -> str:
     """Returns the loopback address of a rank, which is the same on all machines.
 
-    Addresses descend because gloo connects from the higher to the lower one: the hub calls all others.
+    Addresses descend because gloo connects from the higher to the lower one: the hub connects to all others.
     """
     return str(IPv4Address(127 << 24 | ((network << 8) + 254 - rank) % (1 << 24)))
 

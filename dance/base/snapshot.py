@@ -1,7 +1,7 @@
-"""Snapshots, copies and pickles of objects that have a state at each rank.
+"""Snapshots, copies and pickles of objects that have per-rank state.
 
-Snapshots stay complete in stores that take dictionaries apart, in a file that rank 0 alone writes, and for
-another number of ranks.
+Snapshots stay complete in checkpoint formats that flatten dictionaries, in a file that only rank 0 writes,
+and when the world size changes.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Any, ClassVar
 from dance.errors import PeerError
 
 _PART = "part of rank "  # and the rank's number
-_CHUNK_NBYTES = 1 << 26  # sent at a time, because NCCL groups send by way of the GPU
+_CHUNK_NBYTES = 1 << 26  # per broadcast, because NCCL groups stage data on the GPU
 
 REMEDY = (
     "every rank loads its own. Where one rank writes for all, save full_state_dict(), which all ranks call, "
@@ -25,29 +25,29 @@ REMEDY = (
 def with_whole(state: dict[str, Any]) -> dict[str, Any]:
     """Returns ``state`` with a second copy of itself as one value, under the name of its rank.
 
-    torch.distributed.checkpoint takes dictionaries apart. Where ranks have equal names it saves one,
-    and it restores only names that the loading state already has: in a new process, no residual. A tuple
-    stays whole, and every rank saves its own. Both copies hold the same tensors; torch.save writes them once.
+    torch.distributed.checkpoint flattens dictionaries, saves only one rank's value for equal keys, and loads
+    only keys that the target already has, which in a new process excludes all residuals. A tuple is not
+    flattened, and every rank saves its own. Both copies hold the same tensors; torch.save writes them once.
     """
     rank, world = rank_and_world()
     return {**state, f"{_PART}{rank}": (state, world)}
 
 
 def restored(state: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns the argument of `with_whole`, including what the caller has changed in it since."""
+    """Returns the argument of `with_whole`, including the caller's later changes."""
     parts = {name: value for name, value in state.items() if not str(name).startswith(_PART)}
     for kept in state.keys() - parts.keys():
         whole, _ = state[kept]
-        # A store that takes dictionaries apart returns other objects.
+        # A format that flattens dictionaries returns new objects; then only the tuple is complete.
         if not any(value is whole.get(name) for name, value in parts.items() if _is_part(value)):
             return dict(whole)
     return parts
 
 
 def check_rank(state: Mapping[str, Any], caller: str) -> None:
-    """Raises ValueError where ``state`` is of another rank or number of ranks.
+    """Raises ValueError if ``state`` was saved by another rank or with another world size.
 
-    A process without ranks may load any.
+    A process without a process group may load any state.
     """
     for name, value in state.items():
         if _distributed() is not None and str(name).startswith(_PART) and value[1] > 1:
@@ -55,9 +55,9 @@ def check_rank(state: Mapping[str, Any], caller: str) -> None:
 
 
 def check_place(saved: tuple[int, int], here: tuple[int, int], caller: str, reshard: str = "") -> None:
-    """Raises ValueError where rank and world size of a snapshot are not those ``here``.
+    """Raises ValueError if the (rank, world size) of a snapshot differ from ``here``.
 
-    ``reshard`` names the function that makes it fit.
+    ``reshard`` names the resharding function that the message suggests.
     """
     if saved != here:
         change = f"; if their number has changed, load {reshard}(the snapshots of all ranks, rank, world)"
@@ -76,8 +76,8 @@ def resharded(
 ) -> dict[str, Any]:
     """Returns the snapshot for ``rank`` of ``world`` from the snapshots of all former ranks, in their order.
 
-    With an unchanged world every rank gets its own. Otherwise ``reshard`` divides their entries
-    ``residuals``, if all have one; everything else is equal at all ranks.
+    With an unchanged world every rank gets its own. Otherwise ``reshard`` redistributes the values of
+    the key ``residuals``, if no rank's is None; everything else is equal on all ranks.
     """
     parts = [restored(state) for state in states]
     found = [(part["rank"], part["world"]) for part in parts]
@@ -93,7 +93,7 @@ def resharded(
 
 
 class HasRankState:
-    """Base class of objects with a state at each rank; saves the states of all ranks as one."""
+    """Base class of objects with per-rank state; saves the states of all ranks as one."""
 
     def state_dict(self) -> dict[str, Any]:
         raise NotImplementedError
@@ -108,7 +108,7 @@ class HasRankState:
     def full_state_dict(self, dst: int | None = None) -> dict[str, Any]:
         """Returns the snapshots of all ranks as one, on the CPU. All ranks call it, as a collective.
 
-        `load_state_dict` takes it at every rank, also of another number of ranks. It is as large as all parts
+        `load_state_dict` accepts it on every rank, also with another world size. It is as large as all parts
         together: with ``dst`` only that rank gets it, the others an empty dictionary.
         """
         states = _gathered(self.state_dict(), self._state_group(), dst)
@@ -150,7 +150,7 @@ def _distributed() -> Any:
 
 
 def _gathered(state: dict[str, Any], group: Any, dst: int | None) -> tuple[dict[str, Any], ...]:
-    """Returns ``state`` of all ranks in their order, on the CPU; at other ranks than ``dst`` nothing."""
+    """Returns ``state`` of all ranks in rank order, on the CPU; empty on ranks other than ``dst``."""
     rank, world = rank_and_world(group)
     if dst is not None and dst not in range(world):
         raise ValueError(f"full_state_dict: expected dst to be a rank below {world}, got {dst!r}")
@@ -222,8 +222,7 @@ def check_group(group: Any, caller: str) -> None:
 class Copyable:
     """Base class of objects with locks, process groups or running work that can be copied and pickled.
 
-    Attributes in ``_recreated`` belong to one object in one process: a copy gets new ones from the functions
-    given there.
+    Attributes in ``_recreated`` are not copied: a copy gets new ones from the factory functions given there.
     """
 
     _recreated: ClassVar[Mapping[str, Callable[[], Any]]]

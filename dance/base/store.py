@@ -17,7 +17,7 @@ from typing import Any
 
 from dance.base.files import make_folder, write_atomic
 
-Part = dict[str, Any]  # describes what one rank has saved: "step", "run", "rank" and other JSON values
+Part = dict[str, Any]  # describes a rank's part of a checkpoint: "step", "run", "rank" and other JSON values
 
 
 @dataclass(frozen=True)

@@ -1,4 +1,4 @@
-"""Numbers of threads: those that this process may use, and those of torch."""
+"""The number of usable CPU cores, and a temporary thread count for torch."""
 
 import os
 from collections.abc import Iterator

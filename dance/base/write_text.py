@@ -55,14 +55,14 @@ def in_terminal(text: object, style: str = "", *, lines: bool = False) -> Text:
 
 
 def print_whole(table: Table) -> None:
-    """Prints a table at full width; in a narrow terminal rich would cut figures and drop names."""
+    """Prints a table at full width; in a narrow terminal rich would truncate numbers and drop names."""
     from rich.console import Console
 
     Console(width=1000, highlight=False).print(table, crop=False, soft_wrap=True)
 
 
 def print_rows(columns: Sequence[str], rows: Iterable[Sequence[str | Text]]) -> None:
-    """Prints a table whose first column has names and whose others have figures."""
+    """Prints a table whose first column has names and whose others have numbers."""
     from rich import box
     from rich.table import Table
 

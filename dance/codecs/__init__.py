@@ -1,4 +1,4 @@
-"""The codecs as values: frozen, hashable, written as text such as ``int8:block=256``."""
+"""Codecs: frozen, hashable values with a string form such as ``int8:block=256``."""
 
 from __future__ import annotations
 
@@ -70,12 +70,12 @@ def codec(text: Like) -> Codec:
 
 @lru_cache(maxsize=256)
 def of_text(text: str) -> Codec:
-    """Does `codec` for a text; as a function in C it answers known ones faster."""
+    """Like `codec`, for strings only; a cache hit runs no Python code, so it is faster."""
     name = text.strip().partition(":")[0]
     if name == "auto":
         raise ValueError("codec 'auto' is a policy, not a codec; only collectives and training accept it")
     if name == "powersgd":
-        raise ValueError(f"codec {text!r} is an algorithm of gradients; only dance.ddp accepts it")
+        raise ValueError(f"codec {text!r} is an algorithm for gradients; only dance.ddp accepts it")
     return parse(text, _BY_NAME)
 
 

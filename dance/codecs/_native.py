@@ -106,7 +106,7 @@ def sync_threads_with_torch(numel: int = PARALLEL_NUMEL) -> None:
     _core.set_num_threads(min(count, _MAX_THREADS))
 
 
-_local = threading.local()  # by_others: other threads set the number for this one
+_local = threading.local()  # by_others: other threads set the thread count for this one
 
 
 def leave_threads_to_others() -> None:
@@ -117,7 +117,7 @@ def leave_threads_to_others() -> None:
 def _newest_count(torch: Any) -> int:
     """Returns the argument of the latest `torch.set_num_threads`, called in any thread.
 
-    In torch a thread keeps the number from when it first asked, so a new thread has to ask. That takes
+    torch caches the number per thread on first use, so a new thread is started to read it. That takes
     0.1 ms, the time to encode about 2^17 elements.
     """
     answers: list[int] = []
@@ -155,7 +155,7 @@ def num_threads(count: int) -> Iterator[None]:
 def small_grains() -> Iterator[Callable[[], int]]:
     """Makes the core split even small arrays over all threads within the block, for tests.
 
-    Yields a function that returns how many parts of arrays threads have begun since the block was entered.
+    Yields a function that returns how many array parts threads have started since the block was entered.
     """
     before = _core.num_begun_together()
     _core.set_grain_shift(_SMALL_GRAINS)
@@ -169,7 +169,7 @@ def info() -> dict[str, Any]:
     """Returns the features of this build and this machine.
 
     Keys: version, cpu_targets (built in), cpu_target (active; ``DANCE_CPU`` forces one), threads, cuda_built,
-    cuda_available, cuda_problem (why not, and what helps), cuda_architectures, cuda_version (of the build),
+    cuda_available, cuda_problem (the cause and remedy), cuda_architectures, cuda_version (of the build),
     cuda_least_driver (the oldest NVIDIA driver that runs it; None if that is unknown).
     """
     sync_threads_with_torch()

@@ -11,9 +11,9 @@ from dance.codecs import _native
 
 HEADER_NBYTES = 64
 DTYPES = ("float32", "float16", "bfloat16")  # position = number in the wire header
-_MAX_LAYOUTS = 1024  # sizes that a codec remembers per dtype
+_MAX_LAYOUTS = 1024  # layouts that a codec caches per dtype
 
-# For N elements: the parameters as the core takes them, the most payload bytes, whether that is exact.
+# For N elements: the parameters for the core, the maximum payload bytes, and whether that size is exact.
 Layout: TypeAlias = "tuple[_native.Spec, int, bool]"
 C = TypeVar("C", bound="Codec")
 
@@ -28,12 +28,12 @@ class Codec:
 
     name: ClassVar[str]
     id: ClassVar[int]
-    main_option: ClassVar[str | None] = None  # the option that the text of a codec always shows
-    examples: ClassVar[tuple[str, ...]]  # texts that together show every option; tests iterate over them
+    main_option: ClassVar[str | None] = None  # the option that str(codec) always shows
+    examples: ClassVar[tuple[str, ...]]  # strings that together show every option; tests iterate over them
 
     parallel_numel: ClassVar[int] = _native.PARALLEL_NUMEL  # with fewer elements the core uses one thread
 
-    # Answers of the core, by dtype and numel; not part of the value.
+    # Cached layouts, by dtype and numel; not part of the value.
     _layouts: tuple[dict[int, Layout], ...] = field(
         default_factory=_nothing_yet, init=False, repr=False, compare=False
     )
@@ -76,11 +76,11 @@ class Codec:
         return cls()
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
-        """Returns whether a packet with these parameters is one of this codec."""
+        """Returns whether this codec can have produced a packet with these parameters."""
         return self.layout(numel)[0].decodes_like(spec)
 
     def layout(self, numel: int, dtype: int = 0) -> Layout:
-        """Returns (parameters, most payload bytes, whether always that many), cached by ``numel``."""
+        """Returns (parameters, maximum payload bytes, whether the size is fixed), cached by ``numel``."""
         known = self._layouts[dtype].get(numel)
         if known is None:
             if not 0 <= numel < 1 << 62:
@@ -137,7 +137,7 @@ def options_of(kind: type[Codec]) -> list[Field[Any]]:
 
 
 def dtype_number(who: str, dtype: Any) -> int:
-    """Returns the number of a dtype, given as text or as that of torch or NumPy."""
+    """Returns the index in `DTYPES` of a dtype name, or of a torch or NumPy dtype."""
     text = getattr(dtype, "__name__", None) or str(dtype).removeprefix("torch.")
     if text not in DTYPES:
         raise ValueError(f"{who}: expected dtype {', '.join(DTYPES)}, got {text}; cast first")
@@ -145,7 +145,7 @@ def dtype_number(who: str, dtype: Any) -> int:
 
 
 def parse(text: str, kinds: Mapping[str, type[Codec]]) -> Codec:
-    """Returns the codec of ``kinds`` that ``text`` describes; ValueError names mistake and options."""
+    """Returns the codec of ``kinds`` that ``text`` describes; a ValueError lists the valid options."""
     name, colon, rest = text.partition(":")
     name = name.strip()
     kind = kinds.get(name)
@@ -190,7 +190,7 @@ def unknown_codec(text: str, examples: Mapping[str, str]) -> ValueError:
 
 
 def _semicolon(values: Any, key: str, item: str, kinds: Mapping[str, type[Codec]]) -> str:
-    """Returns a hint if the unknown option is one of the codec of the values."""
+    """Returns a hint if the unknown option belongs to the nested ``values`` codec."""
     inner = kinds.get(str(values).partition(":")[0])
     if inner is None or key not in {option.name for option in options_of(inner)}:
         return ""

@@ -96,6 +96,6 @@ def finite(who: str, name: str, value: Any) -> float:
 
 def refused_out(who: str, out: Any) -> ValueError:
     return ValueError(
-        f"{who}: out is a Packet to use again, got {type(out).__name__}; "
+        f"{who}: out must be a Packet to reuse, got {type(out).__name__}; "
         "pass a Packet, or decode into an array"
     )

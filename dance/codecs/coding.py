@@ -85,9 +85,9 @@ def encode_feedback(
 def encode_feedback_as(
     x: Any, residual: Any, codec: Like, options: _Options, prepare: Callable[[], Any] | None
 ) -> Packet:
-    """Does `encode_feedback` with the array that ``prepare`` returns, which is called after all checks.
+    """Like `encode_feedback`, with the array that ``prepare`` returns, which is called after all checks.
 
-    The array has the shape, dtype and device of ``residual``, and is changed in its place.
+    The array has the shape, dtype and device of ``residual``, and is updated instead of it.
     """
     return _encode(_FEEDBACK, x, residual, codec, options, prepare)
 
@@ -121,7 +121,7 @@ def _encode(
     options: _Options,
     prepare: Callable[[], Any] | None = None,
 ) -> Packet:
-    # With small arrays most of the time goes into Python, so functions are called only where they have work.
+    # With small arrays most of the time goes into Python, so calls are skipped where possible.
     c = of_text(like) if type(like) is str else codec(like)
     seed, nonfinite, out = options
     if nonfinite != "raise" or type(seed) is not int or seed >> 64:
@@ -188,7 +188,7 @@ def _encode(
 
 
 def _launch(operation: int, packet: Packet, arrays: tuple[int, int, int, int], report: bool) -> None:
-    """Puts an encode on the caller's CUDA stream without waiting; its findings stay in device memory."""
+    """Enqueues an encode on the caller's CUDA stream without waiting; its flags stay in device memory."""
     kind, spec, dtype, numel = packet._kind, packet._spec, packet._dtype, packet.numel
     to, num_bytes, device, _, _ = packet._memory
     packet._report = report
@@ -208,7 +208,7 @@ def _launch(operation: int, packet: Packet, arrays: tuple[int, int, int, int], r
         flags_address,
         scratch_address,
     )
-    del scratch  # safe: the allocators of torch and CuPy reuse memory in the order of the stream
+    del scratch  # safe: the allocators of torch and CuPy reuse memory in stream order
 
 
 def _scratch(kind: Kind, num_bytes: int, device: int) -> tuple[Any, int]:
@@ -216,9 +216,9 @@ def _scratch(kind: Kind, num_bytes: int, device: int) -> tuple[Any, int]:
 
 
 def _new_flags(packet: Packet) -> tuple[Any, int]:
-    """Returns memory for the findings of a kernel, and its address; (None, 0) if nobody will read them.
+    """Returns memory for a kernel's result flags, and its address; (None, 0) if they will not be read.
 
-    An empty array has no kernel, which would count its values.
+    An empty array launches no kernel, so its flags would never be written.
     """
     if packet.numel and (packet._report or not packet.codec.fixed_size):
         return packet._kind.new_flags(packet._memory[2])
@@ -356,7 +356,7 @@ def reduce(
         packet._stream = stream[0]
         return packet
     if residual is not None:
-        raise ValueError("reduce: a residual keeps what an encode loses; pass codec, too")
+        raise ValueError("reduce: a residual keeps the error of an encode; pass codec, too")
     if out is None:
         target = kind.new_output(first.shape, device, first._dtype)
     elif isinstance(out, Packet):

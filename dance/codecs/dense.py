@@ -38,7 +38,7 @@ _ARITHMETIC = 1.0 + 2.0**-12
 
 @dataclass(frozen=True, kw_only=True)
 class Uncompressed(Codec):
-    """``none``: elements as they are, the codec that is always a candidate."""
+    """``none``: no compression; always a candidate of a policy."""
 
     name: ClassVar[str] = "none"
     id: ClassVar[int] = 0
@@ -49,7 +49,7 @@ class Uncompressed(Codec):
 
 @dataclass(frozen=True, kw_only=True)
 class Fp16(Codec):
-    """``fp16``: IEEE binary16, nearest even, saturating at 65504; contracts from 6.2e-5 on."""
+    """``fp16``: IEEE binary16, nearest even, saturating at 65504; contracts for magnitudes >= 6.2e-5."""
 
     name: ClassVar[str] = "fp16"
     id: ClassVar[int] = 1
@@ -138,8 +138,8 @@ class _Integer(_Blocks):
     def contraction(self) -> float | None:
         if self.stochastic:
             return _within_one(_variance_of_max(self.levels, self.block))
-        # The largest element m is hit. Each other errs by at most e = m / 2L and by no more than itself, zero
-        # being a level: error <= A and norm >= m^2 + A, where A <= (block - 1) e^2.
+        # The largest element m is exact. Each other has an error of at most e = m / 2L and at most itself, as
+        # zero is a level: error <= A and norm >= m^2 + A, where A <= (block - 1) e^2.
         return 1.0 - _ARITHMETIC * (self.block - 1) / (4.0 * self.levels**2 + self.block - 1)
 
     @property
@@ -234,7 +234,7 @@ class MxFp4(Codec):
 
 @dataclass(frozen=True, kw_only=True)
 class Qsgd(Codec):
-    """``qsgd``: an odd number of levels between -m and m, rounded at random (Alistarh et al. 2017).
+    """``qsgd``: an odd number of levels between -m and m, with stochastic rounding (Alistarh et al. 2017).
 
     m is the largest magnitude of a block, or its Euclidean norm.
     """
@@ -289,14 +289,14 @@ class Sign(_Blocks):
 
     @property
     def contraction(self) -> float:
-        # ||x||_1^2 / (n ||x||_2^2) of a block, least for a single element other than zero; the mean minimises
+        # ||x||_1^2 / (n ||x||_2^2) of a block, smallest for a single non-zero element; the mean minimises
         # the error, so that rounding it changes nothing in first order.
         return (1.0 - 2.0**-20) / self.block
 
 
 @dataclass(frozen=True, kw_only=True)
 class Ternary(_Blocks):
-    """``ternary``: -1, 0 or 1 times 1.5 mean magnitudes of its block, the nearest (Li & Liu 2016)."""
+    """``ternary``: the nearest of -a, 0 and a, with a = 1.5 * the block's mean magnitude (Li & Liu 2016)."""
 
     name: ClassVar[str] = "ternary"
     id: ClassVar[int] = 12
@@ -320,10 +320,10 @@ _EDEN_CONTRACTION = {1: 0.491, 2: 0.674, 3: 0.918, 4: 0.971}
 
 @dataclass(frozen=True, kw_only=True)
 class Eden(Codec):
-    """``eden``: blocks of 1,024 elements are rotated at random, which makes any data look normal, and sent as
-    the nearest of 2, 4, 8 or 16 levels that suit normal numbers (Vargaftik et al. 2022).
+    """``eden``: blocks of 1,024 elements are randomly rotated, which makes any data nearly Gaussian, and
+    quantized to the nearest of 2, 4, 8 or 16 levels tuned for a Gaussian (Vargaftik et al. 2022).
 
-    The relative error is at most 0.603, 0.343, 0.187 or 0.098 in the mean, whatever the data are.
+    The relative error is at most 0.603, 0.343, 0.187 or 0.098 on average, for any data.
     """
 
     name: ClassVar[str] = "eden"
@@ -370,7 +370,7 @@ DENSE: tuple[type[Codec], ...] = (
 
 
 def _variance_of_max(levels: int, block: int) -> float:
-    """Returns tau of rounding at random to L levels of m = max|x|.
+    """Returns tau of stochastic rounding to L levels of m = max|x|.
 
     In steps m / L an element y errs by y (1 - y) in the mean square if y < 1, and less of its square beyond.
     The other N = block - 1, all at y, maximise N y (1 - y) / (L^2 + N y^2): (sqrt(1 + N / L^2) - 1) / 2.
@@ -379,7 +379,7 @@ def _variance_of_max(levels: int, block: int) -> float:
 
 
 def _variance_of_l2(levels: int, block: int) -> float:
-    """Returns tau of rounding at random to L levels of m = ||x||.
+    """Returns tau of stochastic rounding to L levels of m = ||x||.
 
     In steps the squares sum to L^2, and the mean square error sqrt(z) - z of a square z (1/4 from z = 1/4 on)
     is concave: the sum is largest where all are equal.
@@ -389,7 +389,7 @@ def _variance_of_l2(levels: int, block: int) -> float:
 
 
 def _of_16_bits(levels: int, block: int) -> float:
-    """Returns what 16 bits of noise and float32 arithmetic may add: 2^-16 of a squared step per element."""
+    """Returns the variance that 16-bit noise and float32 may add: 2^-16 of a squared step per element."""
     return block * 2.0**-16 / levels**2
 
 

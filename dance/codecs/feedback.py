@@ -17,7 +17,7 @@ from dance.codecs.arrays import Kind, kind_of
 from dance.codecs.coding import encode_feedback_as
 from dance.codecs.feedback_snapshot import PLURAL, check_residuals, refused, slots_of
 
-# A name that programs import from here.
+# Re-exported: users import it from here.
 from dance.codecs.feedback_snapshot import reshard as reshard
 from dance.codecs.packet import Packet, derive_seed
 from dance.errors import NonFiniteError
@@ -101,7 +101,7 @@ class ErrorFeedback(HasRankState):
         return {**vars(self), **copies}
 
     def __setstate__(self, state: dict[str, Any]) -> None:
-        vars(self).update({"_empty": set(), **state})  # earlier versions lacked it
+        vars(self).update({"_empty": set(), **state})  # pickles of earlier versions lack _empty
 
     def codec_of(self, key: str | None = None) -> Codec:
         """Returns the codec of the next encode of ``key``: `codec`, or one of the warm-up."""
@@ -188,8 +188,8 @@ class ErrorFeedback(HasRankState):
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores residuals and velocities to their values at `begin_step`.
 
-        ``applied`` is the part of the step that was applied to the parameters: 0 for a skipped step, max_norm
-        / norm for a clipped one. A second call does nothing.
+        ``applied`` is the fraction of the step that was applied to the parameters: 0 for a skipped step,
+        max_norm / norm for a clipped one. A second call does nothing.
         """
         share = float(applied)
         if not 0.0 <= share <= 1.0:
@@ -301,9 +301,9 @@ class ErrorFeedback(HasRankState):
         return before.found("residual", keys), before.found("velocity", keys)
 
     def save_former(self, keys: Sequence[str | None], former: Sequence[Any]) -> bool:
-        """Keeps the residuals that copies have just replaced for `forget_step`, which saves copying again.
+        """Keeps ``former``, residuals just replaced by copies, for `forget_step`; this avoids another copy.
 
-        Returns whether it did.
+        Returns whether they were kept.
         """
         before = self._before
         if before is None or not before.copies or not former or not before.keys.isdisjoint(keys):
@@ -411,7 +411,7 @@ class Before:
     Without ``copies`` only the keys of the changed arrays are kept.
     """
 
-    _borrowed: tuple[tuple[str | None, Any], ...] = ()  # residuals by key that are not used again
+    _borrowed: tuple[tuple[str | None, Any], ...] = ()  # (key, replaced residual), kept instead of copies
 
     def __init__(self, *, copies: bool = True) -> None:
         self.copies = copies
@@ -427,7 +427,7 @@ class Before:
         self._spare = {}
 
     def borrow(self, keys: Sequence[str | None], residuals: Sequence[Any]) -> None:
-        """Keeps ``residuals``, which nobody changes any more, in place of copies."""
+        """Keeps ``residuals``, which are no longer modified, instead of copies."""
         self._borrowed += tuple(zip(keys, residuals, strict=True))
         self.keys.update(keys)
 

@@ -1,4 +1,4 @@
-"""Snapshots of error feedback: what they hold, and those that another number of ranks makes of them."""
+"""Validation of error feedback snapshots, and resharding them for another world size."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ PLURAL = {"residual": "residuals", "velocity": "velocities"}
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
-    """Returns the snapshot for ``rank`` of ``world`` ranks, made of those of another number of ranks.
+    """Returns the snapshot for ``rank`` of ``world`` ranks, built from the snapshots of another world size.
 
     ``states`` are the former snapshots in order of rank. The sum of all residuals is preserved: former rank i
     goes to rank i % world, where residuals (and velocities) are added in float32; new ranks without a former
@@ -65,7 +65,7 @@ def check_residuals(state: Mapping[str, Any], who: str) -> None:
     if lost:
         raise ValueError(
             f"{who}: the snapshot has lost {len(lost)} of its residuals on its way, that of {lost[0]!r} the "
-            f"first; {REMEDY}. To go on without them, drop state['owed']"
+            f"first; {REMEDY}. To continue without them, drop state['owed']"
         )
 
 

@@ -14,7 +14,7 @@ from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Like, _native, codec, dty
 from dance.codecs.arrays import kind_of
 from dance.errors import FrameError
 
-# Without an expectation, a receiver makes room for no more than this many elements (1 GiB of float32).
+# Without an expectation, a receiver allocates no more than this many elements (1 GiB of float32).
 MAX_NUMEL = 1 << 28
 
 # The expected codec (None: any that this version knows), shape, and dtype (a name, or torch's or NumPy's).
@@ -39,9 +39,9 @@ class Header:
         return parse_header, (self.raw,)
 
     def check(self, expect: Expect | None) -> Codec:
-        """Returns the codec to decode with; FrameError where the header is not what ``expect`` says.
+        """Returns the codec to decode with; FrameError if the header does not match ``expect``.
 
-        Call it before making room for the payload. Without ``expect`` only the number of elements is limited.
+        Call it before allocating the payload. Without ``expect`` only the number of elements is limited.
         Raises ValueError, not FrameError, if ``expect`` itself is malformed: that is a bug of the receiver.
         """
         if expect is None:

@@ -37,7 +37,7 @@ _SPEC = _native.Spec(id=Lossless.id)
 
 
 def payload_bound(numel: int, width: int) -> int:
-    """Returns the most bytes of a payload of elements of ``width`` bytes."""
+    """Returns the maximum payload size for ``numel`` elements of ``width`` bytes."""
     return numel * width + -(-numel // CHUNK) * _CHUNK_OVERHEAD
 
 

@@ -11,7 +11,7 @@ from dance.codecs import _native
 from dance.codecs.arrays import Kind
 from dance.codecs.lossless import CHUNK
 
-_CHUNKS = 128  # of one launch, which takes 1.5 MB of scratch memory for each
+_CHUNKS = 128  # per launch; each takes 1.5 MB of scratch memory
 _REPORT_NBYTES = 32
 
 
@@ -25,7 +25,7 @@ def encode(job: tuple[int, ...], out: int, kind: Kind, device: int) -> list[int]
 
 
 def decode(job: tuple[int, ...], kind: Kind, device: int) -> list[list[int]] | None:
-    """Returns what ``lossless_decode`` returns. With a base, eight bytes behind the payload are read."""
+    """Like the core's ``lossless_decode``. With a base, it reads eight bytes past the payload."""
     total, (payload, nbytes) = np.zeros(4, np.uint64), job[6:8]
     for part, reports, rest in _launches(job, kind, device):
         at = int(total[0])

@@ -1,6 +1,6 @@
-"""The two passes of a round of local SGD in the core, for contiguous float32 tensors on the CPU.
+"""Fused kernels for the two passes of a local SGD round, for contiguous float32 tensors on the CPU.
 
-Their bits are those of the separate operations. Packets must be dense, and made here or checked on arrival.
+Results are bit-identical to the separate operations. Packets must be dense, and local or validated.
 """
 
 from __future__ import annotations

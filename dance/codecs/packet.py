@@ -59,9 +59,9 @@ class Packet:
         self._kind = kind
         self._memory = memory  # address, bytes, device, payload
         self._buffer: tuple[int, Any] | None = None  # size and array, if larger than the payload
-        self._flags: Any = None  # on CUDA: findings of the kernel, read by `_settle`
-        self._stream: Any = None  # on CUDA: that of the encode, which may still be running
-        self._waited = False  # whether the host knows that it is done
+        self._flags: Any = None  # on CUDA: result flags of the kernel, read by `_settle`
+        self._stream: Any = None  # on CUDA: the stream of the encode, which may still be running
+        self._waited = False  # whether the host has synchronized with it
         self._report = False  # whether a non-finite input is an error
         self._bad = -1
 
@@ -187,7 +187,7 @@ class Packet:
 
     @classmethod
     def from_parts(cls, header: Any, payload: Any, *, expect: Expect | None = None) -> Packet:
-        """Returns the packet of a header (its 64 bytes, or a `Header`) and a payload apart from it.
+        """Returns the packet of a header (its 64 bytes, or a `Header`) and a separate payload.
 
         ``payload`` is a contiguous uint8 array of any library, or bytes-like; it is not copied, so do not
         change it while the packet is in use. Checks every field, the payload's length, its checksum and its
@@ -199,7 +199,7 @@ class Packet:
 
     @classmethod
     def of_header(cls, fields: Header, payload: Any, codec: Codec, shape: tuple[int, ...]) -> Packet:
-        """Does `from_parts` with a header that has been checked, and the expected codec and shape."""
+        """Like `from_parts`, given a checked header and the expected codec and shape."""
         if isinstance(payload, (bytes, bytearray, memoryview)):
             payload = np.frombuffer(payload, np.uint8) if len(payload) else np.empty(0, np.uint8)
         kind = kind_of(payload, "payload")
@@ -224,7 +224,7 @@ class Packet:
     def _reuse(
         self, codec: Codec, shape: tuple[int, ...], place: tuple[Kind, int, int], layout: Layout
     ) -> None:
-        """Makes this the packet of another array on the same device; its payload must fit into the memory."""
+        """Reuses this packet for another array on the same device; the new payload must fit its buffer."""
         kind, numel, device = place
         if kind is not self._kind and type(kind) is not type(self._kind):
             raise ValueError(
@@ -240,7 +240,7 @@ class Packet:
             )
         read_only = isinstance(payload, np.ndarray) and not payload.flags.writeable
         if read_only or (device >= 0 and not kind.may_reuse(payload)):
-            raise ValueError("out: its payload is read-only, as that of a packet made of bytes; use another")
+            raise ValueError("out: its payload is read-only, as in a packet parsed from bytes; use another")
         if needed != num_bytes:
             self._buffer = (capacity, buffer)
             self._memory = (address, needed, device, kind.slice(buffer, needed), 0)
@@ -264,7 +264,7 @@ class Packet:
             self._settle()
 
     def _settle(self) -> None:
-        """Waits for the CUDA kernel and reads its findings."""
+        """Waits for the CUDA kernel and reads its result flags."""
         self._wait()
         bad, count = self._kind.read_flags(self._flags)
         self._flags = None
@@ -293,7 +293,7 @@ class Packet:
     def __reduce__(self) -> tuple[Any, ...]:
         """Pickles the payload as bytes, without the unused part of its memory.
 
-        Torch tensors would not do: a worker that raises NonFiniteError shares them only while it runs.
+        Not as a torch tensor: a worker process that raises NonFiniteError shares tensors only while it runs.
         """
         if self._flags is not None:
             self._settle()
@@ -348,7 +348,7 @@ def place_text(device: int) -> str:
 def nonfinite_error(packet: Packet, index: int) -> NonFiniteError:
     return NonFiniteError(
         f"{packet.codec.name}: element {index} to be sent is NaN or infinite; "
-        "mend the input or pass nonfinite='zero'",
+        "fix the input or pass nonfinite='zero'",
         index,
         packet,
     )

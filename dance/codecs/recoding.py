@@ -1,4 +1,4 @@
-"""Packets of the codec ``lossless``, which are packets of ``none`` in fewer bytes."""
+"""Encodes and decodes ``lossless`` packets, and converts them to and from uncompressed (``none``) ones."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ NONE = Uncompressed()
 
 
 def write_lossless(packet: Packet, address: int) -> Packet:
-    """Encodes the array at ``address`` into the payload of ``packet``, and returns that."""
+    """Encodes the array at ``address`` into the payload of ``packet``, and returns the packet."""
     jobs, device = lossless.job(address, packet.numel, packet._dtype), packet._memory[2]
     payload = _payload(packet, address)
     if device == CPU:
@@ -35,7 +35,7 @@ def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
 
 
 def expanded(packet: Packet) -> Packet:
-    """Returns the packet of ``none`` with the same values."""
+    """Returns an uncompressed packet with the same values."""
     kind, device, nbytes = packet._kind, packet._memory[2], SIZES[packet._dtype] * packet.numel
     data, address = _native.new_bytes(nbytes) if device == CPU else kind.new_payload(nbytes, device)
     read_lossless(packet, address, kind)
@@ -45,18 +45,18 @@ def expanded(packet: Packet) -> Packet:
 
 
 def recoded(packet: Packet, encode: Callable[[], Packet]) -> Packet:
-    """Fills ``packet`` with the values of the packet of ``none`` that ``encode`` returns."""
-    _payload(packet, 0)  # before a residual changes
+    """Fills ``packet`` with the values of the uncompressed packet that ``encode`` returns."""
+    _payload(packet, 0)  # sets the thread count
     try:
         plain = encode()
-        plain.check_finite()  # a GPU tells only when asked
+        plain.check_finite()  # on a GPU the error is deferred until this call
     except NonFiniteError as error:
         raise nonfinite_error(write_lossless(packet, error.packet._memory[0]), error.index) from None
     return write_lossless(packet, plain._memory[0])
 
 
 def _payload(packet: Packet, address: int) -> tuple[int, int]:
-    """Returns the address and size of a payload that the core can use beside the array at ``address``."""
+    """Returns the payload's address and size; ValueError if it overlaps the array at ``address``."""
     payload, nbytes, _, _, _ = packet._memory
     if address and meet(address, SIZES[packet._dtype] * packet.numel, payload, nbytes):
         raise ValueError("lossless: the array shares memory with the packet; pass another out")

@@ -1,6 +1,6 @@
 """Sparse codecs, which send some of the elements; a dense codec encodes their values.
 
-If a share of at least r of ||x||^2 is sent and the codec of the values contracts by w, the whole contracts by
+If a fraction of at least r of ||x||^2 is sent and the ``values`` codec contracts by w, the whole contracts by
 r w: ||C(x) - x||^2 <= ||x||^2 - ||sent||^2 + (1 - w) ||sent||^2.
 """
 
@@ -80,7 +80,7 @@ class Sparse(Codec):
 
 @dataclass(frozen=True, kw_only=True)
 class _Selected(Sparse):
-    """A share of the elements, of the whole array or of each block."""
+    """Sends a fixed fraction of the whole array, or of each block."""
 
     main_option: ClassVar[str | None] = "ratio"
 
@@ -96,7 +96,7 @@ class _Selected(Sparse):
         check_integer(self.name, "block", self.block, _SCOPES)
         if self.scope == "global" and self.block != _SCOPE_BLOCK:
             raise ValueError(
-                f"{self.name}: block={self.block} is what scope=block selects from; add scope=block"
+                f"{self.name}: block={self.block} has no effect with scope=global; add scope=block"
             )
 
     def count(self, numel: int) -> int:
@@ -139,9 +139,9 @@ class TopK(_Selected):
 
 @dataclass(frozen=True, kw_only=True)
 class RandK(_Selected):
-    """``randk``: one element of each of k strata, drawn by the seed without sent indices (Stich et al. 2018).
+    """``randk``: a random element of each of k strata; the seed replaces the indices (Stich et al. 2018).
 
-    Values are not divided by the ratio: the result is biased towards zero, for use with feedback.
+    Values are not divided by the ratio: the result is biased towards zero, for use with error feedback.
     """
 
     name: ClassVar[str] = "randk"
@@ -157,7 +157,7 @@ class RandK(_Selected):
     @property
     def contraction(self) -> float | None:
         # An element is sent with probability 1 / (size of its stratum), of at most ceil(1 / ratio); 2^-32 of
-        # a stratum's size is lost in drawing from it.
+        # a stratum's size is lost to sampling bias.
         inner = self.dense.contraction
         return None if inner is None else inner * (1.0 - 2.0**-20) / math.ceil(1.0 / self.ratio)
 
@@ -190,7 +190,7 @@ class Threshold(Sparse):
 
     @property
     def bounded(self) -> bool:
-        # What is not sent is below the value; what is sent leaves what the codec of the values leaves.
+        # Unsent elements are below the threshold; sent ones leave the error of the ``values`` codec.
         return self.dense.bounded
 
     def count(self, numel: int) -> int:
@@ -237,7 +237,7 @@ class Dgc(Sparse):
         return None if inner is None else self.ratio * inner
 
     def count(self, numel: int) -> int:
-        """Returns k, the least number of elements that are sent of ``numel``; the most is 2 k."""
+        """Returns k, the minimum number of elements sent out of ``numel``; the maximum is 2 k."""
         return _share(self.ratio, numel)
 
     def spec(self, numel: int) -> _native.Spec:

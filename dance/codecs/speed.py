@@ -34,7 +34,7 @@ Speed = CodecSpeed  # its name in earlier versions
 def measure_speed(
     codec: Codec, *, feedback: bool = False, device: str = "cpu", numel: int = _NUMEL
 ) -> CodecSpeed:
-    """Times ``codec`` on normal float32 data: the best of three to five calls each way, after a warm-up.
+    """Times ``codec`` on Gaussian float32 data: the best of three to five calls each way, after a warm-up.
 
     ``feedback`` measures `encode_feedback`. ``device`` "cuda" needs torch. `none` is not run.
     """
@@ -59,7 +59,7 @@ def measure_speed(
 
 @lru_cache(maxsize=1)
 def _normal(numel: int) -> np.ndarray[Any, Any]:
-    """Returns normal data, cached because it takes longer to generate than to encode."""
+    """Returns Gaussian data, cached because it takes longer to generate than to encode."""
     return np.random.default_rng(0).standard_normal(numel, dtype=np.float32)
 
 

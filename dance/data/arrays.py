@@ -30,9 +30,9 @@ from dance.errors import DanceError
 
 _ENDINGS = (".npz", ".npy", ".pt", ".pth", ".safetensors", ".pkl", ".pickle")
 _TABLES = (".csv", ".tsv", ".txt")
-# The parts, images and labels of a set, each in a file of its own, are fewer files.
+# A dataset has fewer files than this, even with a file for the images and the labels of each split.
 _MOST_FILES = 20
-# A list of more arrays, all of one shape, is one of images.
+# A longer list of arrays of one shape is read as a list of single images.
 _FEW = 4
 # The smallest image in a table has this many pixels.
 _LEAST_PIXELS = 64
@@ -51,7 +51,7 @@ _OTHERS = {
     **dict.fromkeys((b"II*\0", b"MM\0*"), "an image, or several pages"),
 }
 _PART = re.compile("train(?:ing)?|test(?:ing)?|valid(?:ation)?|val|dev")
-# What the rest of an array's name ends with; short names are all of it.
+# Suffixes of an array's name once the split is removed; x and y must be the whole name.
 _IMAGES = re.compile("(?:.*(?:images?|imgs?|pictures?|data|pixels|pixelvalues|features|inputs|samples))|x?")
 _LABELS = re.compile("(?:.*(?:labels?|targets?|class(?:es)?))|y")
 _CLASS_NAMES = re.compile(".*names|classes")
@@ -209,8 +209,8 @@ def named(where: str, value: Any, name: str = "") -> dict[str, StoredArray]:
 def _of_table(path: Path) -> dict[str, StoredArray]:
     """Returns the images, (n, pixels), and the labels of a table with commas, semicolons or tabs.
 
-    Labels are the column that is called so; without names the first, if the others are a square. Raises
-    DanceError for another table.
+    Labels are the column with a name like "label", else the first column if the number of the others is a
+    square. Raises DanceError for any other table.
     """
     names, blocks = [""], list[NDArray[Any]]()
     try:
@@ -251,9 +251,9 @@ def _is_number(text: str) -> bool:
 
 
 def from_arrays(name: str, where: str, arrays: Mapping[str, StoredArray], fit: Fit) -> ImageData:
-    """Returns the dataset in arrays with names like images, labels, x_train or test_images, or without.
+    """Returns the dataset in unnamed arrays, or arrays named like images, labels, x_train or test_images.
 
-    Raises DanceError naming the arrays that are there where none or several of them could be the images.
+    Raises DanceError, listing the arrays, if none or several of them could be the images.
     """
     parts = _by_name(arrays) or _by_order(where, arrays)
     pictures = pictures_in([arrays[images] for images, _ in parts], where, fit)
@@ -282,9 +282,9 @@ def _values(array: StoredArray) -> NDArray[Any]:
 
 
 def _by_name(arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
-    """Returns (images, labels) of the train and the optional test split; empty if no name says images."""
+    """Returns (images, labels) of the train and the optional test split; empty if no name means images."""
     found: dict[tuple[str, str], str] = {}
-    for key in sorted(arrays, key=len, reverse=True):  # of several the shortest name counts
+    for key in sorted(arrays, key=len, reverse=True):  # the shortest matching name wins
         part = part_of(key) or "train"
         rest, dimensions = _PART.sub("", letters(key)), len(arrays[key].shape)
         if _IMAGES.fullmatch(rest) and dimensions > 1:
@@ -296,7 +296,7 @@ def _by_name(arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
 
 
 def _by_order(where: str, arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
-    """As `_by_name`, of arrays without names (train, validation, test), or of the only one with images."""
+    """Like `_by_name`, for unnamed arrays (train, validation, test), or if only one array holds images."""
     deep = [key for key in arrays if len(arrays[key].shape) > 2]
     images = deep or [key for key in arrays if len(arrays[key].shape) == 2]
     unnamed = all(_UNNAMED.fullmatch(key) for key in arrays)
@@ -317,19 +317,19 @@ def _by_order(where: str, arrays: Mapping[str, StoredArray]) -> list[tuple[str, 
 
 
 def part_of(key: str) -> str | None:
-    """Returns the part that a name says: train, test or val."""
+    """Returns the split in a name: train, test, val or None."""
     match = _PART.search(letters(key))
     return None if match is None else {"tr": "train", "te": "test"}.get(match[0][:2], "val")
 
 
 def image_key(keys: Iterable[str]) -> str | None:
-    """Returns the shortest name that says image."""
+    """Returns the shortest name that means images."""
     found = (key for key in keys if letters(key) and _IMAGES.fullmatch(letters(key)))
     return min(found, key=len, default=None)
 
 
 def label_key(keys: Iterable[str]) -> str | None:
-    """Returns the shortest name that says label: of fine and coarse ones the fine."""
+    """Returns the shortest name that means labels, so fine labels win over coarse ones."""
     return min((key for key in keys if _LABELS.fullmatch(letters(key))), key=len, default=None)
 
 

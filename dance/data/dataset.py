@@ -30,7 +30,7 @@ def from_dataset(
             image is a PIL image, an (h, w) or (h, w, c) array, or a (c, h, w) tensor.
         test: The test split.
         name: Name of the dataset.
-        value_range: Black and white of images of more than 8 bits; no value may lie outside. None infers it.
+        value_range: The (black, white) values of images of over 8 bits; none may be outside. None infers it.
         fit: Size, channels and range to convert to.
 
     Returns:
@@ -45,7 +45,7 @@ def from_dataset(
     fit = fit or Fit()
     if value_range is not None:
         fit = replace(fit, value_range=value_range, exact=True)
-    if hasattr(dataset, "iloc"):  # a table of pandas, as Parquet files of Hugging Face become
+    if hasattr(dataset, "iloc"):  # a pandas DataFrame, such as one read from a Hugging Face Parquet file
         dataset = dataset.to_dict("records")
     arrays = _arrays(dataset)
     if arrays is not None and (test is None or _arrays(test) is not None):
@@ -129,7 +129,7 @@ def _is_array(value: Any) -> bool:
 
 
 def _parts(datasets: Mapping[Any, Any], test: Any, name: str) -> tuple[Any, Any, list[str]]:
-    """Returns train and test split of a dict of Datasets, and what is in neither."""
+    """Returns train and test split of a dict of Datasets, and descriptions of the unused splits."""
     found: dict[str, Any] = {}
     for key in datasets:
         found.setdefault(part_of(str(key)) or f"other {key}", key)
@@ -151,7 +151,7 @@ def _check(where: str, source: Any) -> None:
     has_items = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if isinstance(source, IterableDataset) or not has_items:
         raise ValueError(
-            f"{where}: {type(source).__name__} has no items by number, and may never end; give as many as "
+            f"{where}: {type(source).__name__} cannot be indexed, and may never end; pass as many items as "
             "you want in a list: list(itertools.islice(dataset, 10_000))"
         )
     if not len(source):
@@ -168,7 +168,7 @@ def _class_names(source: Any) -> tuple[str, ...]:
         names = {_class_names(dataset) for dataset in source.datasets}
         return names.pop() if len(names) == 1 else ()
     if getattr(source, "target_transform", None) is not None:
-        return ()  # labels are no longer those of the names
+        return ()  # the transformed labels no longer match the names
     classes = getattr(source, "classes", None)
     features = getattr(source, "features", None)
     if isinstance(features, Mapping):

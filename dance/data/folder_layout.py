@@ -1,6 +1,6 @@
-"""The images of a folder that make a dataset: its parts and classes, without masks and second copies.
+"""Finds the splits and classes of an image folder, and leaves out masks and duplicate folders.
 
-PATH/train and PATH/test, or their usual synonyms, are the two parts. Sub-folders are classes; a flat folder
+PATH/train and PATH/test, or their usual synonyms, are the two splits. Sub-folders are classes; a flat folder
 has no labels. Under `--partition folders` each D-Node has a folder: PATH/node-1, PATH/node-2 and so on.
 """
 
@@ -20,13 +20,13 @@ from dance.data.folder_tree import Folder, in_words
 from dance.errors import DanceError
 
 _TRAIN = ("train", "training", "trn")
-_TEST = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # the first there is
-# A folder with such a word in its name is not a class where it stands alone.
+_TEST = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # the first match wins
+# A folder with such a word in its name is not a class if it is the only sub-folder.
 _HOLDERS = {
     *("images", "image", "imgs", "img", "pictures", "pics", "photos", "photo", "jpegimages", "jpeg", "jpg"),
     *("png", "data", "dataset", "files", "all", "samples", *_TRAIN, *_TEST),
 }
-# Ends of names for what belongs to an image, or to a folder of images.
+# Name suffixes of masks, annotations and thumbnails that accompany an image or an image folder.
 _BESIDE = re.compile(
     r"(?:^|[-_ .])(?:masks?|labels?|annotations?|annots?|gts?|gtfine|gtcoarse|ground[-_ ]?truths?"
     r"|thumbnails?|thumbs?|seg\w*)(?:[-_ ]?\d+)?$",
@@ -37,9 +37,9 @@ _IMAGES = re.compile(
     r"|jpegimages|leftimg8bit",
     re.IGNORECASE,
 )
-# An archive's second copy, as browsers and file managers call it.
+# Names that browsers and file managers give to duplicates.
 _AGAIN = re.compile(r"\(\d+\)$|\bcopy\b", re.IGNORECASE)
-# Number of files that are compared to tell a copy.
+# Number of files that are compared to detect a duplicate folder.
 _SAMPLE = 8
 
 
@@ -47,8 +47,8 @@ _SAMPLE = 8
 class PictureFiles:
     """The files of a dataset's images: those of the train split and perhaps of the test split.
 
-    labels: for each part the class of each file, by its number in `class_names`, or None. left_out: what is
-    not read, in words.
+    labels: for each split the class of each file, as an index into `class_names`, or None. left_out:
+    descriptions of the skipped files.
     """
 
     parts: Sequence[Sequence[str]]
@@ -107,7 +107,7 @@ def node_folder(path: Path, number: int, alone: bool) -> Path:
 
 
 def _parts(top: Folder) -> tuple[list[Folder], Counter[str]]:
-    """Returns the folder of all images, or those of the two parts; and counts of images in neither."""
+    """Returns the folder of all images, or those of the two splits; and counts of images in neither."""
     unused: Counter[str] = Counter()
     while True:
         inside = [folder for folder in top.folders.values() if folder.may_be_a_class]
@@ -128,7 +128,7 @@ def _parts(top: Folder) -> tuple[list[Folder], Counter[str]]:
 
 
 def _domains(path: str, folders: Sequence[Folder]) -> list[Folder]:
-    """Returns the parts, with classes A and B, of trainA, trainB, testA and testB, as CycleGAN has them."""
+    """Returns the splits, with classes A and B, of CycleGAN's layout: trainA, trainB, testA and testB."""
     parts: dict[str, Folder] = {}
     for folder in folders:
         match = re.fullmatch(r"(train|test|val)[-_ ]?([ab])", folder.name, re.IGNORECASE)
@@ -155,7 +155,7 @@ def _inner(folder: Folder) -> Folder:
 
 
 def _named(folders: Sequence[Folder], words: Sequence[str]) -> Folder | None:
-    """Returns the folder that is called like the first possible of `words` (Test, test_set, val2017)."""
+    """Returns the folder named after the first of `words` that matches (Test, test_set, val2017)."""
     for word in words:
         exact = [folder for folder in folders if folder.name.lower() == word]
         alike = exact or [folder for folder in folders if word in _words(folder.name)]
@@ -174,7 +174,7 @@ def _classes(part: Folder) -> list[str]:
 
 
 def _check(part: Folder) -> None:
-    """Raises DanceError where a part has no images, or some beside and some in sub-folders."""
+    """Raises DanceError if a split has no images, or has some both inside and outside of sub-folders."""
     stray = next((folder for folder in part.folders.values() if folder.count), None)
     if part.files and stray is not None:
         raise DanceError(
@@ -212,7 +212,7 @@ def _leave_out_masks(folder: Folder) -> None:
 
 
 def _without_copies(folder: Folder) -> tuple[Folder, Counter[str]]:
-    """Returns the folder without sub-folders that repeat another, or all others; and what they held."""
+    """Returns the folder without sub-folders that duplicate one or all others, and their image counts."""
     left_out: Counter[str] = Counter()
     seen: dict[tuple[int, str], Folder] = {}
     kept = dict(folder.folders)
@@ -234,23 +234,23 @@ def _without_copies(folder: Folder) -> tuple[Folder, Counter[str]]:
 
 
 def _home(folder: Folder) -> Folder:
-    """Returns the first folder, from this one down, that holds more than another folder."""
+    """Returns the first folder, from this one down, that is not just a wrapper of one sub-folder."""
     while not folder.files and len(folder.folders) == 1:
         folder = next(iter(folder.folders.values()))
     return folder
 
 
 def _sample(folder: Folder) -> list[tuple[str, str]]:
-    """Returns the first images: their places below its home, and their paths."""
+    """Returns the first images: their paths relative to `_home`, and their full paths."""
     home = _home(folder)
     return [(os.path.relpath(path, home.path), path) for path in islice(home.pictures(), _SAMPLE)]
 
 
 def _same(one: Folder, other: Folder) -> bool:
-    """Returns whether as many images are there, and the first have the same names and bytes."""
+    """Returns whether both have as many images, and the first few have the same names and bytes."""
     if one.count != other.count:
         return False
     pairs = list(zip(_sample(one), _sample(other), strict=True))
-    with suppress(OSError):  # the error comes when it is read
+    with suppress(OSError):  # reported later, when the image is read
         return all(a == b and filecmp.cmp(c, d, shallow=False) for (a, c), (b, d) in pairs)
     return False

@@ -18,9 +18,9 @@ from dance.errors import DanceError
 
 # Larger folders are refused: high enough for real datasets, low enough to fail quickly.
 MOST_FILES, MOST_DEEP = 5_000_000, 100
-# The ledger of private runs, in a folder or as the end of a name. It must not change what is read.
+# File name or suffix of the privacy ledger. It is ignored, so that writing it does not change the dataset.
 LEDGER = "privacy.json"
-# Folders and files that systems and programs leave beside the user's; those that begin with a dot are, too.
+# Folders and files that operating systems and programs create. They are skipped, as are dotfiles.
 _SYSTEM = (
     "@eadir @tmp @recycle @recently-snapshot #recycle #snapshot __macosx $recycle.bin lost+found thumbs.db "
     "ehthumbs.db desktop.ini"
@@ -31,18 +31,18 @@ _NOT_DRAWN = {"BUFR", "GRIB", "HDF5", "MPEG", "WMF", "EPS"}
 # Recognised by their first bytes, whatever the file is called.
 _BY_CONTENT = ("JPEG", "PNG", "GIF", "WEBP", "TIFF", "BMP", "AVIF", "JPEG2000")
 _RAW = ".3fr .arw .cr2 .cr3 .dng .erf .nef .nrw .orf .pef .raf .raw .rw2 .srw"
-# Images that need something first.
+# Image formats that need a plugin or a conversion.
 _REMEDIES = {
     ".heic .heif .hif": "pip install pillow-heif",
     ".dcm .dicom .ima .nii .nii.gz .mha .nrrd": "save them as PNG or TIFF",
-    _RAW: "develop them as JPEG or TIFF",
-    ".svg .svgz .eps .ps .ai .pdf .wmf .emf": "draw them as PNG",
+    _RAW: "export them as JPEG or TIFF",
+    ".svg .svgz .eps .ps .ai .pdf .wmf .emf": "render them as PNG",
     ".mp4 .mov .avi .mkv .webm .m4v .mpg .mpeg .3gp .wmv": "save their frames as PNG",
     ".jxl .exr .hdr .xcf .svs .ndpi .czi .nd2": "save them as PNG or TIFF",
 }
 _REMEDY_OF = {ending: remedy for endings, remedy in _REMEDIES.items() for ending in endings.split()}
-# Extensions of files that are not looked into: those beside each image of some sets, second copies, broken
-# downloads, and what looks like a TIFF and holds a thumbnail, or more than a photo.
+# Extensions of files that are never opened: sidecar files, backups, partial downloads, and TIFF-like formats
+# (camera raw, slide scans) that pillow would read as a thumbnail or a huge image.
 _NO_PICTURES = {
     *(".txt", ".json", ".xml", ".csv", ".npy", ".npz"),
     *(".bak", ".old", ".orig", ".tmp", ".part", ".crdownload"),
@@ -73,7 +73,7 @@ class Folder:
 
     @cached_property
     def may_be_a_class(self) -> bool:
-        """False if it holds other files only (texts, tables); an empty one keeps its number."""
+        """False if it holds other files only (texts, tables); an empty folder keeps its class index."""
         others = set(self.all_left_out()) - {_HIDDEN}
         return self.count > 0 or not others or not others.isdisjoint({*_REMEDY_OF, _BROKEN})
 
@@ -108,7 +108,7 @@ def in_words(left_out: Counter[str]) -> tuple[str, ...]:
 
 
 def _scanned(path: str, above: tuple[tuple[int, int], ...], seen: Counter[str]) -> Folder:
-    """Lists a folder. above: the folders that it lies in, so that links cannot go round; seen: all files."""
+    """Lists a folder. above: its ancestors, to detect symlink cycles; seen: the number of files so far."""
     here = Folder(path)
     with reading(path):
         status = os.stat(path)
@@ -147,14 +147,14 @@ def _scanned(path: str, above: tuple[tuple[int, int], ...], seen: Counter[str]) 
 
 
 def _readable_endings() -> frozenset[str]:
-    """Returns those of all formats that this pillow, with its plugins, reads."""
+    """Returns the extensions of all formats that the installed pillow and its plugins can read."""
     image = pillow()
     formats = image.registered_extensions().items()
     return frozenset(ending for ending, name in formats if name in image.OPEN and name not in _NOT_DRAWN)
 
 
 def _kind(path: str, ending: str) -> str | None:
-    """Returns the kind of a file whose extension says no image; None: it is an image by its content."""
+    """Returns the type of a file without an image extension; None if its content is an image."""
     if ending in _NO_PICTURES or ending.endswith("~"):
         return ending
     try:
@@ -166,5 +166,5 @@ def _kind(path: str, ending: str) -> str | None:
             return ".heic"
         with pillow().open(path, formats=_BY_CONTENT):
             return None
-    except Exception:  # readers of pillow raise whatever a file makes them
-        return ending or "without an ending"
+    except Exception:  # pillow's readers may raise any exception
+        return ending or "without an extension"

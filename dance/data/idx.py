@@ -22,7 +22,7 @@ from dance.data.pixels import pictures_in, stored
 from dance.data.reading import reading
 from dance.errors import DanceError
 
-# The files of a set as their makers call them.
+# The original file names.
 FILES = (
     "train-images-idx3-ubyte",
     "train-labels-idx1-ubyte",
@@ -30,26 +30,26 @@ FILES = (
     "t10k-labels-idx1-ubyte",
 )
 _DTYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
-# Before "images" or "labels" stand the set's name (EMNIST has six in a folder) and the part.
+# The dataset's name (EMNIST has six in a folder) and the split precede "images" or "labels".
 _NAME = re.compile(
     r"(.*?)[-_. ]*(?:(train|t10k|test|val)(?:ing|id|idation)?)?[-_. ]*(image|label)s?[-_. ]*(.*)",
     re.IGNORECASE,
 )
 _IDX = re.compile(r"^[^.].*(idx|ubyte)", re.IGNORECASE)
-# None, or one that archives, browsers and wget add; image_idx3.png is an image.
+# No extension, or one that archives, browsers and wget add; image_idx3.png is an image.
 _ENDING = re.compile(r"|\.(gz|bin|\d+|idx.*|.*ubyte.*)", re.IGNORECASE)
 _PACKED = b"\x1f\x8b"
 # deflate packs at most 1,032 bytes into one, so a header that says more is damaged.
 _MAX_RATIO = 1032
-# IDX files lie a few folders deep, among few others; a tree of a million photos is not searched for them.
+# Limits of the search for IDX files, so that a tree of a million photos is not walked.
 _MAX_DEPTH, _MAX_ENTRIES = 4, 10_000
 
 
 @dataclass(frozen=True, kw_only=True)
 class IdxFiles:
-    """The files of one set: images and perhaps labels of the train split and perhaps the test split.
+    """The files of one set: images and optional labels, for the train split and an optional test split.
 
-    spare: further copies of them.
+    spare: duplicates of these files.
     """
 
     parts: Sequence[tuple[Path, Path | None]]
@@ -57,12 +57,12 @@ class IdxFiles:
 
     @property
     def images(self) -> Path:
-        """The images of the first part."""
+        """The image file of the first split."""
         return self.parts[0][0]
 
 
 def complete(folder: Path) -> bool:
-    """Returns whether images and labels of both parts are there."""
+    """Returns whether images and labels of both splits exist."""
     sets = find_idx(folder)
     return len(sets) == 1 and len(sets[0].parts) == 2 and all(labels for _, labels in sets[0].parts)
 
@@ -84,7 +84,7 @@ def find_idx(path: Path) -> list[IdxFiles]:
                 files = {key.replace(instead, wanted): paths for key, paths in files.items()}
         paths = [file for copies in files.values() for file in copies]
         if "train image" in files and (path.is_dir() or path in paths):
-            # Of copies the plainest name: before "name (1).gz" comes "name.gz", and before that "name".
+            # Among duplicates the shortest name wins: "name", then "name.gz", then "name (1).gz".
             first = {key: min(copies, key=lambda p: (len(p.name), str(p))) for key, copies in files.items()}
             parts = [part for part in ("train", "test") if f"{part} image" in first]
             sets.append(
@@ -97,7 +97,7 @@ def find_idx(path: Path) -> list[IdxFiles]:
 
 
 def is_idx(path: Path) -> bool:
-    """Returns whether a file begins as IDX files do, packed or not."""
+    """Returns whether a file starts with an IDX header, gzipped or not."""
     try:
         with open(path, "rb") as file:
             head = file.read(4)
@@ -110,7 +110,7 @@ def is_idx(path: Path) -> bool:
 
 
 def set_of(path: Path) -> IdxFiles:
-    """Returns the set that a file of images belongs to; only the test split for images of that."""
+    """Returns the set that an image file belongs to; for a file of test images, only that split."""
     found = next(iter(find_idx(path)), IdxFiles(parts=[(path, None)]))
     return next((IdxFiles(parts=[part]) for part in found.parts[1:] if part[0] == path), found)
 
@@ -167,7 +167,7 @@ def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
         sizes = struct.unpack(f">{header[3]}I", file.read(4 * header[3]))
         num_bytes = math.prod(sizes) * np.dtype(dtype).itemsize
         have: int | str = "fewer"
-        if num_bytes <= path.stat().st_size * (_MAX_RATIO if packed else 1):  # before memory is taken
+        if num_bytes <= path.stat().st_size * (_MAX_RATIO if packed else 1):  # before allocating
             array = np.empty(sizes, dtype)
             have = file.readinto(array.reshape(-1).view(np.uint8).data)
             if have == num_bytes and not file.read(1):
@@ -177,7 +177,7 @@ def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
 
 
 def _named_so(folder: Path) -> Iterator[tuple[Path, re.Match[str]]]:
-    """Yields files that are called like IDX files, with the parts of their names."""
+    """Yields files that are named like IDX files, with the parts of their names."""
     seen = 0
     for place, folders, files in os.walk(folder):
         seen += len(folders) + len(files)

@@ -15,10 +15,10 @@ from dance.base.write_text import visible
 if TYPE_CHECKING:
     import torch
 
-# Number of classes named in a line; of more only the first three are.
+# A summary line names up to this many classes; if there are more, only the first three.
 _NAMED = 6
 _LONGEST = 40
-# Pixels a side that a GAN draws in a reasonable time without a GPU: up to so many, and what photos become.
+# The largest image side that trains in reasonable time without a GPU, and the one suggested above that.
 _SMALL, _PHOTO = 64, 32
 
 
@@ -32,7 +32,7 @@ class ImageData:
         test_images: The reference for FID; the same tensor as ``images`` without a test split.
         centres: For points (n, 1, 1, 2), their modes (modes, 2), of standard deviation ``deviation``.
         left_out: Descriptions of the files that were skipped.
-        value_range: Black and white of images of more than 8 bits.
+        value_range: The (black, white) values of images of more than 8 bits.
         source: The path that was read, beside which private runs keep their ledger; None for public datasets
             and arrays in memory.
     """
@@ -81,7 +81,7 @@ def shape_text(shape: Sequence[int]) -> str:
 
 
 def size_to_try(sides: Iterable[int]) -> int:
-    """Returns an --image-size for images with these sides: the least, or 32 where it would train for days."""
+    """Returns an --image-size for images with these sides: the smallest, or 32 if that is too slow."""
     least = min(sides)
     return least if least <= _SMALL else _PHOTO
 
@@ -110,10 +110,10 @@ def _classes_text(data: ImageData) -> str:
 
 @dataclass(frozen=True, kw_only=True)
 class Classes:
-    """Labels of the parts of a dataset, numbered alike.
+    """Labels of the splits of a dataset, with one numbering of classes.
 
-    parts: int64, (n,), from 0, or None for a part without labels. names: of the classes, in order; () where
-    the labels were 0, 1, ... already and have no names. why_not: why labels that were given are not classes.
+    parts: int64, (n,), from 0, or None for a split without labels. names: the class names in order; () if the
+    labels were 0, 1, ... already and have no names. why_not: why the given labels are not classes.
     """
 
     parts: tuple[NDArray[np.int64] | None, ...]
@@ -123,15 +123,15 @@ class Classes:
 
 
 class _NoClassesError(ValueError):
-    """Labels that are something else, such as boxes or measurements."""
+    """Labels that are not classes, such as boxes or measurements."""
 
 
 def classes_of(parts: Sequence[Any], names: Sequence[str] = ()) -> Classes:
-    """Numbers the labels of all parts (None: it has none) by the classes that are there.
+    """Maps the labels of all splits (None: unlabelled) to the indices of the classes that occur.
 
-    A part is an array or list of integers, bools or texts, (n,) or (n, 1), or of one-hot rows, (n, classes).
-    names: of the labels 0, 1, ...; classes without an image are then kept. Numbers keep what they were as
-    their class's name, unless they are 0, 1, ... without gaps.
+    A split is an array or list of integers, bools or strings, (n,) or (n, 1), or one-hot rows, (n, classes).
+    names: the names of the labels 0, 1, ...; classes without an image are then kept. Numeric labels become
+    the class names, unless they are 0, 1, ... without gaps.
     """
     why_not = ""
     try:
@@ -159,11 +159,11 @@ def classes_of(parts: Sequence[Any], names: Sequence[str] = ()) -> Classes:
 def _flat(part: Any, *, named: bool) -> NDArray[Any] | None:
     """Returns integers or texts, (n,). Raises _NoClassesError for anything else.
 
-    None: the labels of a test split are hidden, for which Hugging Face's datasets with named classes have -1.
+    Returns None for hidden test labels, which are -1 in Hugging Face datasets with named classes.
     """
     try:
         values = np.asarray(part)
-    except ValueError:  # a list of different things
+    except ValueError:  # a ragged list
         values = np.empty(len(part), object)
         values[:] = part
     if not len(values):

@@ -1,4 +1,4 @@
-"""Labels of images in a table beside them, as Kaggle and medical archives have them (train.csv)."""
+"""Image labels from a table next to the images (train.csv), as in Kaggle and medical datasets."""
 
 from __future__ import annotations
 
@@ -19,17 +19,17 @@ from dance.data.tables import LABELS, ROW_NUMBERS, UNREAD, Index, Table, Unclear
 from dance.errors import DanceError
 
 _ENDINGS = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *UNREAD)
-# Tables lie in the folder that was named, in one between it and the images, or in one of these.
+# Tables are searched in the given folder, in those between it and the images, and in these sub-folders.
 _FOLDERS = ("labels", "annotations", "metadata", "csv")
-# The only other column is not a label if it has such a name, or another value for most of _FEW images.
+# The only other column is not a label if it has such a name, or mostly unique values in _FEW or more rows.
 _NO_LABELS = (*ROW_NUMBERS, "split", "partition", "fold", "set", "subset", "caption", "text")
 _FEW = 20
-# Sub-folders with such names are pieces of one set, not classes.
+# Sub-folders with such names are shards of one dataset, not classes.
 _PIECE = re.compile(r"(.*[-_ ])?(part|images?|imgs?|batch|fold|chunk|split)[-_ ]*\d+", re.IGNORECASE)
 _STYLEGAN = re.compile(r".*/\d{5}/img\d{8}\.\w+")
 # Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
 _MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
-_MOST = 20  # of more tables each is about a single image
+_MOST = 20  # with more tables than this, each is assumed to describe a single image
 
 
 def with_table(path: Path, pictures: PictureFiles) -> PictureFiles:
@@ -63,7 +63,7 @@ def with_table(path: Path, pictures: PictureFiles) -> PictureFiles:
 
 
 def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Returns the labels in the tables below `path`, and what was not read. ``folders``: class by file."""
+    """Returns the labels in the tables below `path`, and what was skipped. ``folders``: class by file."""
     places = _places(path, [*folders])
     index = Index(folders if places else ())
     may_be_classes = not all(not name or _PIECE.fullmatch(name) for name in {*folders.values()})
@@ -96,13 +96,13 @@ def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], 
             left_out.append(f"sub-folders as classes ({name} has the labels)")
         if table.strays:
             left_out.append(f"{counted(table.strays, 'line')} of {name} without an image")
-    # Typed labels differ in case. Short ones, such as the letters A and a, are meant to.
+    # Merge hand-typed labels that differ only in case, except short ones such as the letters A and a.
     usual = {label.casefold(): label for label, _ in reversed(Counter(labels.values()).most_common())}
     return {file: usual[each.casefold()] if each[2:] else each for file, each in labels.items()}, left_out
 
 
 def _places(path: Path, files: Sequence[str]) -> list[str]:
-    """Returns files that may be tables, not those with made-up labels for a competition's answer."""
+    """Returns files that may be tables, except the sample submissions of competitions."""
     folders = {path, *(path / name for name in _FOLDERS)}
     for folder in {os.path.dirname(file) for file in files}:
         folders |= {above for above in (Path(folder), *Path(folder).parents) if path in above.parents}
@@ -141,12 +141,12 @@ def _table(place: str, index: Index, folders: Mapping[str, str]) -> Table | None
 
 
 def _has_only_labels(name: str, table: Table) -> bool:
-    """Returns whether a table without names of columns says by its file's name that it holds labels."""
+    """Returns whether a table has no column names, and its file name says that it holds labels."""
     return table.header in ([], ["file", "value"]) and "label" in name.lower()
 
 
 def _replaces_folders(table: Table, labels: Mapping[str, str], folders: Mapping[str, str]) -> bool:
-    """Returns whether a table's labels count, because the folders are numbered or are another column."""
+    """Returns whether a table overrides the folders, because these are numbered or are another column."""
     pairs = {(folders[file], label) for file, label in labels.items() if folders[file]}
     if len(pairs) == len(dict(pairs)) == len({label for _, label in pairs}):
         return False  # both give the same classes
@@ -197,7 +197,7 @@ def _named_column(table: Table) -> int | None:
             continue
         if any(any(row[len(header) :]) for row in rows):
             raise UnclearTableError("rows have more cells than the header; quote cells with delimiters")
-        # Several columns may say the same, as class and class_id do.
+        # Several columns may be equivalent, as class and class_id do.
         cells = {tuple(row[k] for k in columns) for row in rows if len(row) > columns[-1]}
         if any(len({*values}) < len(cells) for values in zip(*cells, strict=True)):
             names = " and ".join(table.header[k].strip() for k in columns)
@@ -218,7 +218,7 @@ def _only_column(table: Table) -> int | None:
 
 
 def _one_hot(table: Table) -> dict[str, str]:
-    """Returns labels from a column for each class, with a 1 at the right one."""
+    """Returns labels from one-hot columns, one for each class."""
     bits = dict.fromkeys(("0", "0.0", "0,0", "false"), False) | dict.fromkeys(
         ("1", "1.0", "1,0", "true"), True
     )

@@ -1,4 +1,4 @@
-"""load: from a name or a path to a dataset in memory."""
+"""Loads a dataset into memory, by name or path."""
 
 from __future__ import annotations
 
@@ -63,7 +63,7 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
     if path.exists():
         return load_path(path, fit)
     raise ValueError(
-        f"unknown data {text!r}: no path, and no name; known: {', '.join(names())}. Paths: {FORMATS}"
+        f"unknown data {text!r}: no such path or dataset; known: {', '.join(names())}. Paths: {FORMATS}"
     )
 
 

@@ -1,4 +1,4 @@
-"""The division of a dataset over nodes: iid, by classes, by Dirichlet shares."""
+"""Partitions a dataset over nodes: IID, by classes, or by Dirichlet shares."""
 
 from __future__ import annotations
 
@@ -111,7 +111,7 @@ _Share = tuple[int, Fraction, Fraction]  # (position in the class order, from, t
 
 
 def _contiguous(classes: int, num_classes: int, num_nodes: int) -> list[list[_Share]]:
-    """Walks the class order `laps` times, a lap being an equal part of every class; cuts the walk equally."""
+    """Concatenates `laps` passes over the classes, each with an equal share of each, and cuts them evenly."""
     laps = classes * num_nodes // num_classes
     length = Fraction(num_classes * laps, num_nodes)
     pieces: list[list[_Share]] = []
@@ -141,7 +141,7 @@ def _cyclic(classes: int, num_classes: int, num_nodes: int) -> list[list[_Share]
 def _by_dirichlet(
     spec: str, members: list[Indices], alpha: float, num_nodes: int, random: np.random.Generator
 ) -> list[Indices]:
-    # A small alpha may leave a node without images; such a draw is repeated.
+    # A small alpha may leave a node without images; the shares are then sampled again.
     for _ in range(100):
         pieces: list[list[Indices]] = [[] for _ in range(num_nodes)]
         for part in members:
@@ -153,5 +153,5 @@ def _by_dirichlet(
         if all(len(node) for node in nodes):
             return nodes
     raise ValueError(
-        f"partition {spec!r}: 100 draws all left one of {num_nodes} nodes without images; use a larger ALPHA"
+        f"partition {spec!r}: 100 tries all left one of {num_nodes} nodes without images; use a larger ALPHA"
     )

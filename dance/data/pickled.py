@@ -23,7 +23,7 @@ _DTYPE = re.compile(r"[?biufSU]\d*")
 def load_pickled(path: Path | str, body: bytes, remedy: str = "get it again") -> Any:
     """Reads the pickle `body`, which is from `path`, of any protocol and of Python 2 or 3.
 
-    Texts of Python 2 stay bytes. Raises DanceError naming what it holds besides arrays, text and numbers.
+    Python 2 strings stay bytes. Raises DanceError naming what it holds besides arrays, text and numbers.
     """
     with reading(path, remedy):
         try:
@@ -37,7 +37,7 @@ def load_pickled(path: Path | str, body: bytes, remedy: str = "get it again") ->
 
 
 class _RefusedError(pickle.UnpicklingError):
-    """Something that a pickle may not hold, by its name."""
+    """A pickle holds a forbidden object; the message names it."""
 
 
 def _check_memo(body: bytes) -> None:
@@ -48,7 +48,7 @@ def _check_memo(body: bytes) -> None:
 
 
 class _Arrays(pickle.Unpickler):
-    """An unpickler with functions of its own in place of all that a pickle names."""
+    """A restricted unpickler that replaces every allowed global with a safe function."""
 
     def __init__(self, body: bytes) -> None:
         super().__init__(io.BytesIO(body), encoding="bytes")

@@ -1,6 +1,6 @@
-"""One image of a file, a Dataset or an array as pixels: as a viewer shows it, and of the right size.
+"""Converts one image from a file, a Dataset or an array to resized pixels, as a viewer would show it.
 
-A file is decoded no larger than needed and within a limit of its own; a TIFF page by page.
+Files are decoded no larger than needed and up to `MOST_PIXELS`; TIFFs are decoded page by page.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ if TYPE_CHECKING:
     from PIL import Image
 
 NOT_FINITE = "values that are not finite; replace NaN and infinity by numbers"
-# How files of phones begin, after their first four bytes.
+# Signatures of HEIC files (phone photos), after their first four bytes.
 HEIC = (b"ftypheic", b"ftypheix", b"ftyphevc", b"ftypmif1", b"ftypmsf1")
 _GREY = ("1", "L", "LA", "La", "F")  # and I, I;16, I;16B ...
 _TO_GREY = np.array([0.299, 0.587, 0.114], np.float32)  # ITU-R 601, as pillow's convert("L")
 # Tags of Exif and TIFF. Orientation 1: upright; subfile type, bit 0: a thumbnail, bit 2: a mask; photometric
 # interpretation 0: zero is white.
 _ORIENTATION, _SUBFILE_TYPE, _PHOTOMETRIC = 274, 254, 262
-# Photos of 200 megapixels are read; a larger one takes more than a GB before it is made small.
+# Photos of 200 megapixels are read; a larger one takes more than a GB before it is resized.
 MOST_PIXELS = 250_000_000
 # A JPEG is decoded at 1/2, 1/4 or 1/8 where that leaves at least this many times the size asked for, and then
 # resized. For noise and for waves of any length the result is on average within one level (of 255) of that
@@ -47,8 +47,8 @@ class Fit:
     Args:
         size: Resize and centre-crop to size x size; None keeps the size.
         channels: 1 for grayscale, 3 for colour; None: grayscale if all images are.
-        value_range: Black and white of deep images, arrays and masks, such as (0, 4095); values outside are
-            clipped. None infers it from the whole dataset.
+        value_range: The (black, white) values of high-bit-depth images, arrays and masks, such as (0, 4095);
+            values outside are clipped. None infers it from the whole dataset.
         exact: Values outside ``value_range`` are an error, and 8-bit images are left unchanged.
         pad: Pad with the mean colour of the border instead of cropping.
 
@@ -74,9 +74,9 @@ class Fit:
 class Fitted:
     """An image of the right size, (height, width, 1 or 3), or a block of them, (n, height, width, 1 or 3).
 
-    pixels: uint8, or of more than 8 bits float32 in [-1, 1]; where black and white are not known yet, float32
-    as they are. values: of the image before it was resized, for `range_of`; None: the range is known.
-    negative: the least of these values is white.
+    pixels: uint8, or float32 for more than 8 bits: in [-1, 1], or unscaled while the value range is unknown.
+    values: statistics before resizing, for `range_of`; None if the range is known.
+    negative: the lowest value is white.
     """
 
     pixels: NDArray[Any]
@@ -118,7 +118,7 @@ def as_array(value: Any) -> NDArray[Any]:
 
 def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
     values = None
-    if image.mode in ("L", "RGB"):  # a palette's colours are what they are
+    if image.mode in ("L", "RGB"):  # the value range does not apply to palettes
         if fit.value_range is None:
             extrema: Any = image.getextrema()  # of each band, if there are several
             low, high = extrema if image.mode == "L" else (min(map(min, extrema)), max(map(max, extrema)))
@@ -141,7 +141,7 @@ def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
 def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
     """Returns an image with values of any dtype, (height, width, 1 to 4), of the right size.
 
-    So does a block of images, (n, height, width, 1 or 3), whose size and channels need no change.
+    It also accepts a block of images, (n, height, width, 1 or 3), whose size and channels need no change.
     """
     if not array.size:
         raise ValueError(f"an empty image of shape {array.shape}")
@@ -177,7 +177,7 @@ def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
 
 
 def _resized(image: Image.Image, size: int, *, pad: bool) -> NDArray[Any]:
-    """Returns the square in the middle or around it all, as (size, size) or (size, size, 3)."""
+    """Returns the image centre-cropped or padded to a square, as (size, size) or (size, size, 3)."""
     from PIL import Image, ImageOps
 
     if pad and image.width != image.height:
@@ -272,7 +272,7 @@ def read_page(page: tuple[str, int], fit: Fit) -> tuple[Fitted, bool] | str:
         return f"{path}: too large for this machine's memory; make it smaller"
     except pillow().DecompressionBombError:
         return too_large
-    except Exception as error:  # pillow's readers raise whatever a damaged file makes them
+    except Exception as error:  # pillow's readers may raise any exception for a damaged file
         return f"{path}: not a readable image ({_reason(path, error)}); repair or remove it"
 
 
@@ -286,15 +286,15 @@ def _reason(path: str, error: Exception) -> str:
         return "an empty file"
     if start[4:] in HEIC:
         return "HEIC by its content; pip install pillow-heif"
-    return "no image by its content" if "cannot identify" in str(error) else str(error)
+    return "unknown image format" if "cannot identify" in str(error) else str(error)
 
 
 @contextmanager
 def large_pictures() -> Iterator[None]:
-    """Sets pillow's own limit, which is one for the process, to that of `read_page` while the block runs.
+    """Sets pillow's process-wide pixel limit to `MOST_PIXELS` within the block.
 
-    By default pillow warns from 89 megapixels, and refuses photos of 200. No limit would let icons hold
-    images of any size.
+    By default pillow warns from 89 megapixels, and refuses photos of 200. Without any limit, an icon file
+    could hold an image of any size.
     """
     image = pillow()
     with _loading:

@@ -1,4 +1,4 @@
-"""All images of a dataset as pixels: read one by one, or as arrays of any size."""
+"""Collects all images of a dataset into one tensor, one by one or from arrays of any size."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from dance.errors import DanceError, PictureError
 
 # Numbers that are converted at once.
 _BLOCK = 1 << 22
-# Smaller squares than 8 x 8 are no images written as rows.
+# Rows shorter than 8 x 8 values are not read as flattened images.
 _LEAST_SIDE = 8
 
 
@@ -53,7 +53,7 @@ def stored(where: str, value: Any) -> StoredArray:
 
 
 class PictureSet:
-    """Collects the pictures of a train part and perhaps a test part: of one size, colour if any of them is.
+    """Collects the images of a train split and an optional test split: of one size, colour if any of them is.
 
     pictures = PictureSet("photos", Fit(), [1000, 200])
     for file, image in ...:  # 1,200 images
@@ -69,7 +69,7 @@ class PictureSet:
         self._added = 0
         self._pixels: NDArray[Any] = np.empty((0, fit.channels or 1, 0, 0), np.uint8)
         self._bytes, self._deep = Values(), Values()  # of 8 bits, and of more
-        self._unscaled: list[slice] = []  # images whose black and white are not known yet
+        self._unscaled: list[slice] = []  # images whose value range is not known yet
         self._negative: list[slice] = []
 
     def put(self, where: str, picture: Fitted) -> None:
@@ -80,7 +80,7 @@ class PictureSet:
             self._first = where
             shape = (sum(self._counts), max(channels, self._pixels.shape[1]), height, width)
             check_memory(shape, self._where)
-            self._pixels = np.zeros(shape, pixels.dtype)  # memory is taken as it is filled
+            self._pixels = np.zeros(shape, pixels.dtype)  # pages are allocated as they are filled
         h, w = self._pixels.shape[2:]
         if (h, w) != (height, width):
             first = os.path.relpath(self._first, os.path.dirname(where))
@@ -104,7 +104,7 @@ class PictureSet:
         self._added += count
 
     def _widen(self, channels: int, dtype: np.dtype[Any]) -> None:
-        """Makes room for colour, and for more than 8 bits."""
+        """Converts the buffer to colour, or to more than 8 bits, if needed."""
         old = self._pixels
         channels, dtype = max(channels, old.shape[1]), np.promote_types(dtype, old.dtype)
         if (channels, dtype) != (old.shape[1], old.dtype):
@@ -120,10 +120,10 @@ class PictureSet:
         class_names: Sequence[str] = (),
         left_out: Sequence[str] = (),
     ) -> ImageData:
-        """Returns the dataset, with the labels of its parts numbered alike.
+        """Returns the dataset, with one numbering of classes for all splits.
 
-        labels, class_names: as for `classes_of`; labels that are not classes are left
-        out. Raises DanceError where the value range is unclear or a part does not have a label per image.
+        labels, class_names: as for `classes_of`; labels that are not classes are left out.
+        Raises DanceError if the value range is ambiguous, or a split does not have one label per image.
         """
         import torch
 
@@ -211,12 +211,12 @@ def _channels_last(array: StoredArray) -> StoredArray:
             )
         return turned((shape[1], shape[2], 1), lambda block: block[..., None])
     if len(shape) == 4:
-        for some in ((1, 3), (2, 4)):  # opacity is the rarer one
+        for some in ((1, 3), (2, 4)):  # alpha channels are rarer
             if shape[3] in some:
                 return array
             if shape[1] in some:
                 return turned((shape[2], shape[3], shape[1]), lambda block: block.transpose(0, 2, 3, 1))
     raise PictureError(
         f"{where} has shape {shape}; expected (n, height, width), (n, height, width, 1 or 3) or "
-        "(n, 1 or 3, height, width); numpy.reshape or numpy.moveaxis bring it there"
+        "(n, 1 or 3, height, width); convert it with numpy.reshape or numpy.moveaxis"
     )

@@ -47,14 +47,14 @@ def reading(path: Path | str, remedy: str = "save it again, or get it again") ->
             f"{path}: too large for this machine's memory; save the images with numpy.save, whose files are "
             "read piece by piece"
         ) from error
-    except Exception as error:  # readers raise whatever a damaged file makes them
+    except Exception as error:  # readers may raise any exception for a damaged file
         if isinstance(error, OSError) and error.strerror:
             raise DanceError(f"{path}: cannot be read ({error.strerror})") from error
         raise DanceError(f"{path}: damaged file ({str(error) or type(error).__name__}); {remedy}") from error
 
 
 def in_order(work: Callable[[A], B], items: Iterable[A]) -> Iterator[B]:
-    """Yields `work` of each item, done by threads: pillow decodes and resizes without the GIL.
+    """Yields ``work(item)`` in order, computed by threads: pillow decodes and resizes without the GIL.
 
     Ctrl-C ends it at once, because items that have not begun are dropped.
     """

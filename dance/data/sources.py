@@ -25,7 +25,7 @@ from dance.data.reading import required
 from dance.errors import DanceError
 
 # The Gaussians: their number, the radius of their ring, their standard deviation, the numbers of points.
-# The points are the same in all runs; only their division over nodes follows from a run's seed.
+# The points are the same in all runs; only their partition over nodes depends on a run's seed.
 NUM_MODES, RADIUS, DEVIATION = 8, 0.8, 0.02
 _TRAIN, _TEST, _SEED = 16_000, 10_000, 8
 _TIMEOUT_S = 30
@@ -40,7 +40,7 @@ class Source:
     Args:
         name, title: Its name for `load`, and its description.
         homes, sha256: Its mirrors, and the digest of each file.
-        folders, system_folders: Where it may be on disk.
+        folders, system_folders: The folders that are searched for it.
         complete: Whether a folder holds it.
         read: Called with name, folder and, where images are to be changed, a `Fit`.
         files, hint: For error messages: the expected files, and advice.
@@ -195,7 +195,7 @@ def available() -> list[Available]:
         ),
         Available(
             name="gaussians",
-            title="8 Gaussians on a ring: 16,000 + 10,000 points in the plane; drawn here, nothing to fetch",
+            title="8 Gaussians on a ring: 16,000 + 10,000 points in the plane; generated, nothing to fetch",
             folder=Path(__file__).parent,
         ),
     ]
@@ -267,7 +267,7 @@ def fetch(name: str, *, show_progress: bool = True) -> Path:
                 stack.enter_context(FileLock(folder.with_name(f".{name}.lock")))
             for file in source.sha256:
                 _fetch_file(source, file, folder, show_progress)
-    except OSError as error:  # those of the network end in _fetch_file
+    except OSError as error:  # network errors are handled in _fetch_file
         raise DanceError(
             f"data {name!r}: cannot write to {folder} ({error.strerror or error}); make room there, or set "
             "DANCE_DATA to another folder"
@@ -303,12 +303,12 @@ def _download(url: str, sha256: str, target: Path, show_progress: bool) -> None:
         return
     part.unlink()
     if not continued:
-        raise _DownloadError("the bytes are not the published ones")
-    _download(url, sha256, target, show_progress)  # the old beginning was of another file
+        raise _DownloadError("the SHA-256 does not match the published one")
+    _download(url, sha256, target, show_progress)  # the resumed part was of another file: start over
 
 
 def _receive(url: str, part: Path, show_progress: bool) -> None:
-    """Writes the rest of the file at `url` to `part`, as it was sent: decoded, it could not be continued."""
+    """Appends the rest of `url` to `part`, without content decoding, which would prevent resuming."""
     import requests
     import urllib3
     from rich.progress import BarColumn, DownloadColumn, Progress, TextColumn, TransferSpeedColumn
@@ -323,7 +323,7 @@ def _receive(url: str, part: Path, show_progress: bool) -> None:
                 name, BarColumn(), DownloadColumn(), TransferSpeedColumn(), disable=not show_progress
             ) as bar,
         ):
-            if answer.status_code == 416:  # there is no rest: `part` was whole, or is of another file
+            if answer.status_code == 416:  # nothing is left: `part` is complete, or is of another file
                 return
             answer.raise_for_status()
             have = have if answer.status_code == 206 else 0
@@ -356,7 +356,7 @@ def _hash(path: Path) -> str:
 
 
 def _unpack(part: Path, sha256: str) -> bool:
-    """Undoes a packing that the server added without being asked; returns whether that gives the file."""
+    """Removes a gzip layer that the server added unasked; returns whether the SHA-256 then matches."""
     unpacked = part.with_suffix(".unpacked")
     with suppress(gzip.BadGzipFile, EOFError, zlib.error), gzip.open(part) as packed:
         with open(unpacked, "wb") as file:

@@ -19,7 +19,7 @@ from dance.data.arrays import letters
 
 Rows = list[list[str]]
 
-# Names of the label column, the surest first, also as in ClassId; then any name that ends with one.
+# Names of the label column, the most reliable first, also as in ClassId; then any name that ends with one.
 LABELS = ("label", "labels", "class", "category", "target", "diagnosis", "dx", "breed", "species")
 # Names of row numbers: none in spreadsheets, "Unnamed: 0" in pandas, "X" in R.
 ROW_NUMBERS = ("", "index", "unnamed", "x", "row", "nr", "no")
@@ -28,7 +28,7 @@ _NAMES = re.compile(r".*(file|filename|path|image|img|imageid|imgid)|name|id")
 _IMAGE = re.compile(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", re.IGNORECASE)
 _DELIMITERS = ",;\t| "
 _SAMPLE = 2000  # rows that decide the delimiter and the column of names
-_TITLES = 20  # rows among which the header is
+_TITLES = 20  # rows that are searched for the header
 _DEPTH = 4  # parts of a path that are compared
 _LARGEST_JSON = 100 * 10**6
 
@@ -38,7 +38,7 @@ class UnclearTableError(ValueError):
 
 
 class Index:
-    """Finds paths by all names that tables may have for them, unless several share the name."""
+    """Looks up a path by any name that a table may use for it; ambiguous names find nothing."""
 
     def __init__(self, paths: Iterable[str]) -> None:
         self._paths: dict[str, str] = {}
@@ -65,7 +65,7 @@ def _forms(name: str) -> list[str]:
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """``rows`` by the path that their cell in ``column`` names; ``strays`` rows name none."""
+    """``rows``, grouped by the path that ``column`` names; ``strays`` counts the rows that match no path."""
 
     column: int
     header: list[str]
@@ -74,7 +74,7 @@ class Table:
 
 
 def readings(path: str) -> list[Iterable[list[str]]]:
-    """Returns the rows of a file in each way that it may be meant. Raises ValueError if it is unreadable."""
+    """Returns the rows of a file under each possible parsing. Raises ValueError if it is unreadable."""
     if path.lower().endswith(UNREAD):
         raise ValueError(f"{path}: tables of this format are not read; save it as plain CSV")
     if not path.lower().endswith((".json", ".jsonl")):
@@ -138,10 +138,10 @@ def _cell(value: Any) -> str:
 
 
 def table_in(ways: Sequence[Iterable[list[str]]], index: Index) -> Table | None:
-    """Returns the table by the column that names paths of ``index``; None without one.
+    """Returns the table keyed by the column that names paths of ``index``; None without one.
 
-    Names count more than bare numbers, which row numbers and measurements match by chance. Raises
-    UnclearTableError if columns that count alike name different paths.
+    Names rank above bare numbers, which row numbers and measurements match by chance. Raises
+    UnclearTableError if equally ranked columns name different paths.
     """
     found = []
     for rows in ways:

@@ -1,7 +1,7 @@
-"""The value range of a dataset: the values of black and white, judged over all images, not by file.
+"""The value range of a dataset: the values of black and white, inferred over all images, not per file.
 
-Images of 8 bits go from 0 to 255. Deeper ones (16-bit PNG, int32 or float TIFF, arrays) do not say what
-their black and white are; a range of values that could mean several things is an error.
+Images of 8 bits go from 0 to 255. Deeper ones (16-bit PNG, int32 or float TIFF, arrays) do not state
+their range; an ambiguous range is an error.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class UnclearRangeError(PictureError):
 
 @dataclass
 class Values:
-    """The least and largest value of some images.
+    """The minimum and maximum value of some images.
 
     varied: whether any image has more than one value. whole: whether all are integers by their dtype.
     """
@@ -43,7 +43,7 @@ class Values:
 
     @classmethod
     def between(cls, low: Any, high: Any, count: int, *, whole: bool = True) -> Values:
-        """Returns the values of images whose own least and largest ones are `low` and `high`."""
+        """Returns the statistics of images whose minima and maxima are `low` and `high`."""
         varied = bool(np.not_equal(low, high).any())
         return cls(low=float(np.min(low)), high=float(np.max(high)), count=count, varied=varied, whole=whole)
 
@@ -64,25 +64,25 @@ def scaled(values: NDArray[Any], span: tuple[float, float]) -> NDArray[np.float3
 
 
 def bytes_in(span: tuple[float, float]) -> NDArray[np.uint8]:
-    """Returns what the 256 values of a byte become where black is `span[0]` and white `span[1]`."""
+    """Returns a lookup table for the 256 byte values, where black is `span[0]` and white `span[1]`."""
     levels: NDArray[np.uint8] = np.rint((scaled(np.arange(256), span) + 1) * 127.5).astype(np.uint8)
     return levels
 
 
 def check_inside(values: Values, span: tuple[float, float]) -> None:
-    """Raises PictureError where values lie outside the range that they were said to have."""
+    """Raises PictureError if values are outside the declared range."""
     if not (span[0] <= values.low and values.high <= span[1]) and values.count:
         raise PictureError(
             f"values from {values.low:g} to {values.high:g}, expected {span[0]:g} to {span[1]:g}; name their "
-            "range with value_range=(low, high), or cut them off with fit=Fit(value_range=(low, high))"
+            "range with value_range=(low, high), or clip them with fit=Fit(value_range=(low, high))"
         )
 
 
 def range_of(values: Values, name: str) -> tuple[float, float]:
     """Returns the values of black and white. Raises UnclearRangeError with the range found and the flag.
 
-    Integers up to 255 are images of 8 bits, and up to 65,535 of 16 where they need more than 14; floats
-    go from 0 to 1, from -1 to 1 or from 0 to 255, where they use at least half of it.
+    Integers up to 255 are 8-bit, and those that need 15 or 16 bits are 16-bit. Floats range from 0 to 1, or
+    from -1 to 1 or 0 to 255 if they use at least half of that range. Nearly black data is ambiguous.
     """
     low, high, whole = values.low, values.high, values.whole
     if not values.count:

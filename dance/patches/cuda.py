@@ -1,4 +1,4 @@
-"""Codes pieces of torch tensors on their GPU, so that only payloads cross the bus (cuda/patches.h)."""
+"""Encodes and decodes torch tensors on their GPU, so that only payloads cross the bus (cuda/patches.h)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from dance.patches.elements import Job, View
 
 
 def on_one_gpu(*views: View) -> bool:
-    """Returns whether the kernels can use all these tensors where they lie."""
+    """Returns whether the kernels can use all these tensors in place."""
     first = views[0].tensor
     for view in views:
         x = view.tensor
@@ -34,7 +34,7 @@ def encode(job: Job, device: Any) -> tuple[Any, list[int]]:
 
 
 def decode(job: Job, payload: Any, device: Any) -> list[list[int]] | None:
-    """Returns what ``lossless_decode`` returns for a payload on the host."""
+    """Like the core's ``lossless_decode``, on ``device``, for a payload in host memory."""
     data = sys.modules["torch"].from_numpy(np.pad(payload, (0, 8))).to(device)
     return lossless_cuda.decode(
         (*job[:6], data.data_ptr(), payload.size), kind_of(data, "payload"), device.index

@@ -11,7 +11,7 @@ import numpy as np
 
 from dance.codecs import _native
 
-PIECE = 1 << 24  # elements that have a checksum of their own, and that streaming holds at a time
+PIECE = 1 << 24  # elements per piece; each has its own checksum, and streaming holds one at a time
 
 # Name: bytes of the words that the core codes, bits of their exponent, and words in an element.
 DTYPES = {
@@ -28,7 +28,7 @@ DTYPES = {
     **dict.fromkeys(("int32", "uint32"), (4, 0, 1)),
     **dict.fromkeys(("int64", "uint64"), (4, 0, 2)),
 }
-_NAMES: dict[Any, str] = {}  # by the dtypes of libraries
+_NAMES: dict[Any, str] = {}  # cache of names, by torch or NumPy dtype
 
 # The arguments of the core for one piece; see csrc/bindings/bind_patches.cpp.
 Job: TypeAlias = "tuple[int, ...]"
@@ -48,7 +48,7 @@ def job(dtype: str, numel: int, start: int, old: int, new: int, rest: Sequence[i
 
 
 class View:
-    """A tensor with its dtype's name. ``address`` is 0 unless it lies contiguously in CPU memory."""
+    """A tensor with its dtype's name. ``address`` is 0 unless it is contiguous in CPU memory."""
 
     __slots__ = ("address", "dtype", "is_torch", "nbytes", "numel", "shape", "tensor")
 

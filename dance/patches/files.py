@@ -1,7 +1,7 @@
 """Patches between safetensors files or folders of them, streamed piece by piece.
 
-A file is a row of segments: the header and the tensors of a safetensors file, or all bytes of another file.
-Each segment is an entry of the patch, and the patch's metadata says where in the old files its base lies.
+A file is a sequence of segments: the header and tensors of a safetensors file, or all bytes of another file.
+Each segment is an entry of the patch, and the patch's metadata locates its base in the old files.
 """
 
 from __future__ import annotations
@@ -277,7 +277,7 @@ def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
             raise ValueError(f"{out} exists; choose another output, or replace it with --force")
     place.parent.mkdir(parents=True, exist_ok=True)
     temporary = place.with_name(f".{place.name}.{os.getpid()}.partial")
-    for left in place.parent.glob(f".{glob.escape(place.name)}.*.partial"):  # by a process that was killed
+    for left in place.parent.glob(f".{glob.escape(place.name)}.*.partial"):  # left by a killed process
         if left.name[len(place.name) + 2 : -len(".partial")].isdecimal():
             _delete(left)
     try:

@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from dance.patches.peers import Peers
 
 _POLL_S = 0.01, 1.0  # the first pause between two reads of the index, and the longest
-_SPOOL_NBYTES = 1 << 24  # a larger patch waits in a temporary file
+_SPOOL_NBYTES = 1 << 24  # a larger patch is buffered in a temporary file
 
 
 class Follower:
@@ -167,7 +167,7 @@ class Follower:
         return advance(versions[full:], "full")
 
     def _load(self, version: Version, kind: str, parts: list[list[Batch]], visit: Callable[..., Any]) -> None:
-        """Applies the patch or the full form of a version; `_held` is None from the first write on."""
+        """Applies a version as a patch or in full; `_held` is None from the first write on."""
         batches = [batch for part in parts for batch in part]
         records = self._records(version, kind, len(parts), len(batches))
         with tempfile.SpooledTemporaryFile(_SPOOL_NBYTES) as spool:
@@ -181,7 +181,7 @@ class Follower:
         self._held = version
 
     def _records(self, version: Version, kind: str, num_parts: int, num_batches: int) -> Iterator[bytes]:
-        """Yields checked patches, one for each batch; raises at the end unless they make up the version."""
+        """Yields checked patches, one for each batch; raises at the end if the version's digest differs."""
         results = []
         try:
             for part in range(num_parts):
@@ -203,7 +203,7 @@ def _matched(own: dict[str, Any], layout: Layout) -> tuple[dict[str, Any], list[
     """Returns the tensors by published name, and those tied only at the publisher, each with its source."""
     tensors: dict[str, Any] = {}
     untied, tied = [], tied_names(own)
-    owners: dict[str, str] = {}  # the first name of each piece of memory here -> its published name
+    owners: dict[str, str] = {}  # first local name of each group of tied tensors -> its published name
     for name in (name for name in own if name in layout.tensors):
         published, memory = layout.tied.get(name, name), tied.get(name, name)
         if (here := describe(name, own[name])) != layout.tensors[name]:

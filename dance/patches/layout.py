@@ -1,4 +1,4 @@
-"""How published weights are cut into batches: each is one patch, so memory use does not grow with a model."""
+"""Splits published weights into batches of one patch each, so memory use does not grow with the model."""
 
 from __future__ import annotations
 
@@ -48,7 +48,7 @@ def mesh_of(tensors: Mapping[str, Any]) -> Any:
 
 
 def overlap(tensor: Any, box: Box) -> tuple[Any, tuple[Any, ...]]:
-    """Returns the memory that this rank holds of a box of a tensor, and its index in the box."""
+    """Returns a view of the part of ``box`` that is in this rank's shard, and its index within the box."""
     local, held = shard(tensor)
 
     def index(outer: Box, inner: Box) -> tuple[Any, ...]:
@@ -71,7 +71,7 @@ def describe(name: str, tensor: Any, dtype: Any = None) -> str:
 
 
 def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:
-    """Maps each name whose tensor has the memory of an earlier one to the name of that one."""
+    """Maps the name of each tied tensor to the first name with the same memory."""
     first: dict[tuple[Any, ...], str] = {}
     tied = {}
     for name, tensor in tensors.items():
@@ -96,7 +96,7 @@ class Layout:
 
     @classmethod
     def of(cls, tensors: dict[str, str], tied: dict[str, str], held: Sequence[Mapping[str, Box]]) -> Layout:
-        """Returns the layout for ranks that hold these shards; of replicas, the first rank sends."""
+        """Returns the layout for ranks that hold these shards; the first replica of a shard sends it."""
         taken, parts = set(), []
         for boxes in held:
             batches: list[Batch] = []

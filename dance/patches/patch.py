@@ -1,4 +1,4 @@
-"""Patches as files: payloads by pieces, then an index of the tensors (docs/patch_format.md)."""
+"""The patch file format: a payload for each piece, then an index of the tensors (docs/patch_format.md)."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from dance.patches.elements import DTYPES, PIECE, Job, View, itemsize, job
 
 _HEAD = b"DNCP\x01"  # the magic and the version
 _TAIL = struct.Struct("<III")  # bytes of the index's text and of its numbers, and the checksum of all three
-_MOST_INDEX_NBYTES = 100_000_000  # as safetensors has it for headers
+_MOST_INDEX_NBYTES = 100_000_000  # the limit of safetensors for headers
 _MASK = (1 << 64) - 1
 
 # dtype, shape, and the bytes of each PIECE elements
@@ -45,7 +45,7 @@ class TensorInfo(NamedTuple):
 
 
 class Payload(NamedTuple):
-    """Where the payload of a piece lies in a uint8 array or a file."""
+    """The location of a piece's payload in a uint8 array or a file."""
 
     source: Any
     offset: int
@@ -95,7 +95,7 @@ class Patch:
 
     Attributes:
         entries: An `Entry` for each name of either mapping, in the order of the file.
-        metadata: Texts that the maker has added.
+        metadata: Strings that its creator has added.
     """
 
     def __init__(self, entries: dict[str, Entry], metadata: Mapping[str, str] | None, is_torch: bool) -> None:
@@ -110,7 +110,7 @@ class Patch:
 
     @cached_property
     def result(self) -> str:
-        """The `digest` of the tensors that it makes."""
+        """The `digest` of the tensors that it produces."""
         return digest_of({name: entry.new for name, entry in self.entries.items()})
 
     @property
@@ -161,14 +161,14 @@ class Patch:
 
     @classmethod
     def from_file(cls, file: IO[bytes]) -> Patch:
-        """Does `from_bytes` for a seekable file, which must stay open: pieces are read on demand."""
+        """Like `from_bytes`, for a seekable file, which must stay open: pieces are read on demand."""
         return _parse(file, file.seek(0, 2))
 
     def pieces(self, name: str, old: Iterable[Any] | None = None) -> Iterator[Any]:
         """Yields a new tensor as uint8 arrays of `PIECE` elements, in bounded memory.
 
         Args:
-            name: Of an entry with a new tensor.
+            name: The name of an entry with a new tensor.
             old: The bytes of the old tensor, cut in the same way. Only read if the entry is ``relative``.
 
         Raises:
@@ -241,7 +241,7 @@ class Writer:
         Args:
             name: Its name.
             old: Its dtype, its shape, and its bytes in buffers of `PIECE` elements; None if it is added.
-            new: The same of the result; None if it is removed. Both are consumed in step.
+            new: The same for the result; None if it is removed. Both are consumed in lockstep.
 
         Raises:
             ValueError: The name was used, or a piece has the wrong size.
@@ -279,7 +279,7 @@ class Writer:
 def encoded(jobs: Sequence[Job]) -> list[tuple[Payload, list[int]]]:
     """Returns the payload of each job, and its (bytes, base, result, changed words)."""
     _native.sync_threads_with_torch()
-    # Pages behind the payloads are never touched.
+    # Memory pages past the payloads are never touched.
     buffer = np.empty(sum(payload_bound(each[2], each[4]) for each in jobs) + 1, np.uint8)
     results = _native.lossless_encode(jobs, _native.address(buffer), buffer.size)
     buffer.resize(sum(found[0] for found in results) + 1, refcheck=False)
@@ -292,7 +292,7 @@ def encoded(jobs: Sequence[Job]) -> list[tuple[Payload, list[int]]]:
 
 
 def at(data: Any, base: int = 0, result: int = 0) -> tuple[int, int, int, int]:
-    """Returns the end of a job that reads the payload ``data``."""
+    """Returns the last four fields of a job that reads the payload ``data``."""
     return _native.address(data), data.size, base, result
 
 
@@ -313,7 +313,7 @@ def verify(name: str, entry: Entry, found: Sequence[Sequence[int]]) -> None:
             f"the patch is for another {name}; apply it to the tensors that it was made from"
         )
     if entry.new is not None and result != entry.new.digest:
-        raise _damaged(f"{name} does not come out as it says")
+        raise _damaged(f"the decoded {name} does not match its digest")
 
 
 def _cut(name: str, dtype: str, numel: int, pieces: Iterable[Any]) -> Iterator[Any]:
@@ -351,7 +351,7 @@ def _read(source: Any, offset: int, nbytes: int) -> Any:
 def _parse(source: Any, size: int) -> Patch:
     head = bytes(_read(source, 0, len(_HEAD)))
     if head[:4] != _HEAD[:4] or size < len(_HEAD) + _TAIL.size:
-        raise PatchError(f"this is no patch of dance: it has {size} bytes and begins with {head!r}, not DNCP")
+        raise PatchError(f"this is not a dance patch: it has {size} bytes and begins with {head!r}, not DNCP")
     if head != _HEAD:
         raise PatchError(f"the patch has version {head[4]} and this dance reads {_HEAD[4]}; upgrade dance")
     text_nbytes, numbers_nbytes, checksum = _TAIL.unpack(_read(source, size - _TAIL.size, _TAIL.size))

@@ -1,6 +1,6 @@
-"""Published versions over a process group: followers request from publishers what they would read in a store.
+"""Publishing over a process group: followers request from the publishers the data that a store would hold.
 
-Messages are point to point, so that a follower in need of a full version, or a dead one, affects no other.
+Messages are point to point, so a follower that needs a full version, or has died, affects no other.
 """
 
 from __future__ import annotations
@@ -51,7 +51,7 @@ class Peers:
     def serve(
         self, follower: int, index: bytes | None, answer: Callable[[str, int], Iterable[bytes]]
     ) -> None:
-        """Answers a follower's requests until it is done; the first publisher opens with the index."""
+        """Answers a follower's requests until it is done; the first publisher sends the index first."""
         if index is not None:
             self._send(follower, index)
         while request := self._receive(follower):
@@ -60,7 +60,7 @@ class Peers:
             self._send(follower, b"")
 
     def versions(self) -> list[Version]:
-        """Waits for the next version; returns it, behind the one before. `done` must follow."""
+        """Waits for the next version; returns the previous one, if any, and it. `done` must follow."""
         ranks, _, index = self._receive(self._publishers[0]).partition(b"\n")
         self._publishers = self._waiting = json.loads(ranks)
         return parse_index(index, f"the message of rank {self._publishers[0]}")
@@ -72,13 +72,13 @@ class Peers:
         if kind == "patch":
             yield from self._ask(part, kind)
             return
-        for number in count():  # one at a time: an error while loading leaves no message under way
+        for number in count():  # one at a time: an error while loading leaves no message in flight
             if not (records := list(self._ask(part, kind, number))):
                 return
             yield records.pop()
 
     def done(self) -> None:
-        """Lets the publishers go on."""
+        """Tells the publishers that this follower has finished, which unblocks them."""
         ranks, self._waiting = self._waiting, []
         for rank in ranks:
             with suppress(PeerError):

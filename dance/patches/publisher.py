@@ -34,8 +34,8 @@ class Publisher:
         to: A folder, an fsspec URL, or a gloo process group whose other ranks are followers. After a restart
             on a folder or URL, numbering continues, beginning with a full version.
         dtype: Publish floating-point tensors in this dtype, such as ``torch.bfloat16`` for float32 weights.
-        full_every: In a folder or at a URL, every so many versions are also stored whole, for late joiners.
-        keep: How many full versions stay, with all patches since the oldest of them.
+        full_every: Interval of full versions in a folder or at a URL, for followers that join late.
+        keep: How many full versions are kept, with all patches since the oldest of them.
         storage_options: Arguments of the fsspec file system, such as credentials.
 
     Attributes:
@@ -95,7 +95,7 @@ class Publisher:
         return self._versions[-1].number if self._versions else 0
 
     def publish(self) -> int:
-        """Publishes the present weights; over a process group, waits until all followers have them.
+        """Publishes the current weights; over a process group, waits until all followers have them.
 
         A follower that has ended is dropped with a warning. After an error, the next version is a full one.
 
@@ -180,7 +180,7 @@ class Publisher:
         self._versions = versions
 
     def _serve(self, new: Version, spool: str) -> None:
-        # A full version is made on request. Its size only has to lose against the patch.
+        # A full version is made on request; the huge size makes followers prefer the patch.
         self._versions = [*self._versions[-1:], replace(new, full=1 << 62)]
         index = None if self._part else json.dumps(self._ranks).encode() + b"\n" + index_text(self._versions)
         sent: list[int] = []
@@ -211,7 +211,7 @@ class Publisher:
             warnings.warn(f"publish: ranks {lost} do not answer and receive no more versions", stacklevel=3)
 
     def _together(self, work: Callable[[], Any]) -> list[Any]:
-        """Returns what ``work`` returns at each publishing rank; an error at one is raised at all."""
+        """Gathers the results of ``work`` from all publishing ranks; an error on one is raised on all."""
         if self._mesh is None:
             return [work()]
         from dance.patches.peers import gather

@@ -1,4 +1,4 @@
-"""The ranks of a sharded follower: the first one reads for all, and they gather one batch at a time.
+"""Collectives of a sharded follower: the first rank reads for all, and batches are gathered one at a time.
 
 A patch is decoded with the old values of its whole batch, however the publisher or the follower is sharded.
 """
@@ -15,13 +15,13 @@ from dance.errors import DanceError, PeerError
 from dance.patches.layout import Batch, overlap
 from dance.patches.patch import PatchError
 
-# What the other ranks raise for an error at the first: the first that fits.
+# For an error on the first rank, the others raise the first of these types that matches it.
 _ERRORS = (FileNotFoundError, PeerError, PatchError, OSError, DanceError)
 _RECORD, _END = len(_ERRORS), len(_ERRORS) + 1
 
 
 def shared(read: Callable[[], Iterable[bytes]], mesh: Any) -> Iterator[bytes]:
-    """Yields at all ranks of the mesh what ``read`` yields at the first, and raises what it raises."""
+    """Runs ``read`` on the first rank of the mesh, and broadcasts its records and errors to all ranks."""
     if not any(mesh.get_coordinate()):
         try:
             for record in read():

@@ -1,6 +1,6 @@
 """Published versions in a folder or at an fsspec URL.
 
-A version exists once the index names it. The index is replaced in one step, after the files of the version
+A version exists once the index names it. The index is replaced atomically, after the files of the version
 are complete. Followers never list the folder, so a plain web server or a store with cached listings works.
 """
 
@@ -28,7 +28,7 @@ LARGEST_RECORD = 64 * BATCH_NUMEL
 
 @dataclass(frozen=True, kw_only=True)
 class Version:
-    """An entry of the index. ``patch`` and ``full`` are sizes in bytes, None for a form that it lacks."""
+    """An entry of the index. ``patch`` and ``full`` are sizes in bytes, None if that form is not stored."""
 
     number: int
     token: str  # random: files of a publisher that was killed or replaced are never taken for this version's
@@ -70,7 +70,7 @@ def parse_layout(data: bytes, version: Version) -> Layout:
 
 
 def write_records(file: IO[bytes], records: Iterable[bytes]) -> int:
-    """Writes each record behind its length; returns the number of bytes."""
+    """Writes each record with a length prefix; returns the number of bytes."""
     num_bytes = 0
     for record in records:
         file.write(len(record).to_bytes(8, "little"))
@@ -133,7 +133,7 @@ class Store:
         return num_bytes
 
     def commit(self, versions: Sequence[Version], before: list[Version], layout: Layout) -> None:
-        """Replaces the index, which must still be ``before``, and deletes what it does not name."""
+        """Replaces the index, which must still be ``before``, and deletes files it no longer lists."""
         present = self.versions()
         if present and present != before:
             raise DanceError(

@@ -31,12 +31,12 @@ from dance.patches.patch import (
     verify,
 )
 
-_BATCH_NBYTES = 1 << 28  # of tensors that one call of the core encodes; this bounds copies from a GPU
+_BATCH_NBYTES = 1 << 28  # tensor bytes encoded per call of the core; this bounds copies from a GPU
 _MASK = (1 << 64) - 1
 
 
 def digest(tensors: Mapping[str, Any]) -> str:
-    """Computes the name by which patches know a state.
+    """Computes the digest that identifies a state in patches.
 
     Args:
         tensors: Names and tensors, as for `diff`.
@@ -61,9 +61,9 @@ def diff(
 
     Args:
         old: Names and tensors of PyTorch (any device) or NumPy. If it is empty, the patch is a full version.
-        new: The same after the change. Names may come and go, and shapes and dtypes may differ. Tensors
-            that are tied in both mappings are stored once.
-        metadata: Texts to keep in the patch.
+        new: The same after the change. Names may be added or removed, and shapes and dtypes may differ.
+            Tensors that are tied in both mappings are stored once.
+        metadata: Strings to store in the patch.
 
     Returns:
         The patch.
@@ -132,7 +132,7 @@ def apply(
     strict: bool = True,
     like: Literal["torch", "numpy"] | None = None,
 ) -> None:
-    """Applies a patch in place: completely or, if it raises, not at all.
+    """Applies a patch in place, atomically: if it raises, nothing is changed.
 
     Nothing else may use the tensors meanwhile. A tensor that is added, changes its shape or dtype, or is no
     longer tied becomes a new one in the mapping, but not in the module that a ``state_dict()`` is from.
@@ -141,8 +141,8 @@ def apply(
         tensors: The base of the patch. A full version takes any mapping, overwrites the tensors that fit and
             leaves other names alone.
         patch: A `Patch`, or its bytes.
-        strict: False also leaves names alone that a patch with a base does not know.
-        like: The library of new tensors. By default that of ``tensors`` or, if there are none, of the maker.
+        strict: If False, names that are not in the patch are ignored even if it has a base.
+        like: The library of new tensors. By default that of ``tensors`` or, if it is empty, the patch's.
 
     Raises:
         WrongBaseError: The tensors are not the base, for example because the patch has been applied.
@@ -165,7 +165,7 @@ def apply(
 
 
 def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool) -> None:
-    """The core changes CPU tensors and takes that back if it fails; other tensors are tried before."""
+    """The core patches CPU tensors in place and rolls back on failure; others are verified by a dry run."""
     entries = patch.entries
     kept = {
         name: views[name]
@@ -178,7 +178,7 @@ def _apply(tensors: Any, views: Mapping[str, View], patch: Patch, is_torch: bool
     unused = _infos({name: views[name] for name, e in entries.items() if e.old and name not in kept})
     if any(info != entries[name].old for name, info in unused.items()):
         raise WrongBaseError
-    budget = sum(view.nbytes for view in kept.values()) // 16  # for payloads that lie in a file
+    budget = sum(view.nbytes for view in kept.values()) // 16  # memory for payloads read from a file
     jobs: list[Job] = []
     held, tried, staged, made = [], [], {}, dict[int, View]()
     for name, entry in entries.items():
@@ -243,7 +243,7 @@ def changes(old: Mapping[str, Any], patch: Patch | Any) -> Iterator[tuple[str, A
 
     Yields:
         For each changed or added tensor, the increasing int64 indices into the flattened tensor and the new
-        values, on the CPU and in the library of ``old``. Those of another shape or dtype come whole.
+        values, on the CPU and in the library of ``old``. A tensor of a new shape or dtype is listed in full.
 
     Raises:
         PatchError: The patch is damaged or the base is wrong; nothing has been yielded.

@@ -76,7 +76,7 @@ def test_what_is_no_number_is_refused() -> None:
             dance.set_num_threads(threads)  # type: ignore[arg-type]
     for out in (np.zeros(70, np.float32), torch.zeros(70), b"", [p]):
         with pytest.raises(
-            ValueError, match=f"out is a Packet to use again, got {type(out).__name__}; pass a"
+            ValueError, match=f"out must be a Packet to reuse, got {type(out).__name__}; pass a"
         ):
             dance.encode(x, "int8", out=out)  # type: ignore[arg-type]
 

@@ -127,7 +127,7 @@ REFUSED = (
     ({"seed": 1.5}, "seed"),
     ({"nonfinite": "ignore"}, "'raise' or 'zero'"),
     ({"out": dance.encode(np.zeros(3, np.float32), "none")}, "room for"),
-    ({"out": np.zeros(70, np.float32)}, "out is a Packet"),
+    ({"out": np.zeros(70, np.float32)}, "out must be a Packet"),
     ({"x": np.ones(70, np.int64)}, "cast first"),
     ({"x": np.ones(71, np.float32)}, "has shape"),
     ({"x": [1.0] * 70}, "expected an array"),

@@ -300,7 +300,7 @@ def served(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Served]:
 
 
 def test_fetch_checks_the_hash(tmp_path: Path, served: Served) -> None:
-    with pytest.raises(DanceError, match="not the published ones"):
+    with pytest.raises(DanceError, match="SHA-256 does not match"):
         data.fetch("mnist", show_progress=False)
     assert not list((tmp_path / "data" / "mnist").glob("*"))
     served.publish()

@@ -72,5 +72,5 @@ def _protocol_of(x: Any, who: str) -> Kind:
         return DlpackKind(None if namespace is None else namespace())
     raise ValueError(
         f"{who}: expected an array (NumPy, torch, CuPy or DLPack), got {type(x).__name__}; "
-        "make one of it, as by numpy.asarray"
+        "convert it, for example with numpy.asarray"
     )

@@ -26,7 +26,7 @@ class CupyKind(Kind):
 
     def _target(self, y: Any, who: str) -> Any:
         """Returns a view to be written to; ValueError for a read-only array, such as those of JAX."""
-        if self._convert and y.__cuda_array_interface__["data"][1]:  # CuPy's view does not know
+        if self._convert and y.__cuda_array_interface__["data"][1]:  # CuPy's view loses the flag
             raise refused_read_only(who, y)
         return self._view(y)
 
@@ -118,9 +118,9 @@ class CupyKind(Kind):
         return stream, int(stream.ptr)
 
     def follow(self, stream: Any, earlier: Any, payload: Any) -> None:
-        # A graph may not wait for work outside of it.
+        # A CUDA graph may not wait for work outside of it.
         if stream != earlier and stream.is_capturing() == earlier.is_capturing():
-            stream.wait_event(earlier.record())  # CuPy cannot keep the payload: its owner has to
+            stream.wait_event(earlier.record())  # no record_stream: the caller keeps the payload alive
 
     def new_flags(self, device: int) -> tuple[Any, int]:
         with self._cupy.cuda.Device(device):

@@ -58,5 +58,5 @@ def check_cuda(who: str) -> None:
     problem = _native.cuda_problem()
     if problem:
         raise UnavailableError(
-            f"{who}: the input lies on a CUDA device: {problem}, or move the data to the CPU"
+            f"{who}: the input is on a CUDA device: {problem}, or move the data to the CPU"
         )

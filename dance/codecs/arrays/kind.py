@@ -1,4 +1,4 @@
-"""`Kind`, the base class of interfaces to libraries of arrays."""
+"""`Kind`, the base class of adapters for array libraries."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ Memory: TypeAlias = "tuple[int, int, int, Any, int]"
 FLOAT32, FLOAT16, BFLOAT16 = range(3)  # positions in dance.codecs.DTYPES
 # The largest finite number of each dtype; its conversion from a Python float is exact.
 LARGEST = (float(np.finfo(np.float32).max), 65504.0, float.fromhex("0x1.fep127"))
-# Bytes from which a payload on the CPU is an array of its library. A smaller one is one of NumPy until a user
-# asks for it, because torch takes 1 us longer to make it.
+# A CPU payload of at least this many bytes is an array of the input's library. A smaller one is a NumPy array
+# until the user accesses it, because torch takes 1 us longer to allocate.
 SMALL_PAYLOAD = 1 << 16
 NO_INDEX = 2**63 - 1  # the initial value of the index that kernels report
 
 
 class Kind(Protocol):
-    """Base class of interfaces to a library of arrays; dtypes are positions in `DTYPES`."""
+    """Base class of adapters for an array library; dtypes are positions in `DTYPES`."""
 
     def read(self, x: Any, who: str) -> Memory:
         """Returns the memory of an input, or of a copy if it is not contiguous or is float64."""
@@ -36,11 +36,11 @@ class Kind(Protocol):
         """Returns the memory of a contiguous uint8 array."""
 
     def may_reuse(self, payload: Any) -> bool:
-        """Returns whether a payload on a GPU may hold another packet: not one that may be read-only."""
+        """Returns whether a payload on a GPU can hold another packet; False if it may be read-only."""
         return True
 
     def new_payload(self, num_bytes: int, device: int) -> tuple[Any, int]:
-        """Returns a new uint8 array and its address; on the CPU it may be one of NumPy."""
+        """Returns a new uint8 array and its address; on the CPU it may be a NumPy array."""
 
     def own(self, payload: Any) -> Any:
         """Returns a payload as an array of this library, in the same memory."""
@@ -72,7 +72,7 @@ class Kind(Protocol):
         """
 
     def clear(self, y: Any, indices: Any) -> None:
-        """Sets the elements at ``indices`` (int64 of NumPy) of the flattened array to 0, in place."""
+        """Sets the elements at ``indices`` (NumPy int64) of the flattened array to 0, in place."""
 
     def result(self, owner: Any) -> Any:
         """Returns the array for the user, from the owner that `new_output` returned."""
@@ -89,7 +89,7 @@ class Kind(Protocol):
         raise AssertionError("only CUDA devices have streams")
 
     def follow(self, stream: Any, earlier: Any, payload: Any) -> None:
-        """Makes ``stream`` wait for what the stream ``earlier`` does, before it reads ``payload``."""
+        """Makes ``stream`` wait for the work on the stream ``earlier`` before it reads ``payload``."""
         raise AssertionError("only CUDA devices have streams")
 
     def new_flags(self, device: int) -> tuple[Any, int]:

@@ -48,7 +48,7 @@ class TorchKind(Kind):
         self._uint8 = torch.uint8
         self._empty = torch.empty
         self._cpu = torch.device("cpu")
-        # Tells in one call what takes seven otherwise; earlier versions of torch have none.
+        # DLPack's C API replaces seven Python calls by one; earlier versions of torch lack it.
         self._exchange = getattr(torch.Tensor, "__dlpack_c_exchange_api__", None)
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -165,11 +165,11 @@ class TorchKind(Kind):
         return stream, int(stream.cuda_stream)
 
     def follow(self, stream: Any, earlier: Any, payload: Any) -> None:
-        # A graph may not wait for work outside of it; torch has done so before the capture.
+        # A CUDA graph may not wait for work outside of it; torch synchronizes before the capture.
         if stream == earlier or (self._captures(stream) and not self._captures(earlier)):
             return
         stream.wait_stream(earlier)
-        payload.record_stream(stream)  # or its memory might be given out again too early
+        payload.record_stream(stream)  # or the allocator might reuse its memory too early
 
     def _captures(self, stream: Any) -> bool:
         with self._torch.cuda.stream(stream):
