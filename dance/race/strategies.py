@@ -289,6 +289,13 @@ class _Fitted(_Outer):
 
     skewed = True
 
+    def start(self, workers: Workers, link: Link) -> None:
+        if workers.last_layer.bias is None:
+            raise ValueError(
+                f"race: {self.title()!r} needs a classifier with a bias; choose a task with images"
+            )
+        super().start(workers, link)
+
     def after_step(self, weights: Tensor, link: Link) -> None:
         super().after_step(weights, link)
         if link.steps < link.total:

@@ -144,6 +144,11 @@ def test_fitting_the_last_layer_brings_lacking_classes_back(kind: type[Strategy]
     assert fitted.bytes_sent - plain.bytes_sent < 4 * 50_826  # less than one uncompressed message
 
 
+def test_fitting_the_last_layer_is_refused_for_text() -> None:
+    with pytest.raises(ValueError, match="'dance, fitted' needs a classifier"):
+        train(known.DanceFitted(), TASKS["text"](), Network(workers=2), steps=1)
+
+
 def test_powersgd_of_full_rank_equals_ddp() -> None:
     class Full(known.PowerSgd):
         rank = 64
