@@ -29,7 +29,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
         # Resharding preserves their sum, so rescale them to preserve their mean over the new world size.
         merged = restored(error_feedback.reshard(residuals, rank, world))
         for name in ("residuals", "velocities"):
-            merged[name] = {key: _times(each, world / len(residuals)) for key, each in merged[name].items()}
+            merged[name] = {key: each * (world / len(residuals)) for key, each in merged[name].items()}
         return merged
 
     state = resharded(states, rank, world, "feedback", divided)
@@ -38,10 +38,6 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
         own = ("message", "weights", "shard", "start", "origin", "outer_optimizer")
         state |= {name: former[name] for name in own if name in former}
     return state
-
-
-def _times(residual: torch.Tensor, factor: float) -> torch.Tensor:
-    return residual * factor
 
 
 def for_model(state: Any, model: TrackedModel, place: tuple[int, int]) -> tuple[dict[str, Any], Tensors]:
