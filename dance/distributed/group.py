@@ -248,4 +248,4 @@ def _or_peer_error(body: Callable[[], Any]) -> Any:
     try:
         return body()
     except RuntimeError as error:
-        raise PeerError(lost("policy: what ranks measured", error)) from error
+        raise PeerError(lost("policy: the exchange of measurements", error)) from error

@@ -225,7 +225,7 @@ class Checkpoints:
         if len(parts) < former and rank == 0:
             lost = ", ".join(str(each) for each in range(former) if each not in ranks)
             warnings.warn(
-                f"Checkpoints: what rank {lost} saved after step {step} is on no machine here; resuming "
+                f"Checkpoints: the state of rank {lost} after step {step} is on no machine here; resuming "
                 "without its residuals. A shared folder would keep them",
                 stacklevel=3,
             )

@@ -182,7 +182,7 @@ def test_disks_that_are_not_shared(runs: tuple[list[Any], list[Any]]) -> None:
         assert step == 3
         same(again["weights"], told["disk"]["weights"])
         assert any("step 4 is damaged" in each for each in said) == (rank == 0)
-        assert any("what rank 0 saved after step 3 is on no machine" in each for each in said) == (rank == 0)
+        assert any("state of rank 0 after step 3 is on no machine" in each for each in said) == (rank == 0)
 
 
 # ---------------------------------------------------------------------------------------- without other ranks
