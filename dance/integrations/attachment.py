@@ -155,7 +155,7 @@ class Attachment:
             lacking = [str(rank) for rank, each in enumerate(given or ()) if not each["fits"]]
             warnings.warn(
                 f"attach: {'rank ' + ', '.join(lacking) if lacking else 'every rank'} lacks its own state "
-                f"for {self._kind()} (here: {path}). The run goes on from the checkpoint's model and "
+                f"for {self._kind()} (here: {path}). The run resumes from the checkpoint's model and "
                 "optimizer with zero residuals, so it will differ from an uninterrupted one",
                 stacklevel=2,
             )

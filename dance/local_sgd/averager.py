@@ -235,8 +235,8 @@ class Averager(Placed):
         if self._has_momentum() and isinstance(codec, SPARSE) and not self._warned:
             self._warned = True
             warnings.warn(
-                f"local_sgd: {codec} sends what it left out many rounds later, and an outer momentum repeats "
-                "it: training gets worse or diverges; leave outer_optimizer out, or take a dense codec",
+                f"local_sgd: {codec} sends its residuals many rounds late, and outer momentum amplifies "
+                "them: training gets worse or diverges; leave outer_optimizer out, or use a dense codec",
                 stacklevel=3,
             )
 

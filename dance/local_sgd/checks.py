@@ -58,7 +58,7 @@ def check_ddp(
         return True
     if automatic:
         _warn(
-            "the replicas of DistributedDataParallel choose by themselves and will drift apart; make "
+            "with every='auto' each DDP replica chooses its own interval, so they will drift apart; make "
             "LocalSGD after wrapping the model, and leave hierarchical=True"
         )
     return automatic

@@ -55,7 +55,7 @@ class LocalReplica:
         self._stuck = 0  # errors since a message was last applied
         roster = self.recovery.enter()
         if members.joins and not roster.statuses:
-            _LOG.warning("no node has the model of the former run any more: it goes on from what nodes load")
+            _LOG.warning("no node still has the previous run's model; resuming from the nodes' checkpoints")
         members.allow(_FIRST_S)
         self._world = len(roster.nodes)
         local._group = roster.group.process_group
@@ -166,9 +166,9 @@ class LocalReplica:
             members.close()
             raise NonFiniteError(
                 f"local_sgd: the weights of node {members.node} were not finite {_RESETS} times in a row; "
-                "the others go on without it. Its optimizer's state may be spoilt: start it again"
+                "the others continue without it. Its optimizer's state may be corrupt: restart it"
             )
-        _LOG.warning("node %d: its weights are not finite; it goes back to the common model", members.node)
+        _LOG.warning("node %d: its weights are not finite; it is reset to the shared model", members.node)
         with local._inference_mode():
             copy(weights, local._start)
 

@@ -60,7 +60,7 @@ def for_model(state: Any, model: TrackedModel, place: tuple[int, int]) -> tuple[
     wrong += [name for name in model.trained.keys() - names.values() if plain(name) not in frozen]
     if wrong:
         raise ValueError(
-            f"local_sgd: the state is of other parameters, {wrong[0]!r} the first; make LocalSGD with the "
+            f"local_sgd: the state is of other parameters, such as {wrong[0]!r}; make LocalSGD with the "
             "names and shapes that it was saved with"
         )
     if any(old != name for old, name in names.items()):
@@ -96,7 +96,7 @@ def upgraded_message(
 ) -> dict[str, Any]:
     """Returns a message of version 1 in the present form, and updates the residuals in ``feedback``.
 
-    Version 1 applied rate and decay (``rule``) when a message landed, and counted encodes when it was sent.
+    Version 1 applied rate and decay (``rule``) when a message arrived, and counted encodes on sending.
     """
     sent, means = state["sent"], dict(state["means"])
     for names, text in () if sent["failed"] else sent["codecs"]:
