@@ -314,3 +314,15 @@ def test_the_network_of_the_package_is_taken_and_gives_the_fid_it_gave_elsewhere
     result = evaluator.evaluate(lambda _: next(mirrored))
     assert result.fid == pytest.approx(208.513, rel=1e-3)  # features round otherwise on another CPU
     assert result.score == pytest.approx(5.979, rel=1e-3)
+
+
+def test_scoring_leaves_the_random_state_of_training_alone(monkeypatch: pytest.MonkeyPatch) -> None:
+    from dance.gan.metrics.network import reproducible
+
+    gpu_seeds: list[int] = []
+    monkeypatch.setattr(torch.cuda, "manual_seed_all", gpu_seeds.append)
+    before = torch.get_rng_state()
+    with reproducible(5):
+        assert torch.equal(torch.rand(3), torch.rand(3, generator=torch.Generator().manual_seed(5)))
+    assert torch.equal(torch.get_rng_state(), before)
+    assert gpu_seeds == []

@@ -109,7 +109,7 @@ def photograph_network() -> ColourNetwork:
 def reproducible(seed: int) -> Iterator[None]:
     """Runs the block on one thread, without gradients and with a seed for torchmetrics' shuffle."""
     with torch_threads(1), plain_torch(), torch.random.fork_rng(devices=[]), torch.no_grad():
-        torch.manual_seed(seed)
+        torch.default_generator.manual_seed(seed)  # torch.manual_seed would also reseed the GPUs
         yield
 
 
@@ -211,7 +211,7 @@ def _train(
             images, test_images = images[rest], images[held]
             if labels is not None:
                 labels, test_labels = labels[rest], labels[held]
-        torch.manual_seed(seed)
+        torch.default_generator.manual_seed(seed)
         for module in network.modules():
             if isinstance(module, (nn.Conv2d, nn.Linear, nn.BatchNorm2d)):
                 module.reset_parameters()
