@@ -15,14 +15,7 @@ import numpy as np
 
 import dance
 from dance.base.write_text import print_whole
-from dance.cli.roofline import (
-    REDUCED,
-    CpuMachine,
-    CudaMachine,
-    Machine,
-    TimedCall,
-    element_nbytes,
-)
+from dance.cli.roofline import REDUCED, CpuMachine, CudaMachine, Machine, TimedCall, element_nbytes
 from dance.codecs import CODECS, Codec, _native
 from dance.errors import UnavailableError
 

@@ -66,13 +66,8 @@ def gaussians(
         own = NodeData(images=images.images, labels=images.labels)
         found = fitted(replace(config, num_classes=images.num_classes), own, 1)
     clusters, rank, _ = found["directions"].shape
-    about = {
-        "name": name,
-        **described(images, config),
-        "classes": classes,
-        "clusters": clusters,
-        "rank": rank,
-    }
+    about = {"name": name, **described(images, config), "classes": classes}
+    about |= {"clusters": clusters, "rank": rank}
     write(out, KIND, about, [dance.encode(found[each], codec) for each, codec in CODECS.items()])
     return out
 
@@ -88,10 +83,8 @@ def merged(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
         sizes = enumerate(layout.shapes.items())
         own = {each: content(file.packet(place, CODECS[each], size)) for place, (each, size) in sizes}
         classes, (counts, labels) = file.value("classes", list), own["clusters"].T
-        if not all(isinstance(each, str) for each in classes) or not {*labels.tolist()} <= {
-            0,
-            *range(len(classes)),
-        }:
+        unknown = {*labels.tolist()} - {0, *range(len(classes))}
+        if unknown or not all(isinstance(each, str) for each in classes):
             raise file.wrong("its clusters have unknown classes")
         if bool(classes) != bool(files[0].about["classes"]):
             raise DanceError(

@@ -179,10 +179,8 @@ def train(
         # The checkpoints of another plan are set aside.
         if saved is not None and checkpoint.load(saved, 0).meta["algorithm"].get("plan") == file.digest:
             start, own = Start(saved), replace(own, resume=str(home))
-        run_data, node = (
-            RunData(parts=[expert.data], real=images, num_classes=len(terms.classes)),
-            _Node(own, expert, file.digest),
-        )
+        run_data = RunData(parts=[expert.data], real=images, num_classes=len(terms.classes))
+        node = _Node(own, expert, file.digest)
         with Stop() as stop, torch_threads(threads):
             result = Training(
                 own, run_data, node, stop, start=start, session=session, offline=terms.name

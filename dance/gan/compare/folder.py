@@ -10,13 +10,12 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
 
-from dance.base.files import make_folder, write_atomic
 from dance.base.write_text import in_shell
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import WHERE_AND_WHEN
 from dance.gan.output import checkpoint
-from dance.gan.output.report import read_metrics
+from dance.gan.output.report import read_metrics, write_file
 
 State = Literal["done", "diverged", "begun", "new", "changed"]
 DIVERGED_FILE = "diverged.json"
@@ -112,8 +111,7 @@ def by_label(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
 
 def mark_diverged(folder: Path, error: str) -> None:
     """Remembers that the run diverged: with equal settings it would do so the next time."""
-    make_folder(folder)
-    write_atomic(folder / DIVERGED_FILE, (json.dumps({"error": error}) + "\n").encode())
+    write_file(folder / DIVERGED_FILE, (json.dumps({"error": error}) + "\n").encode())
 
 
 def without_limits(config: RunConfig) -> RunConfig:

@@ -26,15 +26,8 @@ if TYPE_CHECKING:
 EVALUATION = "evaluation.json"  # of `dance train --judge`
 # What a run writes, besides sent*.json.
 _FILES = (
-    *(
-        "config.json",
-        "metrics.jsonl",
-        "summary.json",
-        "checkpoints",
-        "best",
-        "generator.pt2",
-        "generator.safetensors",
-    ),
+    *("config.json", "metrics.jsonl", "summary.json", "checkpoints", "best"),
+    *("generator.pt2", "generator.safetensors"),
     *("samples.png", "curves.png", "latest.png", "real.png", "interpolation.png", "pictures", "tensorboard"),
     EVALUATION,
 )

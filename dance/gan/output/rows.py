@@ -97,13 +97,8 @@ def _row(algorithm: Algorithm, node: int) -> dict[str, Any]:
 
 def file_row(node: int, kind: str, num_bytes: int) -> dict[str, Any]:
     """Returns the row of a node that has sent one file."""
-    return {
-        "node": node,
-        "counts": {kind: [num_bytes, 0, num_bytes]},
-        "losses": None,
-        "codecs": {},
-        "rates": {},
-    }
+    counts = {kind: [num_bytes, 0, num_bytes]}
+    return {"node": node, "counts": counts, "losses": None, "codecs": {}, "rates": {}}
 
 
 def line(rows: Sequence[Mapping[str, Any]], config: RunConfig, done: int, seconds: float) -> dict[str, Any]:

@@ -19,30 +19,14 @@ from dance.data.sources import names
 from dance.distributed.same import Gather, by_value, everyones
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
+from dance.gan.config.named_settings import flat
 
 # Settings that may differ: paths, hardware, conversions of images (whose shapes are compared), simulation.
 _OWN = {
-    "data",
-    "out",
-    "resume",
-    "tensorboard",
-    "table",
-    "threads",
-    "device",
-    "timeout",
-    "image_size",
-    "image_channels",
-}
-_OWN |= {"public_test", "num_classes"}  # the latter follows from the data; only a resumed config has it
-_OWN |= {
-    "simulate",
-    "links",
-    "compute",
-    "stragglers",
-    "lose",
-    "stack",
-    "virtual_seconds",
-    "evaluate_megabytes",
+    *("data", "out", "resume", "tensorboard", "table", "threads", "device", "timeout"),
+    *("image_size", "image_channels", "public_test"),
+    *("simulate", "links", "compute", "stragglers", "lose", "stack", "virtual_seconds", "evaluate_megabytes"),
+    "num_classes",  # follows from the data; only a resumed config has it
 }
 RUN = "DANCE_RUN"  # the environment variable in which a launcher gives the run's name
 # Settings of node 0, which all nodes take over.
@@ -94,13 +78,8 @@ def settings_of(config: RunConfig) -> dict[str, Any]:
     """Returns the compared settings by name; those of groups as `acgan.period`."""
     # Other than the name of a data set, a path is private.
     data = config.data if config.data in names() else "files"
-    values: dict[str, Any] = {"version": dance.__version__, "data": data}
-    for field, value in config.to_json().items():
-        if isinstance(value, dict):
-            values |= {f"{field}.{name}": each for name, each in value.items()}
-        elif field not in _OWN:
-            values[field] = value
-    return values
+    values = {name: value for name, value in flat(config.to_json()).items() if name not in _OWN}
+    return {"version": dance.__version__, "data": data, **values}
 
 
 def shared_settings(config: RunConfig) -> dict[str, Any]:

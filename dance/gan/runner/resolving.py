@@ -168,10 +168,7 @@ def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     own: dict[str, Any] = {name: value for name, value in painter.SETTINGS.items() if name not in given}
     if "experts.batches" not in given and config.spec.own_models:
         own["experts"] = replace(config.experts, batches=1)
-    apart = {
-        "layout",
-        *(f"acgan.{name}" for name in ("g_sync", "sync_period", "switch_above", "switch_after")),
-    }
+    apart = {"layout", "acgan.g_sync", "acgan.sync_period", "acgan.switch_above", "acgan.switch_after"}
     if "layout" in config.spec.settings and not given & apart:
         config = replace(config, layout="model-parallel")
     gossips = config.layout == "model-parallel" and config.aggregation == "parameters"

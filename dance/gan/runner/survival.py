@@ -21,9 +21,7 @@ from dance.gan.runner.regrouping import State, Undo, own_copy
 from dance.gan.runner.stopping import Stop
 
 _REPLACEMENTS = 3  # of a node's diverged model
-_RETURN_S = (
-    60.0  # after its loss, for which the plan and the end of a run wait for a node with a model of its own
-)
+_RETURN_S = 60.0  # how long the plan and the end of a run wait for a lost node that has its own model
 _POLL_S = 0.1
 
 

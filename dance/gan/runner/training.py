@@ -248,9 +248,8 @@ class Training(LocalNodes):
                 if self._survival is not None:
                     self.check_finite()
                 self._has_generator = algorithm.collect(self.done, "preview")
-            self._rows |= {
-                row["node"]: row for row in gathered(algorithm, self.done)
-            }  # lost nodes keep theirs
+            # Lost nodes keep their last rows.
+            self._rows |= {row["node"]: row for row in gathered(algorithm, self.done)}
             self._reported = self.done
         if folder is None or (self.evaluated == self.done and not final):
             return
