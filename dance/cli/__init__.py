@@ -1,4 +1,4 @@
-"""The command line, and what its commands measure: `dance bench`, `dance calibrate`, rooflines."""
+"""The command line, and the measurements behind `dance bench` and `dance calibrate`."""
 
 from dance.cli.commands import COMMANDS, main
 

@@ -21,11 +21,11 @@ from dance.errors import UnavailableError
 
 OPERATIONS = ("encode", "encode_feedback", "encode_difference", "decode", "decode_add", "reduce", "mix")
 _UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30}
-# The least length of one timing: several calls are timed together where one is too short for the clock.
+# The minimum duration of one timing: several calls are timed together where one is too short for the clock.
 _MIN_TIMING_S = 1e-3
 # Codecs that have no default for an option: on Gaussian data this sends about 1 % of the elements.
 _EXAMPLES = {"threshold": "threshold:value=2.5758"}
-# A call, between the lists for its seconds and, on a GPU, for those with the host's share.
+# The list for a call's times, the call, and the list for its eager times on a GPU (with host overhead).
 _Timing = tuple[list[float], TimedCall, list[float] | None]
 
 
@@ -49,7 +49,7 @@ class BenchConfig:
     repetitions: int = 9
     """Rounds over all cases; the median of a case counts."""
     peers: bool = False
-    """Measure other libraries, those that are installed, in the same rounds (needs the source tree)."""
+    """Also measure other installed libraries, in the same rounds (needs the source tree)."""
     json: bool = False
     """Print JSON instead of a table."""
 
@@ -65,7 +65,7 @@ class Case:
 
 @dataclass(kw_only=True)
 class Measurement:
-    """Times of a case, or of a peer in its place, in every round; figures are medians over rounds.
+    """Times of a case, or of another library (a peer) on it, in every round; results are medians over rounds.
 
     bytes_moved: bytes per element that the bare pass reads and writes; bytes_per_element counts the packet's
     header; relative_error is that of Gaussian data, None for all operations but encode.
@@ -80,7 +80,7 @@ class Measurement:
     rounds_s: list[float] = field(default_factory=list)
     bare_s: list[float] = field(default_factory=list)  # the bare pass, just before each of rounds_s
     copies_s: list[float] = field(default_factory=list)  # memcpy of the input, likewise
-    eager_s: list[float] = field(default_factory=list)  # on a GPU: with every call made by the host
+    eager_s: list[float] = field(default_factory=list)  # on a GPU: with each call launched by the host
 
     @property
     def median_s(self) -> float:
@@ -105,7 +105,7 @@ class Measurement:
         return statistics.median(self.ratios(self.bare_s))
 
     def entry(self) -> dict[str, Any]:
-        """Returns the measurement as an object of JSON."""
+        """Returns the measurement as a JSON object."""
         ratios = self.memcpy_ratios
         return {
             **asdict(self.case),
@@ -161,11 +161,11 @@ class Bed:
         self._bytes: dict[tuple[int, int], Any] = {}
 
     def reset(self) -> None:
-        """Gives residual and reference their first values again; they change with every call."""
+        """Restores the residual or reference, which every call changes."""
         self.machine.copy(self.other, self.state)()
 
     def memcpy(self) -> TimedCall:
-        """Returns a copy of the input."""
+        """Returns a call that copies the input."""
         return TimedCall(call=self.machine.copy(self.x, self.target))
 
     def bare_pass(self, case: Case) -> tuple[TimedCall, int]:
@@ -372,7 +372,7 @@ def load_peers() -> Any:
     """Returns the package benchmarks/peers of the source tree; UnavailableError where there is none."""
     places = [Path.cwd(), Path(__file__).resolve().parents[2]]
     for folder in (place / "benchmarks" / "peers" for place in places):
-        # Not by import: other distributions bring modules named benchmarks, too.
+        # Loaded by path: other distributions also install a module named benchmarks.
         init = folder / "__init__.py"
         if init.is_file():
             spec = importlib.util.spec_from_file_location(

@@ -25,7 +25,7 @@ class NodeConfig:
     image_size: int | None = None
     """Resize and centre-crop images of a folder to this many pixels per side, the same at every node."""
     image_fit: Literal["crop", "pad"] = "crop"
-    """With image_size: crop what is not square to its middle, or pad it with the colour of its border."""
+    """With image_size: centre-crop images that are not square, or pad them with their border's colour."""
     image_channels: int | None = None
     """Convert images of a folder to 1 (grey) or 3 (colour) channels, the same at every node."""
     image_range: tuple[float, float] | None = None
@@ -59,7 +59,7 @@ class PlanConfig:
     run: RunConfig = field(default_factory=RunConfig)
     """The settings of the run."""
 
-    # Help and completion leave out what a plan does not hold.
+    # Help and completion omit the settings that a plan does not hold.
     unused = tuple({field.name for field in fields(RunConfig)} - {*BY_HAND, "out"})
 
 
@@ -81,12 +81,12 @@ example:
 @dataclass(frozen=True, kw_only=True)
 class TrainConfig:
     data: str = ""
-    """The images of which the summary was made."""
+    """The images that the summary was made from."""
     plan: str = ""
     """The plan that the hub has sent to this node."""
     out: str | None = None
-    """File to write; None: the plan's name with the ending .generator. Checkpoints and pictures lie beside
-    it, in a folder with the ending .run."""
+    """File to write; None: the plan's name with the suffix .generator. Checkpoints and pictures go next to
+    it, in a folder with the suffix .run."""
     threads: int = 1
     """Torch threads."""
     device: str = "cpu"
@@ -169,10 +169,10 @@ class JoinConfig:
     files: tuple[str, ...]
     """The generators that the nodes have sent."""
     out: str = "runs/joined"
-    """Folder of the run that is made of them."""
+    """Folder for the merged run."""
     data: str | None = None
     """Real images at the hub, to compare generated ones with: a folder, a file of arrays or the name of a
-    dataset. Beside private generators they count as public."""
+    dataset. With private generators they count as public."""
 
 
 def _join(arguments: list[str]) -> int:
@@ -242,7 +242,7 @@ def _written(path: Path) -> str:
     return visible(f"{path} ({path.stat().st_size / 1e3:.1f} kB)")
 
 
-# By word: the summary in the help, the function and its arguments.
+# For each subcommand: its summary in the help, its function and the dataclass of its arguments.
 COMMANDS: dict[str, tuple[str, Callable[[list[str]], int], type[Any]]] = {
     "summary": ("at a node: summarise its images for the hub", _summary, SummaryConfig),
     "plan": ("at the hub: assign clusters of images to the nodes", _plan, PlanConfig),

@@ -26,8 +26,8 @@ from dance.plan import plan
 from dance.policy import Calibration, Send
 from dance.policy.candidates import CandidateCodecs, call_cost
 
-_CALLS = 40  # simulated over each trace, begun at equal distances
-_LARGEST = 1 << 22  # elements that a speed is measured with; larger ones are as fast from memory
+_CALLS = 40  # simulated over each trace, starting at evenly spaced times
+_LARGEST = 1 << 22  # most elements in a speed measurement; larger arrays are memory-bound and as fast
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,10 +64,10 @@ class CalibrateConfig:
 def calibrate(
     config: CalibrateConfig, on_step: Callable[[str, int, int], None] = lambda text, done, total: None
 ) -> Calibration:
-    """Measures and computes; ``on_step`` gets the present step, the number of steps done and their total.
+    """Measures and computes; ``on_step`` gets the current step, the number of steps done and their total.
 
-    Ctrl-C ends it with the sizes that are done, if there are any, and `about` says so. Raises ValueError for
-    what is unknown or out of range, UnavailableError where there is no GPU to measure.
+    After Ctrl-C it returns the finished sizes, if there are any, and `about` says so. Raises ValueError for
+    invalid settings, and UnavailableError for device cuda without a GPU.
     """
     codecs = tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec))
     send = Send(kind=config.collective, round=1, numel=1, world=2, feedback=config.feedback)
@@ -83,7 +83,7 @@ def calibrate(
     wanted, total = numels, len(numels) * each
     seconds = np.empty((len(numels), len(rates), len(deviations), len(codecs)))
     try:
-        for i, numel in enumerate(numels):  # one size is of use without the others
+        for i, numel in enumerate(numels):  # size by size, so that a partial result is usable
             speeds: list[Speed] = []
             for c, codec in enumerate(codecs):
                 on_step(f"measuring {codec}, {sized(numel)} elements", i * each + c, total)
@@ -139,11 +139,11 @@ def checked_links(
 
 
 def trace_of(mbps: float, deviation: float, seed: int) -> Trace:
-    """Returns a link of that mean rate whose deviation is that share of it."""
+    """Returns a link trace with mean rate `mbps` and relative standard deviation `deviation`."""
     if deviation == 0.0:
         return Trace(times_s=np.zeros(1), mbps=np.array([mbps]))
     trace = cellular(mbps, deviation=deviation, seed=seed)
-    # Ten minutes of fading have not quite the mean that they are drawn from.
+    # Rescaled: the mean of a ten-minute sample differs slightly from that of its distribution.
     return Trace(times_s=trace.times_s[:-1], mbps=trace.mbps * (mbps / trace.mbps.mean()))
 
 
@@ -162,7 +162,7 @@ def print_best(calibration: Calibration) -> None:
     for i, numel in enumerate(calibration.numels):
         call = f"{calibration.collective}, {sized(numel)} elements, {calibration.world} ranks"
         cells = [[_cell(calibration, seconds) for seconds in row] for row in calibration.seconds[i]]
-        print_links(f"{call}: fastest codec, times none", calibration.mbps, calibration.deviations, cells)
+        print_links(f"{call}: fastest codec, speed-up", calibration.mbps, calibration.deviations, cells)
 
 
 def print_links(

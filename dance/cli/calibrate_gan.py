@@ -29,8 +29,8 @@ from dance.gan.config.validation import validate
 if TYPE_CHECKING:  # they import torch, which --help does not need
     from dance.gan.algorithms.acgan.recipes import Recipe, RecipeTable
 
-_STARTS = 20  # places on a trace, at equal distances, at which simulated rounds begin
-_TIMED = 8  # rounds of which the median computing time counts
+_STARTS = 20  # evenly spaced times on a trace at which simulated rounds start
+_TIMED = 8  # timed rounds; their median is the compute time
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -46,26 +46,26 @@ class CalibrateGanConfig:
     hub_mbps: float | None = None
     """Rate of the G-Node's own link, which carries the messages of all D-Nodes; None: that of the others."""
     latency_ms: float = 5.0
-    """Time of a message without bytes, in milliseconds."""
+    """Latency of each message in milliseconds."""
     compute_ms: float | None = None
-    """Computing of a round in milliseconds; None: timed here."""
+    """Compute time of a round in milliseconds; None: measured here."""
     run: RunConfig = field(default_factory=RunConfig)
-    """The run whose networks, batches and number of D-Nodes count."""
+    """The run that gives the networks, the batch size and the number of D-Nodes."""
 
 
 class Load(NamedTuple):
     """Costs of one kind of message in a recipe."""
 
     num_bytes: int  # of one message
-    code_s: float  # to encode and decode all of a round
+    code_s: float  # to encode and decode all such messages of a round
 
 
 def calibrate_gan(
     config: CalibrateGanConfig, on_step: Callable[[str, int, int], None] = lambda text, done, total: None
 ) -> RecipeTable:
-    """Measures and computes; ``on_step`` gets the present step, the number of steps done and their total.
+    """Measures and computes; ``on_step`` gets the current step, the number of steps done and their total.
 
-    Raises ValueError for what is out of range.
+    Raises ValueError for invalid settings.
     """
     from dance.gan.algorithms.acgan.recipes import ROUNDS, RecipeTable
 
@@ -156,16 +156,16 @@ def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: 
         codec = recipe_codec(recipe, kind, image_numel)
         numel = theta_numel if kind == "gossip" else run.batch_size * image_numel
         speed = measure_speed(codec, feedback=kind == "gossip", numel=numel)
-        # One end codes or decodes the messages of all, the other its own.
+        # The hub encodes or decodes the messages of all D-Nodes, and each D-Node only its own.
         code_s = numel * (speed.encode_s + speed.decode_s) * (run.d_nodes + 1) / 2
         loads[kind] = Load(codec.packet_nbytes(numel), code_s)
     return loads
 
 
 def _round_s(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
-    """Returns the median seconds that one round computes, and the discriminator's parameters.
+    """Returns the median compute time of a round, and the number of the discriminator's parameters.
 
-    A G-Node makes and takes in batches for all D-Nodes; a D-Node takes its steps and answers.
+    It times the G-Node's forward and backward pass for all D-Nodes, and one D-Node's steps and feedback.
     """
     import torch
 
@@ -194,7 +194,7 @@ def print_recipes(table: RecipeTable) -> None:
     """Prints the best recipe of every link, and how many times faster it is than not compressing."""
     title = (
         f"{table.about['data']}, {table.about['d_nodes']} D-Nodes: the recipe that reaches the target first "
-        "(gossip, its period, images, feedback), times the first recipe"
+        "(gossip, its period, images, feedback), speed-up over no compression"
     )
     print_links(
         title, table.mbps, table.deviations, [[_cell(table, s) for s in row] for row in table.seconds]

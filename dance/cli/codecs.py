@@ -1,4 +1,4 @@
-"""`dance codecs`: what each codec costs and loses, on drawn data or on the user's own tensors."""
+"""`dance codecs`: the size, error and speed of each codec, on random data or on the user's own tensors."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ class CodecsConfig:
     """The flags of `dance codecs`."""
 
     data: tuple[Path, ...] = ()
-    """Files with tensors of yours, such as gradients (.npy, .npz, .pt, .safetensors): the floats of all are
+    """Files with your own tensors, such as gradients (.npy, .npz, .pt, .safetensors): the floats of all are
     encoded as one vector, as in a DDP bucket."""
     codec: tuple[str, ...] = ()
     """Codecs, for example int8 eden:bits=2 topk:ratio=0.001; none given: every codec."""
@@ -53,11 +53,11 @@ class Row:
 
 
 def compare(config: CodecsConfig) -> list[Row]:
-    """Returns a row for each codec, those of the most bits first."""
+    """Returns a row for each codec, sorted by decreasing bits per element."""
     codecs = [codec_of(text, "codecs") for text in config.codec or _every_codec()]
     data = {
         "normal": np.random.default_rng(1).standard_normal(_NUMEL, dtype=np.float32),
-        # Student's t: three degrees of freedom are the fewest whole ones that have a variance.
+        # Student's t: 3 is the smallest integer number of degrees of freedom with a finite variance.
         "heavy-tailed": np.random.default_rng(2).standard_t(3, _NUMEL).astype(np.float32),
     }
     if config.data:
@@ -94,7 +94,7 @@ def _bits_and_error(codec: Codec, x: Vector) -> tuple[float, float]:
 
 
 def table(rows: Sequence[Row]) -> str:
-    """Returns the rows as a table of Markdown, which a terminal shows well, too."""
+    """Returns the rows as a Markdown table, aligned for a terminal."""
     head = ["codec", "bits", *rows[0].errors, "feedback"]
     if rows[0].speeds:
         head += ["encode", "+ feedback", "decode"]
@@ -114,7 +114,7 @@ def table(rows: Sequence[Row]) -> str:
 
 
 def copy_gb_s() -> float:
-    """Returns 1e9 bytes of float32 per second that one thread copies, to compare the speeds with."""
+    """Returns the GB/s at which one thread copies float32, as a baseline for the speeds."""
     x = np.ones(_SPEED_NUMEL, np.float32)
     y = x.copy()
     best = min(timeit.repeat(lambda: np.copyto(y, x), number=1, repeat=7))
@@ -155,7 +155,7 @@ def _arrays(path: Path) -> list[NDArray[Any]]:
             return list(_tensors(load(path.read_bytes())))
     except (OSError, ImportError):
         raise
-    except Exception as error:  # each library has errors of its own for a file that is not its format
+    except Exception as error:  # each library raises its own errors for a file in another format
         why = str(error).partition("\n")[0]
         raise ValueError(f"codecs: --data: {path} cannot be read as {kind}: {why}") from None
     raise ValueError(f"codecs: --data: expected .npy, .npz, .pt or .safetensors, got {path}")

@@ -28,7 +28,7 @@ examples:
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
-    """Runs one command; returns the exit code: 0, 1 for what failed, 2 for wrong arguments, 130 after Ctrl-C.
+    """Runs one command; returns the exit code: 0, 1 after a failure, 2 for bad arguments, 130 after Ctrl-C.
 
     Errors are one line on stderr; DANCE_TRACEBACK=1 shows where they were raised.
     """
@@ -45,8 +45,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except DanceError as error:
         return _fail(str(error), 1)
     except ValueError as error:
-        # Under torchrun all processes of a machine find the same fault in the same arguments. The first
-        # prints it, and torchrun ends the others; a process that then still runs has a fault of its own.
+        # Under torchrun all processes of a machine find the same error in the same arguments. The first
+        # prints it and torchrun stops the others; one that is still running then has a different error.
         if os.environ.get("LOCAL_RANK", _rank()) not in (None, "0") and not _traceback():
             time.sleep(_FIRST_PRINTS_S)
         return _fail(str(error), 2)
@@ -86,7 +86,7 @@ def _rank() -> str | None:
 
 @dataclass(frozen=True, kw_only=True)
 class Command:
-    """A word of the command line: its summary in the help, and a function of the arguments after it."""
+    """A subcommand: its summary in the help, and the function that takes its arguments."""
 
     summary: str
     run: Callable[[list[str]], int]

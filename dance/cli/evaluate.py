@@ -21,19 +21,19 @@ class EvaluateConfig:
     data: str | None = None
     """The training images, with held-out ones in DATA/test or DATA/val; None: those of the first run."""
     count: int = 1000
-    """Most images of each set to compare. Figures compare only at equal count and side."""
+    """Maximum number of images per set. Scores are comparable only at equal count and side."""
     side: int | None = None
-    """Pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own, from 56 to 224."""
+    """DINOv2's input size in pixels, a multiple of 14; None: about the images' size, from 56 to 224."""
     seed: int = 0
     """Seed of the generators' noise."""
     image_size: int | None = None
-    """Resize and crop generated images in files to this many pixels a side; real ones follow them."""
+    """Resize and crop generated images in files to this many pixels per side; real ones are matched."""
     network: str = "facebook/dinov2-small"
-    """A DINOv2: its name on huggingface.co, downloaded once, or its folder."""
+    """The DINOv2 model: its name on huggingface.co, downloaded once, or its folder."""
     device: str = "cpu"
     """Device of DINOv2: cpu, cuda or auto."""
     sheet: str | None = None
-    """Write unchosen images of each generator to this PNG file."""
+    """Write uncurated samples of each generator to this PNG file."""
     json: bool = False
     """Print JSON instead of a table."""
 

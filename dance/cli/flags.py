@@ -1,6 +1,6 @@
-"""The flags of each command, read from its dataclass: `--help` with headings, and completion in the shell.
+"""The flags of each command, read from its dataclass: `--help` with headings, and shell completion.
 
-tyro reads the arguments, but its own help has no headings.
+tyro parses the arguments, but its own help has no headings.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from dance.gan.config import EXPERIMENTAL, HEADINGS, MOST_USED, RunConfig
 from dance.gan.config.specs import CODEC_KINDS, Algorithm
 
 _OWN, _FIRST, _LAST = "options", "most used", "for experiments"
-# Flags that the help only names, at its end.
+# Flags that the help lists at its end, without descriptions.
 _NAMED = {
     "earlier": "Flags of earlier versions, which still work; prefer --codecs and --d-optimizer",
     "unused": "Flags of dance train that have no effect here",
@@ -41,7 +41,7 @@ _LAYOUTS = """Recommended layouts; other combinations of these flags are experim
   --layout data-parallel --acgan.g-sync choco --topology ring
       the same without a hub"""
 
-# What the help calls the value of a flag, and values that the type of its field does not name.
+# The metavar and the choices of flags whose type does not list them.
 _CODECS = ["auto", *(codec.name for codec in CODECS)]
 _VALUES = {
     "codec": ("CODEC", _CODECS),
@@ -49,7 +49,7 @@ _VALUES = {
     "methods": ("METHOD", list(get_args(Algorithm))),
     "name": (None, list(SOURCES)),
 }
-# What shtab takes for the values of --data: names of data sets beside files.
+# How shtab completes --data: with names of data sets and with files.
 _NAMES = " ".join(names())
 _NAMES_OR_FILES = {
     "bash": "_dance_names_or_files",
@@ -95,7 +95,7 @@ def help_text(kind: type[Any], program: str, description: str) -> str:
 
 
 def completion(shell: str, kinds: Mapping[str, type[Any]], summaries: Mapping[str, str]) -> str:
-    """Returns the script by which bash, fish, tcsh or zsh completes commands, flags and their values.
+    """Returns the completion script for bash, fish, tcsh or zsh: commands, flags and their values.
 
     kinds: for each command, for example "data fetch", the dataclass that its arguments fill.
     """
@@ -108,7 +108,7 @@ def completion(shell: str, kinds: Mapping[str, type[Any]], summaries: Mapping[st
         _add_flags(parser, kind, brief=True)
         if any(other.startswith(f"{name} ") for other in kinds):
             groups[name] = parser.add_subparsers()
-    # Where nothing is known (`dance compare runs/<Tab>`) bash completes files.
+    # Without other candidates (`dance compare runs/<Tab>`) bash completes file names.
     script: str = shtab.complete(root, shell)
     return script.replace("\ncomplete ", "\ncomplete -o default ")
 
@@ -139,7 +139,7 @@ def _add_flags(parser: ArgumentParser, kind: type[Any], *, brief: bool = False) 
         if field.name == "data":
             action.complete = _NAMES_OR_FILES  # type: ignore[attr-defined]
         elif inner is str and not choices:
-            action.complete = shtab.FILE  # type: ignore[attr-defined]  # most such texts are paths
+            action.complete = shtab.FILE  # type: ignore[attr-defined]  # most strings are paths
 
 
 def _flags(
@@ -151,7 +151,7 @@ def _flags(
         hint, text, path = hints[field.name], texts.get(field.name, ""), prefix + field.name
         listed = path if prefix or kind is RunConfig else ""  # other commands have such names, too
         heading = HEADINGS.get(listed, heading)
-        if is_dataclass(hint):  # the flags of a run stand among those of a command that has one
+        if is_dataclass(hint):  # the flags of a nested RunConfig have no prefix
             for under, *flag in _flags(hint, "" if path == "run" else f"{path}.", heading):  # type: ignore[arg-type]
                 yield "unused" if flag[1].name in unused else under, *flag
         else:
@@ -165,7 +165,7 @@ def _flags(
 
 
 def _default(field: Field[Any]) -> str:
-    """Returns the default as the end of a text; texts explain None, and flags without a value need none."""
+    """Returns the "(default: ...)" suffix of a help text; empty for booleans, and None or empty values."""
     if _is_required(field) or field.name == "algorithm":  # whose text says how it is chosen
         return ""
     value = field.default if field.default_factory is MISSING else field.default_factory()
@@ -178,7 +178,7 @@ def _is_required(field: Field[Any]) -> bool:
 
 
 def _texts(kind: type[Any]) -> Iterator[tuple[str, str]]:
-    """Yields the name of each field that has a text below it, and the text."""
+    """Yields the name and the docstring of each field that has one."""
     (source,) = ast.parse(inspect.getsource(kind)).body
     assert isinstance(source, ast.ClassDef)
     for field, text in pairwise(source.body):

@@ -50,7 +50,7 @@ examples:
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
     arguments = joined(arguments, _REPEATED)
-    # With a default, flags have their opposites.
+    # With a default instance, tyro also accepts the --no-... form of boolean flags.
     default, named = TrainConfig() if "--no-mirror" in arguments else None, named_by(arguments)
     if (file := _value_of("--config", arguments)) is not None:
         path = Path(file).expanduser()
@@ -79,7 +79,7 @@ examples:
         _print_end(result.summary, result.folder, result.interrupted)
         if parsed.judge and not result.interrupted:
             after_training(result.folder, config.device)
-    elif result.interrupted and os.environ.get("LOCAL_RANK", "0") == "0":  # of every machine
+    elif result.interrupted and os.environ.get("LOCAL_RANK", "0") == "0":  # once per machine
         print(
             f"stopped after {result.rounds} rounds"
             if result.rounds

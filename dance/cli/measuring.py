@@ -21,7 +21,7 @@ class InfoConfig:
 
 
 def info(arguments: list[str]) -> int:
-    description = "Show the version, the CPU targets built and in use, threads, and what there is of CUDA."
+    description = "Show the version, the CPU targets built and in use, threads, and CUDA support."
     config = parse(InfoConfig, "dance info", description, arguments)
     import dance
 
@@ -81,7 +81,7 @@ examples:
 def codecs(arguments: list[str]) -> int:
     from dance.cli import codecs
 
-    description = """Compare what the codecs cost and lose, to choose one.
+    description = """Compare the size, error and speed of the codecs, to choose one.
 
 columns:
   bits          per element on the wire, the header of a packet of 2^20 elements included
@@ -110,8 +110,8 @@ def calibrate(arguments: list[str]) -> int:
     from dance.cli import calibrate
 
     description = """Measure the codecs on this machine and compute which of them is best for a collective,
-by size of the tensor, mean rate of the link and deviation of that rate. The file is a map for
-dance.policy.Table, which looks the link up that it measures while training. Takes seconds to a minute;
+by size of the tensor, mean rate of the link and deviation of that rate. The file is a lookup table for
+dance.policy.Table, which measures the link during training. Takes seconds to a minute;
 Ctrl-C writes the sizes that are done, but replaces no earlier file.
 
 examples:
@@ -142,8 +142,8 @@ def _calibrate_gan(arguments: list[str]) -> int:
 
     description = """Time a training round and the codecs on this machine and compute which recipe for a GAN's
 messages (codecs, gossip period) reaches the target first, by mean rate of the links and deviation of that
-rate. The file is a map for `dance train --layout model-parallel --codec auto --table FILE`, which looks the
-links up that it measures while training; without a table it forecasts. Other flags are those of `dance
+rate. The file is a lookup table for `dance train --layout model-parallel --codec auto --table FILE`, which
+measures the links during training; without a table it forecasts. Other flags are those of `dance
 train`: data, networks, number of D-Nodes.
 
 examples:

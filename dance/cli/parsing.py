@@ -1,4 +1,4 @@
-"""Arguments of a command, read by tyro into its dataclass."""
+"""Parses the arguments of a command into its dataclass, with tyro."""
 
 from __future__ import annotations
 
@@ -9,9 +9,9 @@ from typing import Annotated, Any, get_type_hints
 
 
 def parse(kind: Any, program: str, description: str, arguments: list[str], default: Any | None = None) -> Any:
-    """Returns the dataclass `kind` as the arguments fill it; `--help` prints the help and exits.
+    """Returns an instance of the dataclass `kind` from the arguments; `--help` prints the help and exits.
 
-    default: the values of what the arguments do not name.
+    default: an instance with the values of the fields that the arguments omit.
     """
     if {"-h", "--help"} & {*arguments}:
         print_help(kind, program, description)
@@ -28,7 +28,7 @@ def parse(kind: Any, program: str, description: str, arguments: list[str], defau
         if name in getattr(kind, "__annotations__", {}):
             kind.__annotations__[name] = Annotated[hints[name], argument]
     flags: tuple[Any, ...] = (tyro.conf.PositionalRequiredArgs,)
-    if default is None:  # else a flag may be on already, and must still be accepted, or be switched off
+    if default is None:  # a default may have set a flag, so both --flag and --no-flag must then be accepted
         flags = (*flags, tyro.conf.FlagCreatePairsOff)
     rules = tyro.constructors.ConstructorRegistry()
     rules.primitive_rule(_mapping_rule)
@@ -75,7 +75,7 @@ def named_by(arguments: Sequence[str]) -> set[str]:
 
 
 def joined(arguments: list[str], flags: Sequence[str]) -> list[str]:
-    """Returns the arguments with all values of each flag, which may be given several times, behind it."""
+    """Merges repetitions of `flags` and moves them to the end: `--a 1 --b --a 2` becomes `--b --a 1 2`."""
     values: dict[str, list[str]] = {}
     rest: list[str] = []
     into = rest

@@ -34,10 +34,10 @@ examples:
 
 _WIDTH = 40
 _MOST_WORKERS = 64
-_EVERY_S = 0.2  # between pictures of the live table
+_EVERY_S = 0.2  # between refreshes of the live table
 
 TaskName = Literal["digits", "fashion-mnist", "text"]
-# All would take too long.
+# The strategies of the by-class race of --full; all would take too long.
 _BY_CLASS = ("alone", "DDP", "averaging", "SparseLoCo", "dance", "averaging, fitted", "dance, fitted")
 _FULL: tuple[tuple[TaskName, bool], ...] = (
     ("digits", False),
@@ -60,7 +60,7 @@ class RaceConfig:
     by_class: bool = False
     """Non-IID data: give each worker a few classes, not a random part."""
     full: bool = False
-    """Run all tasks, and those with classes a second time by class."""
+    """Run all tasks, and fashion-mnist a second time by class."""
     mbps: float = 1.0
     """Rate of each worker's link in Mbit/s. For the 50,000 parameters of the digits' model 1 Mbit/s is what
     100 Mbit/s are for 5 million."""
@@ -78,7 +78,7 @@ class RaceConfig:
     add: tuple[Path, ...] = ()
     """Python files with more strategies."""
     out: Path = Path("race.svg")
-    """SVG file for the curves; the figures go into a .json file beside it."""
+    """SVG file for the curves; the numbers go into a .json file beside it."""
 
 
 def races(config: RaceConfig) -> list[RaceConfig]:
@@ -175,7 +175,7 @@ def _named(strategy: Strategy) -> Iterator[None]:
 
 
 def _chosen(config: RaceConfig) -> list[type[Strategy]]:
-    """Returns the strategies that take part. Raises ValueError for a name or a file without any."""
+    """Returns the strategies that take part. Raises ValueError for a bad --only or --add."""
     from dance.race.strategies import OWN_OPTIMIZER, STRATEGIES
 
     known = {each.title(): each for each in STRATEGIES}
@@ -205,7 +205,7 @@ def _is_strategy(value: Any) -> bool:
 
 @contextmanager
 def _live(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterator[Callable[[], None]]:
-    """Shows the curves while they grow, where output is a terminal; yields what draws them again."""
+    """Shows the curves while they grow, if output is a terminal; yields a function that redraws them."""
     from rich.console import Console
     from rich.live import Live
 

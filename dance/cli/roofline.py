@@ -24,7 +24,7 @@ from dance.errors import UnavailableError
 REDUCED = 4  # packets in one `reduce`
 _LINE_NBYTES = 64
 _PARTS = 5
-_THREAD_NBYTES = 1 << 20  # the least share of a thread, as in the codecs
+_THREAD_NBYTES = 1 << 20  # the minimum work per thread, as in the codecs
 _FILLER = 0x3C003C00  # a normal number in every dtype
 _WARM_UP_S = 0.5  # an idle GPU runs at a fraction of its clock
 _GRAPH_CALLS = 100  # at most in one graph
@@ -81,8 +81,8 @@ class CpuMachine:
         call, before = work.call, work.before
         if calls > 1:
             call()
-        # The median of parts: a part in which the system did something else does not count. Work with
-        # something before it is timed call by call.
+        # The median of parts: this discards parts that the operating system interrupted. Work with
+        # a `before` step is timed call by call.
         parts = calls if before is not None else min(calls, _PARTS)
         each = calls // parts
         found = []
@@ -112,8 +112,8 @@ class CpuMachine:
 class CudaMachine:
     """torch tensors on the current GPU with the methods of CpuMachine.
 
-    `seconds` has the host call the work each time, `recorded` the GPU alone: a small kernel is done before
-    the host has called the next one.
+    `seconds` includes the host's launch overhead, and `recorded` times the GPU alone: a small kernel
+    finishes before the host has launched the next one.
     """
 
     def __init__(self) -> None:
@@ -139,7 +139,7 @@ class CudaMachine:
             if work.before is not None:
                 work.before()
             work.call()
-        # With work in between that is not timed every call has its own pair of events.
+        # With an untimed `before` step, every call needs its own pair of events.
         timed = calls if work.before is not None else 1
         pairs = [(event(enable_timing=True), event(enable_timing=True)) for _ in range(timed)]
         for start, end in pairs:
@@ -160,10 +160,10 @@ class CudaMachine:
             self._torch.cuda.synchronize()
 
     def recorded(self, work: TimedCall, calls: int) -> Callable[[], float] | None:
-        """Returns a function that replays about ``calls`` calls from a CUDA graph, for the seconds of one.
+        """Returns a function that replays up to ``calls`` calls from a CUDA graph: the seconds per call.
 
-        What runs before each call is replayed alone too, and subtracted. None where the work cannot be
-        recorded, because it waits for the GPU.
+        The `before` step is also replayed alone, and subtracted. None if the work cannot be captured because
+        it synchronizes with the GPU.
         """
         calls = min(calls, _GRAPH_CALLS)
         steps = [work.call] if work.before is None else [work.before, work.call]
@@ -177,7 +177,7 @@ class CudaMachine:
         def seconds() -> float:
             whole, *before = map(self._replay_s, graphs)
             rest = whole - sum(before)
-            return (rest if rest > 0.0 else whole) / calls  # disturbed: whole is a bound
+            return (rest if rest > 0.0 else whole) / calls  # after noise, `whole` is an upper bound
 
         return seconds
 
@@ -187,7 +187,7 @@ class CudaMachine:
         on_side = nullcontext() if cupy is None else cupy.cuda.ExternalStream(self._side.cuda_stream)
         self._side.wait_stream(self._torch.cuda.current_stream())
         with on_side, self._torch.cuda.stream(self._side):  # a failed capture would not restore the stream
-            for step in dict.fromkeys(steps):  # what a library makes at its first call on a stream
+            for step in dict.fromkeys(steps):  # warm-up: libraries initialise on a stream's first call
                 step()
             with self._torch.cuda.graph(graph, pool=self._pool, stream=self._side):
                 for step in steps:
@@ -215,7 +215,7 @@ Machine: TypeAlias = CpuMachine | CudaMachine
 
 
 def torch_with_gpu(command: str) -> Any:
-    """Returns torch where it and this build can use a GPU, else raises UnavailableError, for ``command``."""
+    """Returns torch if it and this build can use a GPU; else raises UnavailableError naming ``command``."""
     info = dance.info()
     if not info["cuda_available"]:
         reason = info.get("cuda_problem") or (
@@ -240,7 +240,7 @@ def torch_with_gpu(command: str) -> Any:
 
 
 def element_nbytes(dtype: str) -> int:
-    """Returns 4, or 2 for float16 and bfloat16; ValueError for what packets do not carry."""
+    """Returns 4, or 2 for float16 and bfloat16; ValueError for a dtype that packets do not support."""
     if dtype not in DTYPES:
         raise ValueError(f"bench: --dtype: expected one of {', '.join(DTYPES)}, got {dtype!r}")
     return 4 if dtype == "float32" else 2

@@ -18,7 +18,7 @@ class InviteConfig:
     names: tuple[str, ...]
     """Names of the sites to invite."""
     withdraw: tuple[str, ...] = ()
-    """Sites whose invitations end; a running hub disconnects them."""
+    """Sites whose invitations are revoked; a running hub disconnects them."""
     ranks: tuple[str, ...] = ()
     """Processes per site under `dance join`: a number for all, or NAME=NUMBER, such as hub=2; 1 if not
     given."""

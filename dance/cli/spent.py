@@ -14,15 +14,15 @@ class SpentConfig:
     data: str
     """Folder or file of images, as given to --data, or a folder above or below it."""
     limit: float | None = None
-    """Epsilon that each image there may reach over all runs; a run that would pass it is refused. 0 allows
-    none."""
+    """Maximum total epsilon of each image there over all runs; a run that would exceed it is refused. 0
+    allows no run."""
     delta: float = 1e-5
-    """Delta of the limit, and of the figures that are printed."""
+    """Delta of the limit, and of the printed totals."""
 
 
 def spent(arguments: list[str]) -> int:
-    description = """Show the runs with --epsilon that have used these images, and what the most used
-image has spent. Runs are recorded in files privacy.json beside the images; those above and below count too.
+    description = """Show the runs with --epsilon that have used these images, and the budget spent on the
+most used image. Runs are recorded in privacy.json next to the images; parent folders and subfolders count.
 
 examples:
   dance data spent photos

@@ -1,4 +1,4 @@
-"""Training GANs over edge nodes: planned experts, AC-GAN, its rivals, and a standalone GAN."""
+"""Training GANs over edge nodes: experts, AC-GAN, its baselines, and a standalone GAN."""
 
 from __future__ import annotations
 
@@ -34,10 +34,10 @@ _LAZY |= {"evaluate": "output.judging"}
 _LAZY |= dict.fromkeys(("TrainedGenerator", "load_generator"), "output.trained")
 
 
-if not TYPE_CHECKING:  # a checker that saw this would take any name for right
+if not TYPE_CHECKING:  # a type checker that saw this would accept any attribute name
 
     def __getattr__(name: str) -> object:
-        """Imports the engine, and torch with it, when it is first named: configs need neither."""
+        """Imports the engine, and torch with it, on first access: configs need neither."""
         if name in _LAZY:
             with needed_by(f"dance.gan.{name}"):
                 return getattr(import_module(f"dance.gan.{_LAZY[name]}"), name)

@@ -91,7 +91,7 @@ def test_the_command(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None
     arguments = ["calibrate", "--out", str(path), "--numel", "4Ki", "--numel", "64Ki", "--mbps", "10", "1000"]
     assert cli.main([*arguments, "--deviation", "0", "0.5", "--world", "2"]) == 0
     text = capsys.readouterr().out
-    assert "all_reduce, 4Ki elements, 2 ranks: fastest codec, times none\n" in text
+    assert "all_reduce, 4Ki elements, 2 ranks: fastest codec, speed-up\n" in text
     assert "int8" in text
     found = read_calibration(path)
     assert (found.numels, found.mbps, found.deviations) == ((4096, 65536), (10.0, 1000.0), (0.0, 0.5))

@@ -146,7 +146,7 @@ def test_training_goes_on_after_a_stop(house: Path, tmp_path: Path, monkeypatch:
 def test_a_summary_shows_the_means_of_kinds(house: Path, tmp_path: Path) -> None:
     text = by_hand.show(house / "Aachen.summary", tmp_path / "kinds.png")
     assert text.startswith("summary of Aachen: 480 images, 8 x 6 grey\n")
-    assert "  clusters  4, each the mean of so many images: 120, 120, 120, 120\n" in text
+    assert "  clusters  4, with these numbers of images: 120, 120, 120, 120\n" in text
     with Image.open(tmp_path / "kinds.png") as picture:
         shown = np.unique(np.asarray(picture.convert("L")))
     # Means of 120 values from 0 to 19 are within 5 of their standard deviations, 2.7, of 9.5.
@@ -238,7 +238,7 @@ def test_every_changed_byte_and_every_cut_is_found(house: Path, tmp_path: Path) 
 def test_settings_that_no_hub_writes_are_refused(house: Path, tmp_path: Path, name: str, value: Any) -> None:
     for file in ("plans/aachen.plan", "Aachen.generator"):
         bad = forged(house / file, tmp_path / "bad", lambda about: about["settings"].update({name: value}))
-        with pytest.raises(DanceError, match="bad does not say what a"):
+        with pytest.raises(DanceError, match="bad is not a valid"):
             by_hand.show(bad)
 
 
@@ -263,7 +263,7 @@ def test_summaries_that_no_node_writes_are_refused(
         by_hand.show,
         lambda path: by_hand.plan([path, house / "Berlin.summary"], tmp_path / "plans"),
     ):
-        with pytest.raises(DanceError, match="bad does not say what a summary has to"):
+        with pytest.raises(DanceError, match="bad is not a valid summary"):
             use(bad)
 
 
@@ -286,9 +286,9 @@ def test_files_in_the_wrong_place_are_named(house: Path, tmp_path: Path) -> None
         (lambda: by_hand.plan([a], out), "1 summary is here, .*wait for the others"),
         (lambda: by_hand.plan([a, b, double], out), "both the summary of Aachen, and differ.*--name"),
         (lambda: by_hand.plan([a, generator], out), "is a generator, and a summary is needed"),
-        (lambda: by_hand.plan([a, tmp_path / "picture.png"], out), "is no message of dance"),
+        (lambda: by_hand.plan([a, tmp_path / "picture.png"], out), "is not an offline file"),
         (lambda: by_hand.plan([a, tmp_path / "late"], out), "late cannot be read"),
-        (lambda: by_hand.plan([a, tmp_path / "some.zip"], out), "some.zip is no message.*unpack it"),
+        (lambda: by_hand.plan([a, tmp_path / "some.zip"], out), "some.zip is not an offline.*unpack it"),
         (lambda: by_hand.plan([a, tmp_path / "empty"], out), "empty is empty"),
         (lambda: by_hand.plan([], out), "no summary is here"),
         (lambda: by_hand.plan([a, tmp_path / "small.summary"], out), "5 x 5 grey.*--image-size 5"),

@@ -404,7 +404,7 @@ def test_one_algorithm_with_two_settings_is_two_methods(compared: Path) -> None:
     worse = {**run.summary, "fid": 2 * run.summary["fid"]}
     other = replace(runs[1], label="b", config=replace(run.config, data="mine"), summary=worse)
     unlike = contents_of([runs[0], other], "")
-    assert "unlike data" in unlike.lead
+    assert "different data" in unlike.lead
     assert not any(best for cells in unlike.results.rows.values() for _, best in cells)
     assert "data" not in dict(unlike.settings)
     assert "data mine" in dict(unlike.settings)["b"]

@@ -184,5 +184,5 @@ def test_files_of_nodes_with_other_classes_are_joined(
     for change in ({"classes": ["dark"]}, {"clusters": 10**9}, {"rank": 3}):
         packets = [*map(Packet.from_bytes, file.packets)]
         write(Path("bad.gaussians"), file.kind, {**file.about, **change}, packets)
-        with pytest.raises(DanceError, match="does not say what a file of Gaussians has to"):
+        with pytest.raises(DanceError, match="is not a valid file of Gaussians"):
             by_hand.show("bad.gaussians")

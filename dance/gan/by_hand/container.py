@@ -1,4 +1,4 @@
-"""Messages as files: a short head, what the message says as JSON, packets, a checksum (docs/format.md).
+"""Messages as files: a short header, JSON metadata, packets and a checksum (docs/format.md).
 
 A file comes from another site: its sizes are checked before anything is allocated, and nothing is unpickled.
 """
@@ -33,7 +33,7 @@ _PACKED = (b"PK\x03\x04", b"\x1f\x8b", b"7z\xbc\xaf", b"Rar!")  # zip, gzip, 7z,
 
 @dataclass(frozen=True, kw_only=True)
 class File:
-    """A message that was read: `about` is its text, untrusted like all of it; take values by `value`."""
+    """A message that was read: `about` is its metadata. All of it is untrusted: read fields with `value`."""
 
     path: Path
     kind: str
@@ -43,7 +43,7 @@ class File:
 
     @property
     def digest(self) -> str:
-        """Of the content: equal for copies of a file."""
+        """The SHA-256 of the content: equal for copies of a file."""
         return self.raw[-_CHECK_NBYTES:].hex()
 
     @property
@@ -51,7 +51,7 @@ class File:
         return _NOUNS[self.kind]
 
     def value(self, name: str, kind: type[Any], least: float = 0, most: float = 1 << 40) -> Any:
-        """Returns a value of the text. Raises DanceError if it is no `kind`, or a number out of bounds."""
+        """Returns a metadata field. Raises DanceError if its type is not `kind`, or it is out of bounds."""
         found: Any = self.about.get(name)
         found = float(found) if kind is float and type(found) is int and abs(found) <= most else found
         if type(found) is not kind or (kind in (int, float) and not least <= found <= most):
@@ -68,9 +68,9 @@ class File:
             raise self.wrong(str(error)) from None
 
     def wrong(self, why: str) -> DanceError:
-        """Returns the error for a file that is whole, but that this version of dance cannot have written."""
+        """Returns the error for a file whose checksum is correct but whose content is invalid."""
         return DanceError(
-            f"{visible(self.path)} does not say what a {self.noun} has to ({visible(why)}); make "
+            f"{visible(self.path)} is not a valid {self.noun} ({visible(why)}); make "
             "it again, with the same version of dance at all nodes"
         )
 
@@ -115,11 +115,11 @@ def read(path: str | Path, kind: str | None = None) -> File:
     if hashlib.sha256(body).digest() != check:
         raise DanceError(
             f"{visible(path)} is damaged or not complete; ask for it once more, as an attachment or in a zip "
-            "file, for some programs change or cut what they take for text"
+            "file, because some programs change or truncate files that they treat as text"
         )
     start = _HEAD.size + text_nbytes
     if number >= len(KINDS) or count > _MOST_PACKETS or text_nbytes > _LARGEST_TEXT or start > len(body):
-        raise DanceError(f"{visible(path)} is no message of dance; take a file that `dance by-hand` wrote")
+        raise DanceError(f"{visible(path)} is not an offline file; take a file that `dance by-hand` wrote")
     found = File(path=path, kind=KINDS[number], about={}, packets=(), raw=data)
     if kind is not None and kind != found.kind:
         raise DanceError(
@@ -136,7 +136,7 @@ def read(path: str | Path, kind: str | None = None) -> File:
     except (ValueError, RecursionError, FrameError) as error:
         raise found.wrong(str(error)) from None
     if not isinstance(about, dict) or start != len(body):
-        raise found.wrong("its parts have other sizes")
+        raise found.wrong("its sizes do not add up")
     return File(path=path, kind=found.kind, about=about, packets=packets, raw=data)
 
 
@@ -151,7 +151,7 @@ _MAKERS = {
 
 
 def _bytes_of(path: Path) -> bytes:
-    """Returns the content of a file that begins like a message and is no larger than one may be."""
+    """Returns the content of a file, after checking its magic number and size."""
     try:
         with open(path, "rb") as file:
             head = file.read(_HEAD.size)
@@ -160,7 +160,7 @@ def _bytes_of(path: Path) -> bytes:
             if len(head) < _HEAD.size or not head.startswith(MAGIC):
                 packed = head.startswith(_PACKED)
                 remedy = "unpack it first" if packed else "take a file that `dance by-hand` wrote"
-                raise DanceError(f"{visible(path)} is no message of dance; {remedy}")
+                raise DanceError(f"{visible(path)} is not an offline file; {remedy}")
             data = head + file.read(_LARGEST)
     except OSError as error:
         raise DanceError(

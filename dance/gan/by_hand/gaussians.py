@@ -73,10 +73,10 @@ def gaussians(
 
 
 def merged(files: Sequence[File]) -> tuple[Hub, tuple[str, ...]]:
-    """Returns the hub with files of one shape, and the names of the classes that they have images of."""
+    """Merges files of one image shape; returns the hub and the names of the classes that have images."""
     shape, fits, named = shape_of(files[0]), [], []
     for file in files:
-        most = len(file.raw) // math.prod(shape)  # a mean takes a byte an element
+        most = len(file.raw) // math.prod(shape)  # a mean takes one byte per element
         layout = Layout(
             shape=shape, clusters=file.value("clusters", int, 1, most), rank=file.value("rank", int, 1, RANK)
         )

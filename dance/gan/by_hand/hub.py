@@ -76,10 +76,10 @@ def plan(
         named: As for `dance.gan.run`: settings that the painter's own defaults do not replace.
 
     Returns:
-        The files by the names of their nodes.
+        The plan files by node name.
 
     Raises:
-        ValueError: A setting is invalid, or cannot travel in a plan.
+        ValueError: A setting is invalid, or cannot be stored in a plan.
         DanceError: A summary is damaged, or does not fit the others.
 
     Example::
@@ -240,11 +240,11 @@ def join(
     Args:
         generators: Files of `train`, of `gaussians`, or of `private`.
         out: The folder of the run.
-        data: Real images at the hub to evaluate on; they are converted as at the nodes. Beside private
-            generators they count as public: the figures depend on them, but no picture shows them.
+        data: Real images at the hub to evaluate on; they are converted as at the nodes. With private
+            generators they count as public: the scores depend on them, but no picture shows them.
 
     Returns:
-        The nodes that are there and missing, and the evaluation.
+        The merged and the missing nodes, and the evaluation.
 
     Raises:
         ValueError: The images of `data` have another shape.

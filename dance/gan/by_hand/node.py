@@ -110,12 +110,12 @@ def summary_in(file: File, shape: tuple[int, int, int], first: int = 0) -> tuple
     channels, height, width = thumbnail_shape(shape)
     counts = file.packet(first + 1, NONE, (CLUSTERS,))
     if float(content(counts).min()) < 0:
-        raise file.wrong("it counts fewer than no images")
+        raise file.wrong("a count of images is negative")
     return file.packet(first, CENTRES, (CLUSTERS, channels * height * width)), counts
 
 
 def weights_in(plan: File) -> Tensor:
-    """Returns how often a plan lets its node sample each cluster."""
+    """Returns a plan's sampling weight for each cluster of its node."""
     weights = content(plan.packet(0, NONE, (CLUSTERS,)))
     if float(weights.min()) < 0:
         raise plan.wrong("a weight is negative")
@@ -136,7 +136,7 @@ def train(
 
     Args:
         plan: The file that the hub has sent.
-        data: The images of which the summary was made.
+        data: The images that the summary was made from.
         out: The file to write the generator to.
         folder: Where checkpoints and pictures go; None: `out` with the suffix .run.
         threads: Torch threads.
@@ -196,7 +196,7 @@ def train(
 
 
 class _Node(Algorithm):
-    """An expert as the only node of a run, which then draws, reports and saves like any other."""
+    """An expert as the only node of a run, so that it writes pictures, metrics and checkpoints as usual."""
 
     def __init__(self, config: RunConfig, expert: Expert, plan: str) -> None:
         super().__init__(config, SimulatedExchange(1), [expert.data])

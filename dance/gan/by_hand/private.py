@@ -42,7 +42,7 @@ _MOST_CLASSES = 10_000
 
 @plain_torch()
 def private(data: str | Path | ImageData, name: str, out: str | Path, config: RunConfig) -> Path:
-    """Writes a differentially private generator of a node's images, and enters it into their ledger.
+    """Writes a differentially private generator of a node's images, and records it in their ledger.
 
     Args:
         data: Labelled images: a path, the name of a dataset, or loaded ones.
@@ -55,8 +55,8 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
 
     Raises:
         ValueError: The name or a setting is invalid.
-        DanceError: The images are unfit, their limit would be passed, or `out` cannot be written. Budget is
-            spent only if the error is that no class has enough images.
+        DanceError: The images are unsuitable, their limit would be exceeded, or `out` cannot be written.
+            Budget is spent only if the error is that no class has enough images.
 
     Example::
 
@@ -103,7 +103,7 @@ def private(data: str | Path | ImageData, name: str, out: str | Path, config: Ru
 
 
 def drawn(file: File) -> tuple[list[str], Tensor, Sequence[str]]:
-    """Returns what a private generator says, images of its classes in turn, and their names."""
+    """Returns the description of a private generator, samples that cycle its classes, and their names."""
     name, shape, classes = name_of(file, file.about.get("name")), shape_of(file), _classes(file)
     fitted, counts = _fitted(file, shape, len(classes))
     held = (counts > 0).nonzero().flatten()
@@ -124,7 +124,7 @@ def drawn(file: File) -> tuple[list[str], Tensor, Sequence[str]]:
 
 
 def _config(*files: File) -> RunConfig:
-    """Returns the config of a run with the promise of the weakest file: nodes hold different images."""
+    """Returns the config of a run with the weakest guarantee of the files: nodes hold different images."""
     epsilon = max(file.value("epsilon", float, LEAST_EPSILON, 1e300) for file in files)
     delta = max(file.value("delta", float, 0, MOST_DELTA) for file in files)
     return settled(
@@ -154,12 +154,12 @@ def merged(files: Sequence[File]) -> tuple[PrivateGenerator, tuple[str, ...]]:
 def _classes(file: File) -> tuple[str, ...]:
     found: list[Any] = file.value("classes", list)
     if not 1 <= len(found) <= _MOST_CLASSES or not all(isinstance(name, str) for name in found):
-        raise file.wrong("its classes are no names")
+        raise file.wrong("its classes are not a list of names")
     return tuple(found)
 
 
 def _fitted(file: File, shape: tuple[int, int, int], classes: int) -> tuple[Fitted, Tensor]:
-    """Returns a node's generator, and how many images of each class it stands for."""
+    """Returns a node's generator, and its noisy number of images of each class."""
     held = file.value("held", list)
     numbers = all(type(number) is int and 0 <= number < classes for number in held)
     if not held or not numbers or len(set(held)) != len(held):
@@ -181,7 +181,7 @@ def _fitted(file: File, shape: tuple[int, int, int], classes: int) -> tuple[Fitt
         if name == "directions":
             tensors[name] = content(file.packet(place, FP16, full)).double()
             continue
-        # A class that the node lacks is never drawn from it; its parts only need some shares.
+        # A class that the node lacks is never sampled from it; any positive shares will do.
         tensors[name] = torch.full(full, 1.0 if name == "shares" else 0.0, dtype=torch.float64)
         tensors[name][held] = content(file.packet(place, FP16, (len(held), *full[1:]))).double()
     return Fitted(**tensors), counts
@@ -203,9 +203,9 @@ def alone(
 
 
 def joined(nodes: Sequence[Fitted], counts: Sequence[Tensor], image_shape: tuple[int, ...]) -> Fitted:
-    """Returns a generator with the parts of all, in the directions in which all their images differ most.
+    """Returns a generator with the mixture components of all nodes, in their joint principal directions.
 
-    counts: numbers of images by class, (c,), of each node, which say how often its parts are drawn.
+    counts: each node's numbers of images by class, (c,), which weight its components.
     """
     size = max(node.centres.shape[2] for node in nodes)
     basis = dct_basis(image_shape, nodes[0].directions.shape[0])

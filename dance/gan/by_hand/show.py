@@ -87,7 +87,7 @@ def _summary(file: File) -> tuple[list[str], Tensor | None]:
     if not known.any():
         return [*lines, f"  clusters  none, as it has fewer than {LEAST} images"], None
     each = ", ".join(f"{count:,.0f}" for count in counts[known].tolist())
-    lines.append(f"  clusters  {int(known.sum())}, each the mean of so many images: {each}")
+    lines.append(f"  clusters  {int(known.sum())}, with these numbers of images: {each}")
     return lines, centres[known].view(-1, *thumbnail_shape(shape))
 
 
@@ -123,7 +123,7 @@ def _generator(file: File, terms: NodePlan) -> tuple[list[str], Tensor]:
 
 
 def _settings(terms: NodePlan) -> str:
-    """Returns the settings that differ from dance's own, and always rounds and seed."""
+    """Returns the settings that differ from the defaults, and always rounds and seed."""
     values, default = flat(terms.about()["settings"]), flat(RunConfig().to_json())
     shown = [name for name in values if name in ("rounds", "seed") or values[name] != default.get(name)]
     return visible(", ".join(f"{name} {values[name]}" for name in shown))

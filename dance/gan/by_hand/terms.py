@@ -24,7 +24,7 @@ from dance.gan.models.painter import Fit, layout
 from dance.gan.nodes.network import codec_named, content
 from dance.gan.nodes.parts import check_labels
 
-# Those that bring images of a folder to one shape. A node's summary has them, and its plan brings them back.
+# The settings that convert images to one shape. A node's summary holds them, and its plan repeats them.
 IMAGES = ("image_size", "image_fit", "image_channels", "image_range")
 LONGEST_NAME, MOST_NODES, MOST_CLASSES = 100, 10_000, 1000
 LARGEST_SIDE = 4096
@@ -34,10 +34,10 @@ _STRANGE = (TypeError, ValueError, AttributeError, RuntimeError, OverflowError, 
 
 @dataclass(frozen=True, kw_only=True)
 class NodePlan:
-    """The plan of node `number`, from 1, which its generator repeats.
+    """The plan of node `number`, from 1; its generator file holds a copy.
 
-    share: its part of all images. value_range: as of ImageData. run: equal in all files of one plan.
-    classes: the names of those of all nodes; none without labels.
+    share: its fraction of all images. value_range: as in ImageData. run: equal in all files of one plan.
+    classes: the class names of all nodes; empty without labels.
     """
 
     run: str
@@ -59,7 +59,7 @@ class NodePlan:
         return codec_named(self.config.codec_of("expert"), math.prod(self.shape))
 
     def about(self) -> dict[str, Any]:
-        """Returns the terms as JSON values."""
+        """Returns the plan as JSON values."""
         settings = self.config.to_json()
         return {
             "run": self.run,
@@ -74,7 +74,7 @@ class NodePlan:
 
 
 def plan_in(file: File) -> NodePlan:
-    """Returns the terms in a plan or a generator. Raises DanceError for what the hub cannot have written."""
+    """Returns the plan in a plan or generator file. Raises DanceError for invalid content."""
     names = tuple(name_of(file, text) for text in file.value("names", list))
     if not 2 <= len(names) <= MOST_NODES or len(set(names)) < len(names):
         raise file.wrong(f"names are {names!r}")
@@ -130,7 +130,7 @@ def held_classes(images: ImageData) -> list[str]:
 
 
 def relabelled(images: ImageData, classes: tuple[str, ...]) -> ImageData:
-    """Returns images whose labels are places in `classes`. Test images of other classes lose all labels."""
+    """Returns images whose labels index `classes`. If a test label is not among them, all are dropped."""
     if unknown := [name for name in held_classes(images) if name not in classes]:
         raise DanceError(
             f"the plan has no class {visible(unknown[0])}; give the same --data as for `dance by-hand "
@@ -161,7 +161,7 @@ def sketches_in(file: File, terms: NodePlan) -> Fit:
 
 
 def check(config: RunConfig, shape: Sequence[int]) -> None:
-    """Raises ValueError for a run that cannot go by files, and for networks that no file should ask for."""
+    """Raises ValueError for settings that offline runs do not support, and for custom or huge networks."""
     validate(replace(config, simulate=True), world_size=False)
     for name in ("generator", "discriminator"):
         if getattr(config, name) not in (None, *MODELS):
@@ -183,7 +183,7 @@ def check(config: RunConfig, shape: Sequence[int]) -> None:
 
 
 def name_of(file: File, text: Any) -> str:
-    """Returns a node's name, which is any text that a line can show."""
+    """Returns a node's name after checking that it is one printable line."""
     if not isinstance(text, str) or not is_name(text):
         raise file.wrong(f"a name is {text!r}")
     return text
@@ -215,7 +215,7 @@ def range_of(file: File, name: str) -> tuple[float, float] | None:
 
 
 def described(images: ImageData, config: RunConfig) -> dict[str, Any]:
-    """Returns what a node's file says of its images: shape, value range, and how they were converted."""
+    """Returns a file's metadata about the images: shape, value range, and how they were converted."""
     return {
         "shape": list(images.shape),
         "range": None if images.value_range is None else list(images.value_range),
@@ -229,7 +229,7 @@ def check_name(name: str) -> None:
 
 
 def images_of(file: File, shape: Sequence[int]) -> RunConfig:
-    """Returns a config that says how a node's images were brought to their shape."""
+    """Returns a config with the settings that converted a node's images to their shape."""
     size, channels = file.about.get("image_size"), file.about.get("image_channels")
     if size not in (None, shape[1]) or channels not in (None, shape[0]):
         raise file.wrong(f"image_size and image_channels are {size!r} and {channels!r}")

@@ -1,4 +1,4 @@
-"""`dance compare`: methods x seeds under one budget, or runs that are there already, and their report."""
+"""`dance compare`: methods x seeds under one budget, or existing runs, and their report."""
 
 from __future__ import annotations
 
@@ -80,7 +80,7 @@ class CompareConfig:
     run: RunConfig = field(default_factory=RunConfig)
     """The settings of every run."""
 
-    unused = ("algorithm", "seed", "resume")  # of the run, which help and completion leave out
+    unused = ("algorithm", "seed", "resume")  # fields of `run` that help and completion omit
 
 
 def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] = ()) -> bool:
@@ -110,7 +110,7 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
     with claimed(out, uuid.uuid4().hex, say):
         ended = execute(planned, jobs=config.jobs, after=after)
     mute()  # a terminal that was closed
-    if not known:  # no run has ended: the report shows what the first ones have left behind
+    if not known:  # no run has ended: the report shows the partial results
         for one in planned:
             if state_of(one.folder, one.config) == "begun":
                 after(one, False)
@@ -126,8 +126,8 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
 
 
 def _end(runs: Sequence[Finished], command: str, out: Path, *, webp: bool, judge: bool) -> None:
-    """Measures what takes seconds, writes the report and prints its table."""
-    from dance.gan.compare.references import measured  # needs torch, which a list of flags does not
+    """Adds the slow measurements (WebP, DINOv2), writes the report and prints its table."""
+    from dance.gan.compare.references import measured  # needs torch, which --help does not
 
     runs, beside = measured(runs, webp=webp, judge=judge)
     contents = contents_of(runs, command, beside)
@@ -164,7 +164,7 @@ def planned_of(config: CompareConfig, named: Collection[str] = ()) -> list[Plann
 
 
 def _rivals(planned: Sequence[PlannedRun], common: RunConfig) -> Iterator[Method]:
-    """Yields the rivals that are not planned yet and accept the common settings; none for private images."""
+    """Yields the baselines that are not yet planned and accept the common settings; none if private."""
     from dance.gan.nodes.parts import is_private
 
     for rival in () if any(is_private(one.config) for one in planned) else _RIVALS:
@@ -179,14 +179,14 @@ def _rivals(planned: Sequence[PlannedRun], common: RunConfig) -> Iterator[Method
 
 
 def _ending(one: PlannedRun) -> PlannedRun:
-    """Returns a run that bytes are to end; one that sends nothing between rounds has the default number."""
+    """Returns a run under a byte budget; one that sends nothing between rounds gets the default rounds."""
     if one.config.spec.sends_while_training or one.config.spec.one_round:
         return one
     return replace(one, config=replace(one.config, rounds=_GIVEN.rounds))
 
 
 def compare_folders(config: FoldersConfig) -> None:
-    """Writes the report of runs that are there. Raises DanceError for a folder without one."""
+    """Writes the report of existing runs. Raises DanceError for a folder without a run."""
     runs = labelled([read_run(Path(folder)) for folder in config.folders])
     words = ["dance", "compare", *config.folders, *["--judge"] * config.judge, "--out", config.out]
     _end(runs, shlex.join(words), Path(config.out), webp=config.rivals, judge=config.judge)

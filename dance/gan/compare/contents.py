@@ -23,7 +23,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.output.progress import megabytes
 
-# A figure of a run; None: it was not measured.
+# A metric of a run; None: it was not measured.
 Figure = Callable[[Finished], float | None]
 # A class with a smaller share of the generated images does not count.
 _DRAWN_SHARE = 0.02
@@ -34,9 +34,9 @@ _ALWAYS_LISTED = {"data": "data", "partition": "partition", "d_nodes": "D-Nodes"
 
 @dataclass(frozen=True, kw_only=True)
 class Contents:
-    """The figures and texts that all forms of a report show.
+    """The numbers and texts that all forms of a report show.
 
-    results: all figures at the end. at_bytes: the FID at equal bytes, without rows where nothing compares.
+    results: the final metrics. at_bytes: the FID at equal bytes, without empty rows.
     diverged: the seeds of each method that ended in NaN or infinity.
     """
 
@@ -57,13 +57,13 @@ def contents_of(runs: Sequence[Finished], command: str, beside: Sequence[Finishe
     """Returns the report of runs. beside: further rows of the table of results."""
     methods = by_label(runs)
     seeds = sorted({run.seed for run in runs})
-    # Folders of `dance train` may differ in what a comparison has in common.
+    # Folders of `dance train` may differ in settings that the runs of a comparison share.
     data, partition, d_nodes = (_common(runs, name) for name in _ALWAYS_LISTED)
     lead = [
         counted(len(methods), "method"),
         *([counted(d_nodes, "D-Node")] if d_nodes else []),
         *([f"data split {partition}"] if partition else []),
-        *([] if data else ["unlike data (scores and FIDs of these do not compare)"]),
+        *([] if data else ["different data (scores and FIDs are not comparable)"]),
         _seeds(seeds),
         _budget(runs),
     ]
@@ -146,7 +146,7 @@ def _budget(runs: Sequence[Finished]) -> str:
 
 
 def _settings(runs: Sequence[Finished]) -> list[tuple[str, str]]:
-    """Returns what is not at its default: common settings, then those of each method."""
+    """Returns the non-default settings: common ones, then those of each method."""
     default = flat(RunConfig().to_json())
     methods = {label: flat(own[0].config.to_json()) for label, own in by_label(runs).items()}
     common: list[tuple[str, str]] = []
@@ -170,7 +170,7 @@ def _settings(runs: Sequence[Finished]) -> list[tuple[str, str]]:
 
 @dataclass(frozen=True, kw_only=True)
 class Column:
-    """A figure of runs and its form; least: whether less is better, None: neither."""
+    """A metric and its format; least: whether lower is better, None: neither."""
 
     name: str
     figure: Figure
@@ -224,10 +224,10 @@ def results_of(methods: Sequence[Finished], beside: Sequence[Finished] = ()) -> 
 
 
 def table_of(runs: Sequence[Finished], columns: Sequence[Column], ranked: int | None = None) -> ResultTable:
-    """Returns the means of these figures, a row for each label in order; the first `ranked` can be best."""
+    """Returns the means of these metrics, a row for each label in order; the first `ranked` can be best."""
     methods = by_label(runs)
     rows: dict[str, list[tuple[str, bool]]] = {label: [] for label in methods}
-    one_data = len({run.config.data for run in runs}) == 1  # no figure is better than one of other data
+    one_data = len({run.config.data for run in runs}) == 1  # metrics on different data are not comparable
     for column in columns:
         cells = [cell_of([column.figure(run) for run in own]) for own in methods.values()]
         best = best_of(cells[:ranked], column.least) if one_data else set()
@@ -260,12 +260,12 @@ def text_of(cell: Cell, form: Callable[[float], str]) -> str:
 
 
 def short(value: float) -> str:
-    """Returns three digits where there are three: 116, 41.2, 8.66."""
+    """Returns three significant digits, or all integer digits: 116, 41.2, 8.66."""
     return f"{value:.0f}" if value >= 100 else f"{value:.3g}"
 
 
 def best_of(cells: Sequence[Cell], least: bool | None) -> set[int]:
-    """Returns which cells hold the best mean, if one is better than another; no bytes are no achievement."""
+    """Returns the cells with the best mean; none if all are equal. If lower is better, 0 does not count."""
     known = {
         k: cell.mean for k, cell in enumerate(cells) if cell.mean is not None and (cell.mean or not least)
     }
@@ -276,7 +276,7 @@ def best_of(cells: Sequence[Cell], least: bool | None) -> set[int]:
 
 
 def _summary(name: str) -> Figure:
-    """Returns the function for a figure of summary.json, for runs that did not diverge."""
+    """Returns the function for a metric of summary.json, for runs that did not diverge."""
 
     def figure(run: Finished) -> float | None:
         value = None if run.diverged else run.summary.get(name)

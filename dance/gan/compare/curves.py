@@ -1,4 +1,4 @@
-"""Curves over rounds, bytes and seconds: the mean over seeds with the band from least to greatest."""
+"""Curves over rounds, bytes and seconds: the mean over seeds with a band from minimum to maximum."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ import numpy as np
 from dance.base.charts import Curve
 from dance.gan.compare.folder import Finished, by_label
 
-# A point that costs a little more than a mark still counts for it: rounds and averages come whole.
+# A point that costs a little more than a mark still counts for it: rounds and averages are indivisible.
 TOLERANCE = 0.03
 
 
 @dataclass(frozen=True, kw_only=True)
 class Axis:
-    """The x axis of a curve; `scale` turns the figure in metrics.jsonl into the unit of `title`."""
+    """The x axis of a curve; `scale` turns the value in metrics.jsonl into the unit of `title`."""
 
     key: str
     title: str
@@ -44,10 +44,10 @@ def points(lines: Iterable[Mapping[str, Any]], metric: str, axis: Axis) -> list[
 
 
 def curves_of(runs: Sequence[Finished], metric: str, axis: Axis) -> list[Curve]:
-    """Returns a curve for each label that has points, over all that its seeds have in common.
+    """Returns a curve for each label that has points, over the x range that its seeds share.
 
-    Seeds that were evaluated elsewhere, as by seconds, are interpolated between their points. Where they have
-    no part in common, each stands with its last point, at the mean of these.
+    Seeds that were evaluated at different x, as with seconds, are interpolated. If they share no range, the
+    curve is a single point: the mean of their last points.
     """
     curves = []
     for label, own in by_label(runs).items():
@@ -57,7 +57,7 @@ def curves_of(runs: Sequence[Finished], metric: str, axis: Axis) -> list[Curve]:
         first, last = max(s[0][0] for s in series), min(s[-1][0] for s in series)
         if first <= last:
             most = max(series, key=lambda s: sum(first <= x <= last for x, _ in s))
-            # Its own ends too: seeds share them only where they were evaluated at equal places.
+            # Add the ends of the range, which need not be points of that seed.
             grid = sorted({first, last, *(x for x, _ in most if first <= x <= last)})
             values = np.array([np.interp(grid, [x for x, _ in s], [y for _, y in s]) for s in series])
         else:
@@ -89,7 +89,7 @@ def at_most(lines: Iterable[Mapping[str, Any]], metric: str, axis: Axis, limit: 
 def marks_of(runs: Sequence[Finished], axis: Axis, most: int = 8) -> list[float]:
     """Returns round numbers (1, 2, 5, 10, ...) that at least two methods have reached, two decades at most.
 
-    Before those there are but control messages of methods that have sent nothing yet.
+    Smaller values would reflect only control messages.
     """
     ends: dict[str, float] = {}
     begins: list[float] = []

@@ -35,7 +35,7 @@ class Finished:
 
     @property
     def has_clock(self) -> bool:
-        """Whether links or compute were given, without which the virtual clock stands still."""
+        """Whether links or compute were given, without which the virtual clock does not advance."""
         return self.config.links is not None or self.config.compute is not None
 
 
@@ -56,7 +56,7 @@ def state_of(folder: Path, config: RunConfig) -> State:
 
 
 def share_done(figures: Mapping[str, Any], config: RunConfig) -> float:
-    """Returns how much of a run is done, by the part of its budget that is spent the most.
+    """Returns a run's progress: the largest spent fraction of its rounds, bytes or seconds.
 
     figures: summary.json or a line of metrics.jsonl.
     """
@@ -115,7 +115,7 @@ def mark_diverged(folder: Path, error: str) -> None:
 
 
 def without_limits(config: RunConfig) -> RunConfig:
-    """Returns the config with everything at its default that does not change what a round does."""
+    """Returns the config with defaults for all settings that do not affect a round."""
     default = RunConfig()
     return dataclasses.replace(config, **{name: getattr(default, name) for name in WHERE_AND_WHEN})
 

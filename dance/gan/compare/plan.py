@@ -26,15 +26,15 @@ _GROWTH = 1.3
 
 @dataclass(frozen=True, kw_only=True)
 class Method:
-    """An algorithm and what differs from the common settings: `{"codec": "int4", "flgan.epochs": 2}`."""
+    """An algorithm and its overrides of the common settings: `{"codec": "int4", "flgan.epochs": 2}`."""
 
     label: str
     algorithm: str
     changes: Mapping[str, Any] = field(default_factory=dict)
     marked: bool = False
-    """Whether its folder's name ends with a digest of the label, for another method has the plain one."""
+    """Whether its folder's name ends with a digest of the label, to avoid a clash with another method."""
     rival: bool = False
-    """Whether the comparison has added it, and does without it where it cannot run."""
+    """Whether it is a baseline that the comparison has added; its failure is not an error."""
 
     def config(self, base: RunConfig, *, seed: int, out: str) -> RunConfig:
         """Returns the config of a run; `base` has the common settings."""
@@ -74,8 +74,7 @@ class PlannedRun:
 def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: Path) -> list[PlannedRun]:
     """Returns the runs below `out`, seed by seed, so that every method has a first result early.
 
-    base: the common settings. Raises ValueError for a config that cannot run, before the first run takes its
-    time.
+    base: the common settings. Raises ValueError for a config that cannot run, before any run starts.
     """
     from dance.gan.algorithms.moments.terms import settled  # these need torch, which --help does not
     from dance.gan.runner.resolving import with_painter
@@ -97,7 +96,7 @@ def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: 
 
 
 def growing(last: int, *, first: int | None = None, growth: float = _GROWTH) -> tuple[int, ...]:
-    """Returns rounds at growing distances up to `last`: early ones too, for curves have logarithmic axes."""
+    """Returns rounds at growing distances up to `last`: early ones too, as curves have logarithmic axes."""
     at = float(first or max(1, round(last / growth**_NUM_POINTS)))
     rounds = [last]
     while round(at) < last:
@@ -110,7 +109,7 @@ def parse_methods(texts: Sequence[str]) -> list[Method]:
     """Returns the methods of texts such as `md-gan`, `ac-gan:codec=int4,label=AC-GAN int4` or `plan.toml`.
 
     A file has a list `methods` of tables with `algorithm`, perhaps `label`, and settings; groups are nested
-    or dotted. Raises ValueError for an unknown name or a value of the wrong kind, with the nearest good one.
+    or dotted. Raises ValueError for an unknown name or a value of the wrong type, with the closest name.
     """
     methods: list[Method] = []
     for text in texts:
@@ -185,7 +184,7 @@ def _method(algorithm: str, changes: Mapping[str, Any], place: str) -> Method:
     given = changes.get("label") or ""
     if isinstance(given, (bool, list)):
         raise ValueError(f"compare: {place!r}: label: expected a text, got {given!r}")
-    # Spaces that do not break look like others: such names would seem equal and be two.
+    # Non-breaking spaces look like ordinary ones, so two different labels would look equal.
     label = str(given).replace("\u00a0", " ").replace("\u202f", " ").strip(" \0\t\r\n")
     label = label or (f"{algorithm} {plain}" if plain else algorithm)
     return Method(label=label, algorithm=algorithm, changes=good)

@@ -1,4 +1,4 @@
-"""What a comparison measures after its runs: real images at equal bytes as WebP, and scores by DINOv2."""
+"""Measurements after the runs of a comparison: real images at equal bytes as WebP, and scores by DINOv2."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def as_webp(images: Tensor, nbytes: float) -> tuple[Tensor, int]:
 
 @plain_torch()
 def measured(runs: Sequence[Finished], *, webp: bool, judge: bool) -> tuple[list[Finished], list[Finished]]:
-    """Returns the runs, with DINOv2's scores if `judge`, and rows of real images to stand beside them."""
+    """Returns the runs, with DINOv2's scores if `judge`, and reference rows of real images."""
     found, beside, sent = [*runs], [], {}
     if (
         webp
@@ -86,7 +86,7 @@ def measured(runs: Sequence[Finished], *, webp: bool, judge: bool) -> tuple[list
 
 
 def _webp(runs: Sequence[Finished]) -> tuple[Finished, Tensor] | None:
-    """Returns the row and the images of nodes that send as many bytes as the thriftiest method."""
+    """Returns the WebP row and its images: each node sends as many bytes as in the cheapest method."""
     config = replace(runs[0].config, algorithm="gaussians", simulate=True, conditional=False)
     data, random = run_data(config), torch.Generator().manual_seed(config.seed)
     if are_points(data.parts[0].shape[1:]):

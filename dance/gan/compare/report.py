@@ -1,4 +1,4 @@
-"""The files of a comparison: report.html, report.md with the same figures, and compare.json."""
+"""The files of a comparison: report.html, report.md with the same numbers, and compare.json."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ _PICTURE_PIXELS = 440
 
 
 def write(contents: Contents, out: Path) -> None:
-    """Writes the report to `out`. Raises DanceError where the disk refuses."""
+    """Writes the report to `out`. Raises DanceError if writing fails."""
     make_folder(out)
     write_atomic(out / "report.html", html_of(contents).encode())
     write_atomic(out / "report.md", markdown_of(contents, out).encode())

@@ -31,7 +31,7 @@ _POLL_S = 0.2
 
 @dataclass(frozen=True, kw_only=True)
 class Ended:
-    """The end of all runs: whether Ctrl-C came, and the runs that failed with the last line of their log."""
+    """The result of `execute`: whether it was interrupted, and the error message of each failed run."""
 
     interrupted: bool = False
     failures: dict[str, str] = field(default_factory=dict)
@@ -43,11 +43,11 @@ def execute(
     jobs: int = 1,
     after: Callable[[PlannedRun, bool], None] = lambda _, fresh: None,
 ) -> Ended:
-    """Does all runs that are not done; each resumes from its last checkpoint.
+    """Trains all unfinished runs; each resumes from its last checkpoint.
 
     after: called for every run that has ended, with True unless it was done before. A run that ends in NaN
     has ended; one that fails for another reason does not stop the others, and is tried again the next time.
-    Ctrl-C and SIGTERM let the runs under way save themselves. Raises ValueError for jobs below 1.
+    Ctrl-C and SIGTERM make the active runs save a checkpoint. Raises ValueError for jobs below 1.
     """
     if jobs < 1:
         raise ValueError(f"compare: --jobs: expected at least 1, got {jobs}")
@@ -68,7 +68,7 @@ def do(config: RunConfig) -> State:
 
     folder = config.folder
     try:
-        # Twice at most: a run that had fewer rounds first ends where it was to end then.
+        # A resumed run may first stop at the limit that it was started with, and is then resumed again.
         while (state := state_of(folder, config)) not in ("done", "diverged"):
             if state == "begun":
                 result = train(dataclasses.replace(config, resume=str(folder)))
@@ -186,7 +186,7 @@ class Estimate:
     def end(self, one: PlannedRun) -> None:
         began, before = self._began.pop(one.folder)
         self._left.pop(one.folder, None)
-        if before < 0.9:  # the rest of a run that was nearly done says little
+        if before < 0.9:  # the remainder of a nearly finished run is a poor estimate
             seconds = (time.monotonic() - began) / (1 - before)
             self._took.setdefault(one.method.slug, []).append(seconds)
 

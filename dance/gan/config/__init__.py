@@ -35,7 +35,7 @@ CONVOLUTIONAL = ("dcgan", "sngan")
 PAINTER = "painter"
 MODELS = ("mlp", *CONVOLUTIONAL)  # whose generators and discriminators can be combined
 
-# The headings of `dance train --help`, by the first field of RunConfig that stands below each. The flags that
+# The headings of `dance train --help`, by the first field of RunConfig under each. The flags that
 # most runs need come before them, and those for experiments after them.
 HEADINGS = {
     "data": "data",
@@ -60,11 +60,11 @@ EXPERIMENTAL = (
     *("acgan.feedback_weights", "acgan.weight_sharpness"),
 )
 
-AUTO = "auto"  # as the folder to resume: that of `out`, if it has a checkpoint
+AUTO = "auto"  # as `resume`: resume `out` if it has a checkpoint
 _PATHS = ("data", "out", "resume", "table")
 # Images of so few elements are points in the plane, for which the 16 steps of int4 are too few.
 POINT = 2
-# The bounds that the block of an int8 or sign packet has (docs/format.md).
+# The bounds of the block size of an int8 or sign packet (docs/format.md).
 MIN_BLOCK, MAX_BLOCK = 32, 4096
 # All settings of experts in runs that began before generators' noise was scaled. They resume without it.
 _BEFORE_SPREAD = {"plan", "least_images", "batches", "distil", "previews"}
@@ -133,9 +133,9 @@ class RunConfig:
     """Networks of G and D: mlp, dcgan (from 8 x 8 pixels), sngan (residual, made for 32 x 32) or painter (28
     to 128 pixels; it needs a pretrained ResNet-18). `dance train` takes painter for colour photographs."""
     generator: str | None = None
-    """Another generator: mlp, dcgan, sngan, or a custom function as module:function (docs/tutorial.md)."""
+    """Override the model's generator: mlp, dcgan, sngan or your own as module:function (docs/tutorial.md)."""
     discriminator: str | None = None
-    """Another discriminator, likewise."""
+    """Override the model's discriminator, likewise."""
     d_norm: Norm | None = None
     """Normalization in the discriminator: none, spectral or layer; None: the model's (sngan: spectral)."""
     latent: int = 64
@@ -158,7 +158,7 @@ class RunConfig:
     """With mixture: weight of the classification term in the generators' loss."""
 
     seed: int = 0
-    """Seed of the run: weights, data, noise and packets follow from it."""
+    """Seed of the run: it determines weights, data order, noise and packets."""
     batch_size: int = 16
     """Images in one batch of one node."""
     local_steps: int = 1
@@ -289,13 +289,13 @@ class RunConfig:
     def __post_init__(self) -> None:
         if self.algorithm == "private":
             object.__setattr__(self, "algorithm", ALIASES[self.algorithm])
-        for name in _PATHS:  # no shell has seen those of a file or of a program
+        for name in _PATHS:  # paths from a file or from Python were not expanded by a shell
             if isinstance(path := getattr(self, name), (str, Path)):
                 object.__setattr__(self, name, os.path.expanduser(path))
 
     @property
     def spec(self) -> AlgorithmSpec:
-        """The facts of the run's algorithm. Raises ValueError for an unknown one."""
+        """The `AlgorithmSpec` of the run's algorithm. Raises ValueError for an unknown one."""
         one_of("algorithm", self.algorithm, ALGORITHMS)
         return SPECS[self.algorithm]
 
@@ -303,7 +303,7 @@ class RunConfig:
         """Returns the codec of one kind of message as text, or "auto"; `codec_text` fills in `block=image`.
 
         kind: as messages are named, for example "image" or "d-gradient". image_numel: elements of one image;
-        those of two, which are points in the plane, take int8 where no codec is named.
+        images of two elements, which are points in the plane, default to int8.
         """
         if kind == "g-gradient" and self.acgan.g_sync == "exact":
             return "none"
@@ -340,7 +340,7 @@ class RunConfig:
 
     @property
     def drawn_shares(self) -> tuple[float, ...]:
-        """Shares of the labels that generators are given: classes, or their own numbers; none: no labels."""
+        """Shares of the generator's labels: classes, or indices in a mixture; empty without labels."""
         if self.mixture > 1:
             return (1.0,) * self.mixture
         return self.label_shares or (1.0,) * self.num_classes if self.conditional else ()
@@ -370,9 +370,9 @@ class RunConfig:
 
     @classmethod
     def from_json(cls, values: Mapping[str, Any]) -> RunConfig:
-        """Returns the config that `to_json`, of this version or an earlier one, gave.
+        """Returns the config for the output of `to_json`, of this version or an earlier one.
 
-        Raises ValueError for an unknown field or a value of another form.
+        Raises ValueError for an unknown field or a value of the wrong type.
         """
         default, given = cls(), dict(values)
         if unknown := sorted(set(given) - {f.name for f in dataclasses.fields(cls)}):

@@ -1,4 +1,4 @@
-"""The settings of a run by name, as files and texts give them: `rounds`, `acgan.period`, `codecs.image`."""
+"""The settings of a run by dotted name, as in files and strings: `rounds`, `acgan.period`, `codecs.image`."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _OWN_FILE = "config.json"  # that a run writes
 
 
 def flat(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns all settings by their names; those of groups dotted."""
+    """Flattens nested settings to dotted names."""
     found: dict[str, Any] = {}
     for name, value in settings.items():
         is_group = isinstance(value, Mapping)
@@ -32,7 +32,7 @@ def flat(settings: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def unknown(name: str) -> str:
-    """Returns what is wrong with a name, and the nearest good one."""
+    """Returns the error text for an unknown setting, with the closest valid name."""
     close = difflib.get_close_matches(name, kinds_by_name(), n=1)
     hint = f"did you mean {close[0]!r}?" if close else "`dance train --help` lists the settings"
     return f"unknown setting {name!r}; {hint}"
@@ -40,7 +40,7 @@ def unknown(name: str) -> str:
 
 @cache
 def kinds_by_name() -> dict[str, Any]:
-    """Returns the kind of every setting by its name; those of groups dotted."""
+    """Returns the type of every setting by its dotted name."""
     return dict(_walk(RunConfig, ""))
 
 
@@ -55,7 +55,7 @@ def _walk(kind: Any, prefix: str) -> Iterator[tuple[str, Any]]:
 
 
 def value_of(name: str, value: Any, kind: Any, place: str) -> Any:
-    """Returns the value as JSON has it, converted from a text where it is one. place: begins an error."""
+    """Returns a checked JSON value of type `kind`, parsing strings. place: the prefix of error messages."""
     origin, inside = typing.get_origin(kind), typing.get_args(kind)
     if origin in (typing.Union, types.UnionType):
         if value is None or value == "None":
@@ -82,19 +82,19 @@ def value_of(name: str, value: Any, kind: Any, place: str) -> Any:
 
 
 def named_in(path: Path) -> set[str]:
-    """Returns the names of the settings in a file that `config_file` reads, those of groups dotted."""
+    """Returns the dotted names of the settings in a file that `config_file` reads."""
     return {name.replace("-", "_") for name in flat(_read(path))}
 
 
 def config_file(path: Path) -> RunConfig:
-    """Returns the settings in a TOML or JSON file; what it does not name keeps its default.
+    """Returns the settings in a TOML or JSON file; omitted ones keep their defaults.
 
-    Groups are nested or dotted. A run's own config.json gives its settings, but not its folder: another run
-    begins. Raises ValueError for an unknown name, with the nearest good one, and for a value of another kind.
+    Groups are nested or dotted. From a run's own config.json, `out` and `resume` are ignored, so a new run
+    starts. Raises ValueError for an unknown name, with the closest valid one, and for a wrong type.
     """
     values = _read(path)
     known = kinds_by_name()
-    # `from_json` takes settings without `codecs` for those of a run of dance 0.1.
+    # `from_json` treats settings without `codecs` as those of a run of dance 0.1.
     given: dict[str, Any] = {} if path.name == _OWN_FILE and "codecs" not in values else {"codecs": {}}
     for name, value in flat(values).items():
         name = name.replace("-", "_")
@@ -109,7 +109,7 @@ def config_file(path: Path) -> RunConfig:
 
 
 def _read(path: Path) -> Mapping[str, Any]:
-    """Returns what a file of settings holds. Raises ValueError where it holds none."""
+    """Returns the content of a settings file. Raises ValueError if it is missing or malformed."""
     if path.suffix.lower() not in (".toml", ".json"):
         raise ValueError(f"--config: expected a file .toml or .json, got {path}")
     if not path.exists():

@@ -1,4 +1,4 @@
-"""What a process takes from its environment: its device, and the terminal that it prints to.
+"""The environment of a process: its device, and the terminal that it prints to.
 
 A node's networks, optimizers and images are on its device. Messages and random numbers are always on the CPU,
 so that results do not depend on the device.
@@ -23,7 +23,7 @@ if TYPE_CHECKING:
     import torch
 
 _NAMES = re.compile(r"auto|cpu|cuda(:\d+)?")
-# While this environment variable is set nothing is printed, here and in processes that start then.
+# While this environment variable is set nothing is printed, here and in child processes.
 SILENT = "DANCE_SILENT"
 
 
@@ -89,7 +89,7 @@ def say(text: str) -> None:
 
 
 def mute() -> None:
-    """Discards standard output and errors if their reader has gone, so that no run ends for that."""
+    """Discards standard output and errors if their reader has gone, so that a run does not fail."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):  # tests and notebooks have streams without a file
             number = stream.fileno()

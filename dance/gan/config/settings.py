@@ -21,7 +21,7 @@ WHERE_AND_WHEN = (
     *("evaluate_every", "evaluate_at", "evaluate_megabytes", "evaluate_images", "evaluate_accuracy"),
     "tensorboard",
 )
-# Fields of RunConfig that an offline plan brings to all nodes. None names a path, or a function of a
+# Fields of RunConfig that an offline plan sends to all nodes. None names a path, or a function of a
 # module, which would be imported.
 BY_HAND = (
     *("seed", "rounds", "model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths"),
@@ -36,7 +36,7 @@ MESSAGE_NAMES = {
     **dict.fromkeys(("d-factor-p", "d-factor-q"), "factor"),
     "step": "average",
 }
-# The smallest allowed values. They stand outside of the classes, whose attributes tyro may take for flags.
+# The smallest allowed values. They are outside the classes, whose attributes tyro may mistake for flags.
 _LEAST: Mapping[str, Mapping[str, int]] = {
     "acgan.": dict.fromkeys(("period", "sync_period", "rank", "fake_batch_size"), 1)
     | dict.fromkeys(("rotate_every", "switch_after"), 0),
@@ -60,7 +60,7 @@ class AlgorithmSettings:
 
     @property
     def codec_texts(self) -> Mapping[str, str]:
-        """The codecs of earlier settings by their full names; `RunConfig.codec_of` says what is in use."""
+        """The legacy codec settings by dotted name; `RunConfig.codec_of` returns the codec in use."""
         return {f"{self._prefix}{name}": text for name, text in vars(self).items() if name.endswith("codec")}
 
     @property
@@ -73,9 +73,9 @@ class AcganConfig(AlgorithmSettings):
     """Settings of ac-gan, as in ``RunConfig(layout="model-parallel", acgan=AcganConfig(period=4))``."""
 
     aggregation: Literal["parameters", "gradient", "low-rank"] | None = None
-    """What D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank (the
-    gradient, as PowerSGD factors). None: low-rank in the adaptive layout, unless --codecs names a codec for
-    gossip or --topology is not hub; else parameters."""
+    """Quantity that D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank
+    (the gradient, as PowerSGD factors). None: low-rank in the adaptive layout, unless --codecs names a codec
+    for gossip or --topology is not hub; else parameters."""
     rank: int = 2
     """Rank of the factors of low-rank."""
     period: int = 1
@@ -152,7 +152,7 @@ class FlganConfig(AlgorithmSettings):
     deltas: bool = False
     """Send differences to the last average, with error feedback both ways, as codecs such as int4 need."""
     participation: float = 1.0
-    """Share of the workers that trains and sends, drawn again after each average (FedAvg)."""
+    """Share of the workers that trains and sends, resampled after each average (FedAvg)."""
     weights: Literal["images", "fegan"] = "images"
     """Weight of a worker in the average: images (how many it has) or fegan (exp of its label skew, for which
     every worker tells the server how many images of each class it has)."""
@@ -181,7 +181,7 @@ class GossipganConfig(AlgorithmSettings):
     """Settings of gossip-gan (Hardy et al. 2018), as in ``RunConfig(gossipgan=GossipganConfig())``."""
 
     variant: Literal["a", "b"] = "a"
-    """a: G and D go to one random peer together; b: to peers that are drawn independently."""
+    """a: G and D go to one random peer together; b: to independently sampled peers."""
     period: int | None = None
     """Rounds between two exchanges (T); None: an epoch of the mean worker."""
     d_optimizer: Optimizer = "adam"
@@ -224,7 +224,7 @@ def one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
 
 
 def check_fields(settings: Any, least: Mapping[str, int], prefix: str = "") -> None:
-    """Raises ValueError for a word that its field does not allow, and for a number below `least`."""
+    """Raises ValueError for a value outside its field's `Literal`, and for a number below `least`."""
     for name, hint in get_type_hints(type(settings)).items():
         value = getattr(settings, name)
         if (choices := choices_of(hint)) and value is not None:

@@ -83,7 +83,7 @@ def _straggling(text: str) -> tuple[float, float]:
 def parse_losses(config: RunConfig) -> Callable[[int], frozenset[int]]:
     """Returns a function from a number of rounds done to the nodes that are lost in the next one.
 
-    Raises ValueError for a text that cannot be read, and for a node that the run cannot do without.
+    Raises ValueError for a text that cannot be read, and for a node that must not be lost.
     """
     spans: list[tuple[int, int, float]] = []
     for text in config.lose:

@@ -1,4 +1,4 @@
-"""One record for each algorithm: all that code outside of its own package knows about it. Needs no torch."""
+"""One record for each algorithm: everything that other packages know about it. Needs no torch."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ Optimizer = Literal["block-adam", "adam", "sgd"]
 
 @dataclass(frozen=True, kw_only=True)
 class AlgorithmSpec:
-    """The facts of one algorithm. Callables take the run's `RunConfig`; settings are named as its fields."""
+    """The properties of one algorithm. Callables take a `RunConfig`; settings are named as its fields."""
 
     builder: str
     """The callable that builds its nodes, as module:name below `dance.gan.algorithms`."""
@@ -31,11 +31,11 @@ class AlgorithmSpec:
     codecs: Mapping[str, str] = field(default_factory=dict)
     """The default codec of each kind of message that `RunConfig.codecs` may name."""
     earlier_codecs: Mapping[str, str] = field(default_factory=dict)
-    """The settings of dance 0.2 and earlier that name one codec each; they hold where `codecs` names none."""
+    """The settings of dance 0.2 and earlier that name one codec each; `codecs` takes precedence."""
     kinds: Callable[[Any], Sequence[str]] = lambda _: ()
     """The kinds of messages that it may compress. They feed seeds and summary.json: never rename them."""
     phases: Callable[[Any], int] = lambda _: 1
-    """The number of messages of a round that follow each other."""
+    """The number of sequential communication phases in a round."""
     has_hub: Callable[[Any], bool] = lambda _: True
     """Whether node 0 is no D-Node."""
     check_data: Callable[[Any, str, bool], None] = lambda *_: None
@@ -60,7 +60,7 @@ class AlgorithmSpec:
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
 
     def refused(self, config: Any) -> Mapping[str, str]:
-        """Returns `refuses` for a config: a painter's sketches say which classes its node has."""
+        """Returns `refuses` for a config; a painter may be conditional, as its sketches name its classes."""
         return {
             k: text for k, text in self.refuses.items() if (k, config.model) != ("conditional", "painter")
         }

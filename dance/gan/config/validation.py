@@ -42,7 +42,7 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
 
 
 def validate(config: RunConfig, *, world_size: bool = True) -> None:
-    """Raises ValueError, naming value and remedy, for faults that show without data and processes.
+    """Raises ValueError, naming value and remedy, for errors that need no data or processes to find.
 
     world_size: also check that torchrun, if it started this process, started as many as the run needs.
     """
@@ -99,7 +99,7 @@ def _check_numbers(config: RunConfig) -> None:
 
 
 def against_painter(config: RunConfig) -> str | None:
-    """Returns the first flag that the painter's networks cannot follow, or None."""
+    """Returns the first flag that the painter does not support, or None."""
     found = {
         **{f"--{name}": getattr(config, name) for name in ("generator", "discriminator", "attention")},
         "--d-norm": config.d_norm,
@@ -124,7 +124,7 @@ def _check_networks(config: RunConfig) -> None:
     both = [config.generator or config.model, config.discriminator or config.model]
     own = next((text for text in both if ":" in text), None)
     weights, stack = config.acgan.feedback_weights, config.stack == "on"
-    # By setting: what contradicts it, and the remedy.
+    # For each setting: its conflicts, each with a remedy.
     conflicts: dict[str, list[tuple[object, str]]] = {
         "attention": [(not {*both} & {*CONVOLUTIONAL}, "it needs feature maps; add --model dcgan or sngan")],
         "grow_rounds": [

@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     import torch
 
 _FORMAT = 1
-GENERATOR_ONLY = "generator_only"  # in `meta`: it has no state to train on from
+GENERATOR_ONLY = "generator_only"  # in `meta`: it has no training state to resume
 STORE = CheckpointStore("round", "node", 3)
 nodes_of = STORE.ranks
 

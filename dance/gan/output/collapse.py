@@ -1,4 +1,4 @@
-"""Notices a generator that has collapsed, and keeps the best one of a run in RUN/best."""
+"""Detects a generator that has collapsed, and keeps the best one of a run in RUN/best."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ BEST = "best"
 Line = Mapping[str, Any]
 _WORSE = 3  # times the best FID so far, and that of real images
 _ALIKE = 0.25  # of the variety of real images, or of the run's earlier samples
-_UNTRAINED = 500  # rounds, before which a generator may still draw one grey image
+_UNTRAINED = 500  # rounds, before which a generator may still produce one grey image
 
 
 def variety(images: Tensor) -> float:
@@ -44,7 +44,7 @@ def is_best(line: Line, earlier: Sequence[Line]) -> bool:
 
 
 def _comparable(line: Line, earlier: Sequence[Line]) -> list[Line]:
-    """Returns the lines whose FID is of the same real images and of as many samples."""
+    """Returns the earlier lines whose FID used the same real images and number of samples."""
     same = ("num_images", "num_real", "fid_real")
     scored = [each for each in earlier if each.get("fid") is not None and line["fid"] is not None]
     return [each for each in scored if all(each.get(name) == line[name] for name in same)]

@@ -48,7 +48,7 @@ class Guard(Protocol):
 class RunFolder(RunWriter):
     """The pictures, metrics and summary of a run; only the process of node 0 has one.
 
-    images: as of `about_images`. scored, shown: the real images to compare with, and to show in pictures.
+    images: from `about_images`. scored, shown: the real images to compare with, and to show in pictures.
     `last` is the newest line of metrics.jsonl and `evaluated` its round; `stopped` says that a stop has
     interrupted the last evaluation.
     """
@@ -78,7 +78,7 @@ class RunFolder(RunWriter):
             say(f"the earlier run in {self.out} is now in {self.set_aside}")
 
     def evaluate(self, generator: Evaluated | None, line: Mapping[str, Any], *, final: bool = False) -> None:
-        """Draws and scores the generator, if there is one, and appends `line` with the scores.
+        """Samples and scores the generator, if there is one, and appends `line` with the scores.
 
         A failure is reported, and a stop drops the evaluation; only NonFiniteError is raised.
         """
@@ -122,7 +122,7 @@ class RunFolder(RunWriter):
         """Writes the last pictures, evaluation and summary, and returns the summary.
 
         about: further fields of the summary, "interrupted" among them. reuse: the generator is unchanged, so
-        a line that the folder has for this round stays.
+        an existing line of metrics for this round is kept.
         """
         with self.guard.saving():
             self._draw_samples(generator)
@@ -187,7 +187,7 @@ class RunFolder(RunWriter):
                 return values if attack is None else {**values, "membership": attack}
         except KeyboardInterrupt:
             self.stopped = True
-        except Exception as error:  # the run's other figures stand
+        except Exception as error:  # the run's other metrics remain valid
             say(f"the accuracy was not measured: {in_words(error)}")
         return {}
 
@@ -199,7 +199,7 @@ class RunFolder(RunWriter):
         return None if self.shown is None else real_images(self.shown, count, by_class=by_class)
 
     def _draw_beside_real(self, generator: Evaluated, done: int) -> Tensor:
-        """Writes latest.png, and a copy of it that stays. Returns the generated images."""
+        """Writes latest.png, and a copy of it in pictures/. Returns the generated images."""
         names, title = self.images["class_names"], f"generated, after round {done}"
         if are_points(self.images["shape"]):
             images = generator.sample(_POINTS)
@@ -226,7 +226,7 @@ class RunFolder(RunWriter):
 
 
 def _evaluator(config: RunConfig, real: ImageData) -> Evaluator | None:
-    """Returns the evaluator; None where there can be none, and the run continues without scores."""
+    """Returns the evaluator; None if it cannot be built, and the run continues without scores."""
     if "node-1" in real.class_names:
         say(
             f"data {config.data}: node-1 and other sub-folders count as classes and all images are "
@@ -242,7 +242,7 @@ def _evaluator(config: RunConfig, real: ImageData) -> Evaluator | None:
 
 
 def real_images(data: ImageData, num_images: int, *, by_class: bool) -> Tensor:
-    """Returns real images, equal ones in each call; by_class: of the classes 0, 1, ..., 0, 1, ... in turn."""
+    """Returns real images, the same in each call; by_class: of the classes 0, 1, ..., 0, 1, ... in turn."""
     order = torch.randperm(len(data.test_images), generator=rng(0, 0, 0, "real", "picture"))
     if by_class and data.test_labels is not None:
         labels = data.test_labels[order]

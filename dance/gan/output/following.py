@@ -18,8 +18,8 @@ OnEvaluation = Callable[[Mapping[str, Any]], None]
 class Follower:
     """Calls a function with each new line of a metrics.jsonl that another process writes.
 
-    Make it before that process begins: the file that is there then, of an earlier run or to be rewritten,
-    is not read. done: the rounds of a resumed run, whose lines are kept.
+    Create it before that process starts: a file that exists then, from an earlier run or to be rewritten,
+    is ignored. done: the rounds of a resumed run, whose lines are kept.
     """
 
     def __init__(self, file: Path, call: OnEvaluation, done: int = 0) -> None:
@@ -28,7 +28,7 @@ class Follower:
         self._place = 0
 
     def __call__(self) -> None:
-        """Reads on; call it now and then, and once after the end."""
+        """Reads the new lines; call it periodically, and once after the run ends."""
         try:
             with open(self._file, "rb") as file:
                 if os.fstat(file.fileno()).st_ino == self._before:
@@ -51,7 +51,7 @@ class Board:
         check_tensorboard()
         from torch.utils.tensorboard import SummaryWriter
 
-        # What a stopped run wrote after its checkpoint is hidden.
+        # Hide the events that a stopped run wrote after its checkpoint.
         self._writer: Any = SummaryWriter(str(folder), purge_step=done + 1 if done else None)
 
     def add(self, line: Mapping[str, Any], picture: Path) -> None:

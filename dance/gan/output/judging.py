@@ -39,10 +39,10 @@ class Judged:
     Attributes:
         rows: The scores of each source, by its name.
         real: Those of real images: the best to expect.
-        notes: What limits the figures.
-        settings: The data, network, count, side and seed; figures compare only where these are equal.
-        private: Whether a source is a private run, whose guarantee does not cover these figures.
-        images: Unchosen images of each source.
+        notes: Caveats about the scores.
+        settings: The data, network, count, side and seed; scores are comparable only if these are equal.
+        private: Whether a source is a private run, whose guarantee does not cover these scores.
+        images: Uncurated samples of each source.
     """
 
     rows: Mapping[str, Judgement]
@@ -53,12 +53,12 @@ class Judged:
     images: Mapping[str, Tensor] = field(repr=False, compare=False)
 
     def to_json(self) -> dict[str, Any]:
-        """Returns the figures, settings and notes as JSON values."""
+        """Returns the scores, settings and notes as JSON values."""
         rows = {name: asdict(row) for name, row in self.rows.items()}
         return {**self.settings, "real": asdict(self.real), "rows": rows, "notes": list(self.notes)}
 
     def sheet(self) -> bytes:
-        """Returns a PNG with a row of unchosen images for each source. It shows no real image."""
+        """Returns a PNG with a row of uncurated samples for each source. It shows no real image."""
         return rows_png({f"{name}: KID {row.kid:.2f}": self.images[name] for name, row in self.rows.items()})
 
 
@@ -77,17 +77,17 @@ def evaluate(
     """Scores generators by KID, coverage and recall in DINOv2's features, and tests them for copies.
 
     Args:
-        sources: One or several, also by name, of: the folder of a run or of a checkpoint, an exported
+        sources: A source, or a list or dict of them: the folder of a run or of a checkpoint, an exported
             generator.pt2, a folder or array file of generated images, a `TrainedGenerator`, or images
             (n, c, h, w) in [-1, 1].
         data: The training images, with held-out ones as their test split; None: those of the first run.
             Files are resized to the generator's images.
-        count: The most images of each set to compare.
-        side: The pixels a side at which DINOv2 sees images, a multiple of 14; None: about their own.
+        count: The maximum number of images per set.
+        side: DINOv2's input size in pixels, a multiple of 14; None: about the images' size.
         seed: The seed of the generators' noise.
         image_size: Resize and crop generated images in files to this many pixels a side.
-        network: A DINOv2, by its name on huggingface.co or as a folder.
-        device: Where it computes: cpu, cuda or auto.
+        network: The DINOv2 model, by its name on huggingface.co or as a folder.
+        device: The model's device: cpu, cuda or auto.
 
     Returns:
         The scores of each source and of real images.
@@ -161,7 +161,7 @@ def _opened(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunCon
 def _exported(file: Path) -> TrainedGenerator:
     extra = {ABOUT: ""}
     with reading(file, "export it again with `dance sample RUN --out FILE.pt2`"), warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of torch, about its own parts
+        warnings.simplefilter("ignore")  # torch warns about its own internals
         module: Any = torch.export.load(file, extra_files=extra).module()
         about = json.loads(extra[ABOUT])
     module.noise_size = about["noise_size"]

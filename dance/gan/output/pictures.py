@@ -15,10 +15,10 @@ from dance.data.images import short_name
 if TYPE_CHECKING:
     import torch
 
-# The least side of a tile. Smaller images are enlarged by bicubic interpolation, as an 8 x 8 digit drawn as
+# The minimum side of a tile. Smaller images are enlarged by bicubic interpolation, as an 8 x 8 digit drawn as
 # squares is hard to recognise.
 _TILE_PIXELS = 56
-# Of the line above a grid, and of the gap between two.
+# The height of a grid's title, and the gap between two grids.
 _TITLE_PIXELS = 26
 _NAME_PIXELS = 18  # of the line with a class above each column
 _SENT = "sent by all nodes, MB"
@@ -31,7 +31,7 @@ _MOST_CLASSES = 12  # that have a column each
 def grid_png(images: torch.Tensor, columns: int | None = None, names: Sequence[str] = ()) -> bytes:
     """Returns the PNG of a grid of images (n, c, h, w) in [-1, 1], c 1 or 3; NaN is grey.
 
-    columns: None: as many as make it nearly square. names: stand above the columns, in turn.
+    columns: None: as many as make it nearly square. names: the column headings, cycled.
     """
     return png_of(_sheet(images, columns, names))
 
@@ -148,7 +148,7 @@ def scatter_png(points: torch.Tensor, real: torch.Tensor | None = None, title: s
 
 
 def curves_png(lines: Sequence[Mapping[str, Any]]) -> bytes:
-    """Returns the PNG of what was measured over rounds: losses, score, FID, bytes with and without codecs."""
+    """Returns the PNG of the metrics over rounds: losses, score, FID, bytes with and without codecs."""
     from matplotlib.ticker import MaxNLocator
 
     last = lines[-1] if lines else {}
@@ -209,13 +209,13 @@ def _draw(axes: Any, title: str, curves: Mapping[str, Sequence[tuple[int, float]
 
 
 def columns_for(num_classes: int, about: int = _COLUMNS) -> int:
-    """Returns about so many columns of a picture; equally many for each class of a conditional run.
+    """Returns a number of columns near `about`, with equally many for each class of a conditional run.
 
-    num_classes: 0 for another run. Of many classes none has a column.
+    num_classes: 0 for an unconditional run. With more than 12 classes, columns do not follow classes.
     """
     return num_classes * max(1, about // num_classes) if 2 <= num_classes <= _MOST_CLASSES else about
 
 
 def column_names(class_names: Sequence[str]) -> Sequence[str]:
-    """Returns what stands above the columns of `columns_for`, in turn."""
+    """Returns the headings to cycle over the columns of `columns_for`."""
     return class_names if len(class_names) <= _MOST_CLASSES else ()

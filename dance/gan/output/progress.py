@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from typing_extensions import Self
 
 
-# No speed is shown before: node 0 may only have started earlier than the others.
+# No speed is shown before this time: node 0 may just have started earlier than the others.
 _SETTLED_S = 2.0
 # A higher rate is that of one machine's memory, or of a simulation without links.
 _FASTEST_MBPS = 1e6

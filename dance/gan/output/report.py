@@ -37,7 +37,7 @@ class RunWriter:
     """Writes the folder of a run: only one process of the run holds one.
 
     resume_round: None for a new run, whose folder is cleared of an earlier run's results: they are moved to
-    previous-1, previous-2 and so on inside it. A round: what was written after it is dropped, and the run
+    previous-1, previous-2 and so on inside it. Else later metrics and pictures are dropped, and the run
     resumes. Every method raises DanceError with path and remedy where the disk is full or not writable.
     """
 
@@ -93,7 +93,7 @@ class RunWriter:
     ) -> Path:
         """Writes images (n, c, h, w) in [-1, 1] as a grid, and points (n, 1, 1, 2) as dots.
 
-        columns, names: as of `grid_png`.
+        columns, names: as in `grid_png`.
         """
         path = self.out / name
         write_atomic(path, samples_png(images, columns, names))

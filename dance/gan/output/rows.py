@@ -1,4 +1,4 @@
-"""What nodes report at an evaluation, as a line of metrics.jsonl, and all that a node has sent, in words."""
+"""The nodes' reports at an evaluation, as a line of metrics.jsonl, and the record of each node's traffic."""
 
 from __future__ import annotations
 
@@ -19,11 +19,11 @@ from dance.gan.output.progress import megabytes, say
 
 # The JSON row that a node reports at an evaluation, one byte per element.
 _ROW_NUMEL = 4096
-# Of a node's incoming links a row names the slowest.
+# A row lists at most this many of a node's incoming links, the slowest.
 _MAX_RATES = 32
-# Rows of the report exist only to write metrics.jsonl; they are counted apart and are no part of any total.
+# Rows of the report exist only to write metrics.jsonl; their bytes are excluded from all totals.
 REPORT = "report"
-# docs/privacy.md says what each may tell.
+# The content of each kind of message; docs/privacy.md says what each may reveal.
 _WHAT = {
     "image": "generated images",
     "feedback": "gradients of its discriminator's loss at generated images",
@@ -169,7 +169,7 @@ def sent_in_words(node: int, kinds: Mapping[str, Mapping[str, Any]]) -> str:
 
 
 def write_sent(algorithm: Algorithm, folder: Path, *, tell: bool) -> None:
-    """Writes what each node of this process has sent; `tell` also prints it."""
+    """Writes the traffic of this process's nodes to sent.json or sent-NODE.json; `tell` also prints it."""
     exchange = algorithm.network.exchange
     values = {node: sent(algorithm, node) for node in exchange.nodes}
     name = "sent.json" if len(values) == exchange.num_nodes else f"sent-{exchange.nodes[0]}.json"

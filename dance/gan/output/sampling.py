@@ -1,6 +1,6 @@
 """Images of a trained generator as files: a folder of PNG files, one picture of all, or an array.
 
-A folder can be read by `dance train --data` again: images of a generator with classes lie in a folder each.
+A folder can be read by `dance train --data` again: labelled images get a subfolder per class.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ _LARGEST = 65_535  # of 16 bits
 
 @dataclass(frozen=True, kw_only=True)
 class Written:
-    """What `write_sample` has done; `count` is less than what was asked for after Ctrl-C."""
+    """The result of `write_sample`; after Ctrl-C, `count` is less than requested."""
 
     count: int
     stopped: bool
@@ -49,7 +49,7 @@ def write_sample(
 
     out: a folder that is new or empty, FILE.npz (`images`, `labels`, `class_names`), FILE.png (all of them
     side by side), or FILE.pt2 (the generator, without any image). progress: called with the images so far.
-    Ctrl-C ends it early: the images so far are written. Raises DanceError where the place is taken,
+    Ctrl-C ends it early: the images so far are written. Raises DanceError if `out` is in use,
     the disk is full, or points in the plane would become PNG files.
     """
     check_free(out)
@@ -112,8 +112,8 @@ def as_files_have_them(images: torch.Tensor, value_range: tuple[float, float] | 
 def png(image: NDArray[Any], value_range: tuple[float, float] | None) -> bytes:
     """Returns the PNG of one image of `as_files_have_them`.
 
-    Fractions become 16 bits from black to white if grey, and colour of more than 8 bits becomes 8, which is
-    all that pillow writes.
+    Grey floats are scaled to 16 bits. Colour images of more than 8 bits are reduced to 8, the most that
+    pillow writes.
     """
     from PIL import Image
 

@@ -1,9 +1,9 @@
 """The generator of a saved run: as a torch module, and as files that PyTorch opens without `dance`.
 
     RUN/generator.pt2           torch.export.load("generator.pt2").module()(noise) gives images
-    RUN/generator.safetensors   its parameters by name, for a network of one's own
+    RUN/generator.safetensors   its parameters by name, for your own network
 
-Both have the same description beside them (`TrainedGenerator.about`).
+Both embed the same description (`TrainedGenerator.about`).
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ PROGRAM = "generator.pt2"
 ABOUT = "about.json"  # the description's name within generator.pt2
 # Marks checkpoints and offline files that take `Choice.make_relative`; earlier ones sample as they did.
 RELATIVE = "relative_choice"
-# Images that are drawn together. Always as many: a batch of another size may round differently.
+# The fixed batch size of sampling: a batch of another size may round differently.
 BLOCK = 100
 _MOST_AT_ONCE = 2**31 - 1  # of the exported program; torch 2.6 refuses to export one without a bound
 _LARGEST_SIDE = 1024  # of images whose size an old checkpoint does not tell
@@ -115,7 +115,7 @@ class TrainedGenerator(nn.Module):
         known = range(len(self.class_names))
         if wrong := [number for number in classes if number not in known]:
             raise ValueError(f"sample: class {wrong[0]}: the generator has {len(known)} classes, from 0")
-        # Noise is drawn on the CPU, so it is the same for all devices.
+        # Noise is sampled on the CPU, so it is the same for all devices.
         device = next((tensor.device for tensor in self.state_dict().values()), None)
         shown = torch.tensor(list(classes or known), device=device)
         for start in range(0, num_images, BLOCK):
@@ -127,7 +127,7 @@ class TrainedGenerator(nn.Module):
             yield images, None if labels is None else labels[:count]
 
     def about(self) -> dict[str, Any]:
-        """Returns the description that the exported files have beside them, as JSON values."""
+        """Returns the description that is embedded in the exported files, as JSON values."""
         return {
             "noise_size": self.noise_size,
             "image_shape": list(self.image_shape),
@@ -138,7 +138,7 @@ class TrainedGenerator(nn.Module):
 
 
 def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
-    """Returns what a checkpoint says of the images of its run: shape, classes and range."""
+    """Returns a checkpoint's metadata about the run's images: shape, classes and range."""
     named = [data.real] if data.real is not None else []
     named += [] if data.folders is None else list(data.folders.nodes.values())
     names: Sequence[str] = ()
@@ -158,7 +158,7 @@ def about_images(config: RunConfig, data: RunData) -> dict[str, Any]:
 
 
 def _range_of_more_bits(config: RunConfig) -> tuple[float, float] | None:
-    """Returns the config's range of values if it is one of more than 8 bits, where no image tells."""
+    """Returns `config.image_range` if it exceeds 8 bits; the fallback when no images are available."""
     return config.image_range if config.image_range is not None and config.image_range[1] > 255 else None
 
 
@@ -270,7 +270,7 @@ def export(generator: TrainedGenerator, folder: Path, name: str = PROGRAM) -> No
     if generator.class_names:
         given = (*given, torch.zeros(2, dtype=torch.int64))
     with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # of torch, about its own parts
+        warnings.simplefilter("ignore")  # torch warns about its own internals
         program = torch.export.export(
             generator.module, given, dynamic_shapes=tuple({0: size} for _ in given), strict=False
         )

@@ -1,7 +1,7 @@
 """The comparison of settings that all nodes of a run must share, before data is read or messages are sent.
 
-Each process has its own command line. Different ones would train different things, or wait for messages that
-no node sends. Only a digest travels if all agree, else the settings, but no paths of files.
+Each process has its own command line. Nodes with different settings would train different models, or wait for
+messages that no node sends. If all agree only a digest is sent, else the settings, but never file paths.
 """
 
 from __future__ import annotations
@@ -29,16 +29,15 @@ _OWN = {
     "num_classes",  # follows from the data; only a resumed config has it
 }
 RUN = "DANCE_RUN"  # the environment variable in which a launcher gives the run's name
-# Settings of node 0, which all nodes take over.
+# Settings of node 0, which all nodes adopt.
 _FIRST = ("evaluate_every", "evaluate_at", "evaluate_images", "evaluate_accuracy")
 
 
 def agreed(config: RunConfig, gather: Gather, *, auto: bool = False) -> tuple[RunConfig, str]:
-    """Returns the config with node 0's evaluations, and a unique name for the run.
+    """Returns the config with node 0's evaluation settings, and a unique name for the run.
 
-    gather: returns the int64 vectors of all nodes, a row each. auto: nodes resume what they find, which may
-    be nothing. Raises DanceError, at all nodes, that names
-    the first setting that differs, its values and the nodes.
+    gather: returns the int64 vectors of all nodes, a row each. auto: nodes resume if they find a checkpoint.
+    Raises DanceError at all nodes, naming the first setting that differs, its values and the nodes.
     """
     name = int(os.environ.get(RUN) or os.urandom(7).hex(), 16)
     run = f"{int(gather(torch.tensor([name]))[0, 0]):014x}"
@@ -55,10 +54,10 @@ def agreed(config: RunConfig, gather: Gather, *, auto: bool = False) -> tuple[Ru
 
 
 def check_data(data: ImageData, gather: Gather, *, private: bool = False) -> None:
-    """Raises DanceError, at all nodes, where those that divide one data set have not all read the same.
+    """Raises DanceError, at all nodes, if nodes that partition one data set have read different data.
 
-    Pixels are not compared: they may differ by rounding where libraries do. private: nor are the number of
-    images and their labels, whose digest would tell whoever knows all images but one about that one.
+    Pixels are not compared, as libraries may round differently. private: nor are the number of images and
+    their labels, whose digest would reveal one image's label to anyone who knows all the others.
     """
     own: dict[str, Any] = {} if private else {"images": f"{len(data.images)} images"}
     own |= {"shape": list(data.shape), "classes": data.num_classes}
@@ -76,7 +75,7 @@ def check_data(data: ImageData, gather: Gather, *, private: bool = False) -> Non
 
 def settings_of(config: RunConfig) -> dict[str, Any]:
     """Returns the compared settings by name; those of groups as `acgan.period`."""
-    # Other than the name of a data set, a path is private.
+    # Unlike the name of a data set, a path is private.
     data = config.data if config.data in names() else "files"
     values = {name: value for name, value in flat(config.to_json()).items() if name not in _OWN}
     return {"version": dance.__version__, "data": data, **values}

@@ -1,7 +1,7 @@
-"""The nodes of a run in processes of their own: how they find each other, begin together, and end.
+"""Rendezvous, start and end of a run whose nodes are separate processes.
 
-A node that joins a run in progress must know what all have agreed on before the first round. So the first
-node keeps the answers to those questions in the store, in their order, and a late node asks the store.
+A node that joins a run in progress needs the results of the all-gathers before the first round. So node 0
+records them in the store, in order, and a late node reads them from there.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _SILENT_S = 10.0  # after which a node says that it waits for the others
 _LINGER_S = 10.0  # for which node 0 keeps its store, so that the others can read how the run has ended
 _HUB_SILENT_S = 60.0
 _POLL_S = 0.1
-_TRIES = 3  # failures in a row although no node was lost
+_TRIES = 3  # consecutive failures without a lost node
 
 
 class RestartError(AbortError):
-    """All nodes must go back to their last checkpoint: node 0 is lost, or no model is left to take over."""
+    """All nodes must go back to their last checkpoint: node 0 is lost, or no model is left to copy."""
 
 
 class MissedEndError(DanceError):
@@ -50,11 +50,10 @@ _ended: set[int] = set()  # runs that this process has taken part in to their en
 
 
 class Crew:
-    """The nodes that train together at present, as one of them sees it.
+    """The current members of a run, as seen by one node.
 
-    `again` says that the run has trained before, so that it goes on from its own checkpoints; `late` that it
-    is in progress and this node joins it. The argument `again` says that this process has seen it train,
-    `progressed` that it has done so with this crew.
+    `again`: the run has trained before, so it resumes from its own checkpoints; as an argument, this process
+    has seen it train. `progressed`: it has trained with this crew. `late`: this node joins a run in progress.
     """
 
     def __init__(self, config: RunConfig, *, again: bool = False) -> None:
@@ -111,7 +110,7 @@ class Crew:
             ) from error
 
     def enter(self) -> None:
-        """Waits until all nodes have come, or until those who train let this one join."""
+        """Waits until all nodes have arrived, or until the training nodes admit this one."""
         with self._said_late():
             while True:
                 roster = self.recovery.enter(least=len(self._expected))
@@ -130,18 +129,18 @@ class Crew:
                 raise RestartError(str(self.members.explain(error))) from error
 
     def allow(self, seconds: float) -> None:
-        """Lets the others wait so long for this node's heartbeats; for node 0's longer, as they need it."""
+        """Sets this node's heartbeat timeout; node 0 gets at least a minute, as the others depend on it."""
         self.members.allow(max(seconds, _HUB_SILENT_S if self.node == HUB else 0.0))
 
     def lacks(self, roster: Roster) -> str | None:
-        """Returns why the nodes of `roster` cannot train on from where they are, or None."""
+        """Returns why the nodes of `roster` cannot continue from their current state, or None."""
         if HUB not in roster.current:
             return f"node {HUB} is lost: {roster.group.left_out.get(HUB) or 'it was started again'}"
         return None if self._own_models or self._d_ids & {*roster.current} else "all D-Nodes were lost"
 
     @contextmanager
     def starting(self) -> Iterator[None]:
-        """Begins anew if a node is lost within the block, but not if it has ended with an error."""
+        """Raises RestartError if a node is lost within the block, unless it has exited with an error."""
         try:
             yield
         except PeerError as error:
@@ -158,7 +157,7 @@ class Crew:
         return not self.again and not self.late and bool(self._note(f"failed/{self.run}"))
 
     def has_trained(self) -> None:
-        """Notes that the checkpoints in the run's folder are this run's, and none of an earlier one."""
+        """Records that the checkpoints in the run's folder belong to this run, not to an earlier one."""
         if not self.progressed:
             self.again = self.progressed = True
             self._write("trained", "yes")
@@ -176,16 +175,16 @@ class Crew:
             raise MissedEndError(f"the run has ended without node {self.node}")
 
     def exchange(self) -> ProcessGroupExchange:
-        """Returns a new exchange between the nodes that are there."""
+        """Returns a new exchange between the current members."""
         group = self.recovery.roster.group
         exchange = ProcessGroupExchange(group.process_group, timeout_s=self.timeout_s)
         exchange.continue_in(group.process_group, group.nodes, self.num_nodes)
         return exchange
 
     def everyone(self, values: Tensor) -> Tensor:
-        """Returns the vectors of all nodes, a row each: a question before the first round.
+        """All-gathers a vector before the first round; returns one row per node.
 
-        A late node gets the rows of those who train, and a withdrawn one has that of the last node.
+        A late node gets the recorded rows. The row of a withdrawn node is a copy of the last node's.
         Raises PeerError if another node has ended.
         """
         key, self._asked = f"said/{self.run}/{self._asked}", self._asked + 1
@@ -221,7 +220,7 @@ class Crew:
             members.close()
 
     def _note(self, key: str) -> str | None:
-        """Returns a note of the store. If that is gone, so is node 0, which the next message shows."""
+        """Returns a value from the store, or None. A lost store means a lost node 0, detected later."""
         with suppress(RuntimeError):
             return self.notes.get(key)
         return None

@@ -25,7 +25,7 @@ class Budget:
         self._exchange = exchange
         self._most_mb = config.megabytes
         self._most_s = config.virtual_seconds
-        # Under torchrun no node knows what the others have spent, and all evaluate together.
+        # Under torchrun no node knows the others' traffic, and all must evaluate together.
         self._marks = sorted(config.evaluate_megabytes) if config.simulate else []
         first = 0 if config.spec.pooled else exchange.num_nodes - config.d_nodes
         self._d_nodes = [node for node in exchange.nodes if node >= first]
@@ -60,7 +60,7 @@ class Budget:
         return self._next > before
 
 
-# Tensors of a node's state by the first part of their names; all others are state of its messages.
+# Descriptions of a node's state tensors, by name prefix; all other tensors are communication state.
 _WHOSE = {
     "w": "the generator's parameters",
     "ema": "the generator's parameters",

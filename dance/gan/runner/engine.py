@@ -59,9 +59,9 @@ from dance.gan.runner.training import Result as Result
 from dance.gan.runner.training import Training
 
 _LOG = logging.getLogger("dance.gan")
-# How often a node is started again that the system has killed.
+# How often a node that the system has killed is restarted.
 _RESTARTS = 3
-_BEGINNINGS = 10  # in a row, without a round, after which a node gives up
+_BEGINNINGS = 10  # consecutive restarts without progress after which a node gives up
 _Run = Training  # the name that programs written for 0.1.0 know
 
 
@@ -123,7 +123,7 @@ def train(
     on_evaluation: OnEvaluation | None = None,
     named: Collection[str] = (),
 ) -> Result:
-    """Does what `run` does, without the generator as a file, whose export takes seconds."""
+    """Like `run`, but without exporting the generator, which takes seconds."""
     return _train(resolve(config, named), data, models, on_evaluation)
 
 
@@ -270,7 +270,7 @@ class _Prepared(NamedTuple):
 
 @dataclass
 class _Rank:
-    """A node in its own process. auto: it resumes what it finds, which may be nothing."""
+    """A node in its own process. auto: it resumes if it finds a checkpoint."""
 
     config: RunConfig
     data: ImageData | Folders | None
@@ -317,7 +317,7 @@ class _Rank:
                 prepared = self._prepare(auto or crew.late, crew)
             if crew.late:
                 self.stop.join(prepared.name, crew.node, crew.num_nodes, crew.notes)
-        if crew.again:  # with what has been saved since the start
+        if crew.again:  # resume from the newest checkpoint in the run's own folder
             prepared = prepared._replace(config=dataclasses.replace(prepared.config, resume=None))
         return self._with_others(prepared, auto, crew)
 

@@ -39,7 +39,7 @@ _RESTARTS = 3
 
 
 def job_of(config: RunConfig, named: Collection[str], invitation: Invitation) -> Job:
-    """Returns the part of an invitation's owner, who has given the settings ``named`` of ``config``."""
+    """Returns the job of the hub or of a site. ``named``: the settings of ``config`` given explicitly."""
     if config.simulate:
         raise refusal("simulate", "a simulated run has no sites; drop it, or --invitation")
     if "partition" in named and config.partition != "folders":
@@ -94,7 +94,7 @@ class HubJob(Job):
         return {name: value for name, value in values.items() if name.partition(".")[0] in SHARED}
 
     def check(self, plan: Plan) -> None:
-        """These are its own settings."""
+        """Accepts every plan: the hub has made it."""
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self._for(plan.ranks)
@@ -123,7 +123,7 @@ class SiteJob(Job):
     def check(self, plan: Plan) -> None:
         self.config_for(plan)
         if self._spent:
-            raise DanceError("the hub has begun another run, which spends epsilon again; start anew")
+            raise DanceError("the hub has begun another run, which spends more epsilon; start again")
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
         config = self.config_for(plan)
@@ -132,7 +132,7 @@ class SiteJob(Job):
         return _arguments(config, folder)
 
     def config_for(self, plan: Plan) -> RunConfig:
-        """Returns the settings of this site's node. Raises ValueError for those that it does not accept."""
+        """Returns the settings of this site's node. Raises ValueError if it rejects one of the hub's."""
         if not plan.settings:
             raise ValueError("the hub runs `dance join`; take part with `dance join FILE PROGRAM`")
         values, kinds = self._config.to_json(), kinds_by_name()

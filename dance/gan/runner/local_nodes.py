@@ -1,4 +1,4 @@
-"""The nodes of this process as state: checkpoints, resuming, and continuing with other nodes."""
+"""The state of this process's nodes: checkpoints, resuming, and continuing with other nodes."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ from dance.gan.runner.resuming import Start, own_state
 class LocalNodes:
     """The nodes of this process after `done` rounds and `seconds` of training.
 
-    session: a name that only the processes of this start of the run know. `saved` is the round of the newest
+    session: an id shared by the processes of one launch of the run. `saved` is the round of the newest
     checkpoint, 0 without one, and `common` the newest that all nodes are known to have saved.
     """
 
@@ -62,7 +62,7 @@ class LocalNodes:
         self.saved = self.done
 
     def restore(self, start: Start) -> None:
-        """Loads a checkpoint; nodes that have no part in it join with the state of a peer."""
+        """Loads a checkpoint; nodes that are missing from it join with the state of a peer."""
         exchange, folder = self.exchange, start.folder
         traffic: dict[str, Any] = {"columns": [], "rows": []}
         states: dict[int, State] = {}
@@ -84,7 +84,7 @@ class LocalNodes:
             self.seconds, clock = saved.meta["seconds"], saved.meta.get("clock", {"clock_s": ()})
             if isinstance(exchange, SimulatedExchange) and len(clock["clock_s"]) == exchange.num_nodes:
                 exchange.load_state_dict(clock)
-        # A node that joins must not save this round either: its part would be of another session.
+        # A node that joins must not save this round either: its shard would have another session id.
         if (states or not self.alone) and folder.resolve().is_relative_to(self.config.folder.resolve()):
             self.saved = self.common = self.done
         if changed:

@@ -38,7 +38,7 @@ def check_before_reading(config: RunConfig, node: int) -> None:
 
 
 def check_limits(config: RunConfig, data: RunData) -> None:
-    """Raises DanceError if a run of any algorithm would pass the limit of its images; nothing is spent."""
+    """Raises DanceError if a run of any algorithm would exceed a privacy limit; nothing is spent."""
     places = [part.source for part in data.parts]
     if not (config.spec.private or config.spec.pooled):
         account.check(places, None)
@@ -50,7 +50,7 @@ def check_limits(config: RunConfig, data: RunData) -> None:
 
 
 def redact(config: RunConfig, data: RunData) -> RunData:
-    """Returns the data of a run; of a private one without counts, and without real images unless public."""
+    """Returns a run's data; for a private run without counts, and without real images unless public."""
     if not is_private(config):
         return data
     test = data.real
@@ -66,7 +66,7 @@ def redact(config: RunConfig, data: RunData) -> RunData:
 
 
 def _lines(config: RunConfig, data: RunData, *, has_test: bool) -> Iterator[str]:
-    """Yields what this process says before the run; of local processes only the hub speaks."""
+    """Yields the lines that this process prints before the run; of local processes only the hub prints."""
     is_hub = not under_torchrun() or os.environ["RANK"] == "0"
     if not is_hub and RUN in os.environ:
         return

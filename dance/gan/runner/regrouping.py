@@ -1,8 +1,8 @@
-"""Training that goes on with other nodes: some are lost, some come back, some are new.
+"""Continuing training after nodes were lost, have returned or have joined.
 
-The nodes' algorithm is made again for the nodes that are there, and each restores its state, as after a
-resume. So a state of the beginning of a round undoes all of a round that was broken off. Who joins takes the
-state of a peer, and drops what was only that peer's.
+The algorithm is rebuilt for the current nodes, and each restores its state, as on resume. Restoring the state
+from the start of a round therefore rolls back an interrupted round. A joining node copies a peer's state,
+except for the parts that are specific to that peer.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from dance.gan.nodes.parts import NodeData
 State = tuple[dict[str, Tensor], dict[str, Any]]  # as `Algorithm.state` returns it
 
 JOINING = "joining"  # the kind of messages with a peer's state
-_SLACK_NBYTES = 1 << 22  # of a state, beside its tensors
+_SLACK_NBYTES = 1 << 22  # allowance for a state's metadata
 _COPIES = 64  # of a node's networks in its state: optimizers, residuals, and those of neighbours
 
 
@@ -36,12 +36,12 @@ def regrouped(
     joined: Collection[int],
     round_index: int,
 ) -> Algorithm:
-    """Returns the algorithm for the nodes that its exchange does not call lost, which all call this together.
+    """Rebuilds the algorithm for the nodes that are not lost; all of them must call this together.
 
-    states: of the nodes of this process, but for those in `joined`, which take that of a peer. Where
-    nodes have models of their own, one that joins without a state begins anew.
+    states: of this process's nodes, except those in `joined`, which copy a peer's. If nodes have their own
+    models, one that joins without a state starts from scratch.
     """
-    with silenced():  # of its settings it has warned before
+    with silenced():  # its warnings about settings were already printed
         made = type(algorithm)(algorithm.config, algorithm.network.exchange, parts)
     for node, state in states.items():
         made.restore(node, *state)
@@ -60,17 +60,17 @@ def regrouped(
 
 
 class Undo:
-    """The states of a process's nodes at the beginning of the last two rounds in which messages travel.
+    """The states of a process's nodes at the start of the last two rounds with communication.
 
-    When a round is broken off, some nodes may have finished it, and have begun the next.
+    When a round is interrupted, some nodes may already have finished it and started the next.
     """
 
     def __init__(self) -> None:
         self._kept: deque[tuple[int, dict[int, State]]] = deque(maxlen=2)
 
     def keep(self, algorithm: Algorithm, round_index: int) -> None:
-        """Notes the states before a round."""
-        memory = self._kept[0][1] if len(self._kept) == 2 else {}  # fresh memory costs more than the copy
+        """Copies the states before a round."""
+        memory = self._kept[0][1] if len(self._kept) == 2 else {}  # allocating costs more than copying
         states = {node: algorithm.state(node) for node in algorithm.network.local_nodes}
         kept = {node: own_copy(state, memory.get(node)) for node, state in states.items()}
         self._kept.append((round_index, kept))
@@ -81,7 +81,7 @@ class Undo:
 
 
 def own_copy(state: State, memory: State | None = None) -> State:
-    """Returns a node's state in memory of its own, or in that of an earlier copy."""
+    """Returns a copy of a node's state, reusing the tensors of an earlier copy, `memory`, if they fit."""
     (tensors, meta), old = state, {} if memory is None else memory[0]
     if old.keys() == tensors.keys() and all(old[name].shape == tensors[name].shape for name in old):
         torch._foreach_copy_([old[name] for name in tensors], [*tensors.values()])
@@ -120,7 +120,7 @@ def _nbytes(state: State) -> int:
 
 @contextmanager
 def _checked(donor: int) -> Iterator[None]:
-    """Raises PeerError for what fails in the block: a peer may send anything."""
+    """Turns errors in the block into PeerError: a peer's state is untrusted."""
     try:
         yield
     except (AttributeError, KeyError, RuntimeError, TypeError, ValueError) as error:

@@ -32,7 +32,7 @@ def _networks(config: RunConfig) -> set[str]:
     return {config.generator or config.model, config.discriminator or config.model}
 
 
-# Settings that have an effect only beside another one: whether that is given, and its flag.
+# Settings that have an effect only together with another one: a test for that one, and its flag.
 _NEEDS: Mapping[str, tuple[Callable[[RunConfig], object], str]] = {
     "num_classes": (lambda c: c.conditional, "--conditional"),
     "label_shares": (lambda c: c.conditional, "--conditional"),
@@ -48,7 +48,7 @@ _NEEDS: Mapping[str, tuple[Callable[[RunConfig], object], str]] = {
 
 @dataclass(frozen=True, kw_only=True)
 class Resolution:
-    """The settings of a run, and what its user should be told about them."""
+    """The settings of a run, and the messages about them for the user."""
 
     config: RunConfig
     reason: str = ""
@@ -56,7 +56,7 @@ class Resolution:
     warnings: tuple[str, ...] = ()
     """A sentence for each setting that has no effect."""
     auto: bool = False
-    """Whether the run resumes what it finds, which may be nothing."""
+    """Whether the run resumes if it finds a checkpoint, and otherwise starts from scratch."""
     named: Collection[str] | None = None
     """The explicit settings, where `for_images` is still to choose the networks; else None."""
     undecided: RunConfig | None = None
@@ -75,7 +75,7 @@ def resolve(
         named: The settings that were given explicitly, even at their defaults; those of groups dotted.
         choose: Apply the defaults of the command line to a new run. Unless "algorithm" is named, that is
             the first algorithm of `SPECS` that all given settings fit, or see `decided`.
-        shape: That of the images, (c, h, w), if they have been read.
+        shape: The image shape (c, h, w), if they have been read.
 
     Raises:
         ValueError: A setting contradicts the resumed run, or a promise of privacy.
@@ -139,7 +139,7 @@ def for_images(config: RunConfig, named: Collection[str], shape: Sequence[int]) 
 
 
 def _with_model(config: RunConfig, named: Collection[str], shape: Sequence[Any]) -> tuple[RunConfig, str]:
-    """Takes the painter for photographs, and mirrors them if they are in colour; channels may be None."""
+    """Selects the painter for photographs, and mirrors them if they are in colour; channels may be None."""
     given, lines = {*named, *_changed(config)}, []
     if "model" in config.spec.ignores or config.epsilon is not None:
         return config, ""
@@ -161,7 +161,7 @@ def _with_model(config: RunConfig, named: Collection[str], shape: Sequence[Any])
 
 
 def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
-    """Returns the config of a new run of the painter with its own defaults, where it names no others."""
+    """Returns the config of a new run with the painter's defaults for all settings that were not given."""
     if config.model != PAINTER:
         return config
     given = {*named, *_changed(config)}
@@ -175,7 +175,7 @@ def with_painter(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     if gossips and "acgan.period" not in given and not config.follows_recipes:
         own["acgan"] = replace(config.acgan, period=_GOSSIP_EVERY)
     if config.spec.codecs.get("image") == "int4" and not given & {"codec", "image_codec", "feedback_codec"}:
-        # The heads would see the steps of int4, and with signs as feedback the painter draws frames.
+        # The discriminator would detect int4's quantization; sign feedback makes the painter draw frames.
         own["codecs"] = {"image": "int8", "feedback": "int8", **config.codecs}
     return replace(config, **own)
 
@@ -201,14 +201,14 @@ def _chosen(config: RunConfig, named: Collection[str]) -> tuple[RunConfig, str]:
     if chosen != DEFAULT:
         flags = ", ".join(dict.fromkeys([*misfits[DEFAULT], *misfits[fallback]]))
         return config, f"algorithm: {chosen}, because {DEFAULT}, the default, does not fit {flags}"
-    # So that there are pictures and figures during training. A painter is sent once.
+    # So that there are pictures and scores during training. A painter is sent once.
     if "experts.previews" not in named and config.model != PAINTER:
         config = replace(config, experts=replace(config.experts, previews=True))
     return config, f"algorithm: {chosen}, the default"
 
 
 def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> list[str]:
-    """Returns the given flags that speak against an algorithm."""
+    """Returns the given flags that do not fit an algorithm."""
     changed = _changed(config)
     foreign = {name for each in SPECS.values() if not each.private for name in each.settings}
     foreign -= {*spec.settings}

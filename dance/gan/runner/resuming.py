@@ -30,7 +30,7 @@ _FREE |= {"device", "g_learning_rate", "d_learning_rate", "timeout"}
 
 
 def restarted() -> str | None:
-    """Returns the name of torchrun's job if it has started this process again, after a failure."""
+    """Returns the name of torchrun's job if it has restarted this process after a failure."""
     again = os.environ.get("TORCHELASTIC_RESTART_COUNT", "0") != "0"
     return os.environ.get("TORCHELASTIC_RUN_ID") if again else None
 
@@ -38,7 +38,7 @@ def restarted() -> str | None:
 def begun(config: RunConfig) -> RunConfig:
     """Returns the config with the folder to resume in place of "auto", or None if there is no checkpoint.
 
-    A process that torchrun has restarted also resumes what its own job has saved.
+    A process that torchrun has restarted also resumes, but only a checkpoint of its own job.
     """
     job = restarted()
     if config.simulate or (config.resume != AUTO and (config.resume is not None or job is None)):
@@ -106,7 +106,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
 
 @dataclass(frozen=True)
 class Start:
-    """Where a run resumes: the folder of a round, and the nodes that have no part in it and join."""
+    """Where a run resumes: the folder of a round, and the joining nodes, which are missing from it."""
 
     folder: Path
     joined: frozenset[int] = frozenset()

@@ -13,7 +13,7 @@ from dance.gan.nodes.parts import Folders, RunData
 
 
 def shared(found: RunData) -> IO[bytes]:
-    """Returns an open file that holds what was read: the data set, or the folders of all D-Nodes.
+    """Returns an open file that holds the loaded data: the data set, or the folders of all D-Nodes.
 
     The file has no name, so that it disappears with the run.
     """
@@ -31,6 +31,6 @@ def shared(found: RunData) -> IO[bytes]:
 
 def received(file: str) -> ImageData | Folders:
     """Returns what `shared` wrote to the file of this name."""
-    data: Any = torch.load(file, mmap=True, weights_only=False)  # of our own launcher: no pickle of others
+    data: Any = torch.load(file, mmap=True, weights_only=False)  # trusted: written by our own launcher
     assert isinstance(data, (ImageData, Folders))
     return data

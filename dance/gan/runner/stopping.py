@@ -1,4 +1,4 @@
-"""Stops of a run by a signal here or at another node, after the same round everywhere.
+"""Stops all nodes after the same round when one of them receives a signal.
 
 Rounds and files are finished first; only an evaluation or the training of a classifier is interrupted at
 once. Between processes a request travels by the process group's store, which a thread reads once a second,
@@ -25,7 +25,7 @@ from dance.base.site_names import withdrawn
 from dance.distributed.members.connection import Meeting, Notes
 from dance.gan.output.progress import mute
 
-# A second Ctrl-C this long after the first aborts at once; a sooner one is the same, passed on twice.
+# A second Ctrl-C this long after the first aborts at once; an earlier one counts as a forwarded duplicate.
 _IMPATIENT_S = 2.0
 # Docker kills 10 s after SIGTERM, torchrun 30 s after it has passed a signal on.
 _PATIENCE_S, _TORCHRUN_S = 8.0, 25.0
@@ -44,7 +44,7 @@ class Stop:
     """The request to stop; `asked` may be read at any time.
 
     As a context in the main thread it handles signals; in another thread only requests of other nodes.
-    apart: other nodes are other processes, for which the main thread may wait in C++.
+    apart: the other nodes are separate processes, for which the main thread may wait in C++.
     """
 
     def __init__(self, *, apart: bool = False) -> None:
@@ -58,7 +58,7 @@ class Stop:
         self._until: int | None = None
         self._store: Notes | None = None
         self._name = ""
-        self._lone = False  # asked, and the others gave no answer
+        self._lone = False  # asked to stop, and the other nodes did not answer
         self._node = 0
         self.present: Sequence[int] = (0,)  # the nodes that agree on a last round
         self._watcher: threading.Thread | None = None
@@ -76,7 +76,7 @@ class Stop:
         return self
 
     def __exit__(self, *_: object) -> None:
-        if self._first_s and self._store is not None:  # others should hear why this node leaves
+        if self._first_s and self._store is not None:  # the other nodes must receive the request first
             with self._changed:
                 self._changed.wait_for(lambda: self._lone or self._until is not None, _IMPATIENT_S)
         self._closed.set()
@@ -140,16 +140,16 @@ class Stop:
         return self._lone
 
     def training(self) -> AbstractContextManager[None]:
-        """Finishes rounds in the block; a second Ctrl-C interrupts them."""
+        """Returns a context in which a stop waits for the round to end, unless Ctrl-C is pressed twice."""
         return self._in(_ROUNDS)
 
     def saving(self) -> AbstractContextManager[None]:
-        """Finishes the block in any case."""
+        """Returns a context that no stop interrupts."""
         return self._in(_SAVING)
 
     @contextmanager
     def dropping(self) -> Iterator[None]:
-        """Raises KeyboardInterrupt in the block at a request to stop, or when the time after one is over."""
+        """Raises KeyboardInterrupt in the block at a request to stop, or when its grace period ends."""
         left_s = self._ends_s - time.monotonic()
         if left_s <= 0 or self._insisted_s:
             raise KeyboardInterrupt
@@ -205,7 +205,7 @@ class Stop:
     # ------------------------------------------------------------------------- the thread of a real process
 
     def _watch(self) -> None:
-        """Hears signals that the main thread cannot hear while it waits in C++, and other nodes."""
+        """Watches for other nodes' requests, and for signals while the main thread is blocked in C++."""
         first_s = insisted_s = 0.0
         while not self._closed.is_set():
             ready, _, _ = select.select([self._wake], [], [], _POLL_S)

@@ -26,7 +26,7 @@ _POLL_S = 0.1
 
 
 class Loop(Protocol):
-    """What recovery needs of the training loop."""
+    """The interface of the training loop that recovery uses."""
 
     algorithm: Algorithm
     stop: Stop
@@ -47,14 +47,14 @@ class Survival:
         self.crew = crew
         self._config = loop.algorithm.config
         self._undo = Undo()
-        self._busy = False  # within a round whose beginning `_undo` knows
+        self._busy = False  # within a round whose initial state is in `_undo`
         self._has_model = not crew.late
         self._replaced = 0
         self._began_s = self._lost_s = 0.0
-        self._delivered = False  # all that node 0 needs for the end
+        self._delivered = False  # whether node 0 has all it needs from this node to finish
 
     def run(self, train: Callable[[], None]) -> None:
-        """Calls `train` until it has come to the end at all nodes that are left."""
+        """Calls `train` until it has finished at all remaining nodes."""
         recovery = self.crew.recovery
         recovery.check = self._check
         try:
@@ -86,14 +86,14 @@ class Survival:
             crew.end()
 
     def begin_round(self) -> None:
-        """Notes the state before a round, which others may break off; PeerError if nodes have changed."""
+        """Copies the state before a round, for a rollback. Raises PeerError if the members have changed."""
         self._check_group()
         algorithm, done = self.loop.algorithm, self.loop.done
         if algorithm.talks(done):
             self.wait_for_lost()
             keep = partial(self._undo.keep, algorithm, done)
             if algorithm.waits_first:
-                self._exchange.meanwhile = keep  # it costs no time then
+                self._exchange.meanwhile = keep  # overlaps with the wait
             else:
                 keep()
             self._busy, self._began_s = True, time.monotonic()
@@ -104,7 +104,7 @@ class Survival:
         self._busy = False
 
     def wait_for_lost(self) -> None:
-        """Gives nodes with models of their own the time to return, before messages that come only once."""
+        """Waits for lost nodes that have their own models, before messages that are sent only once."""
         lost = sorted(self._exchange.lost)
         until_s = self._lost_s + min(_RETURN_S, self._config.timeout / 2.0)
         if not (lost and self._config.spec.own_models and self.crew.node == HUB):
@@ -117,17 +117,17 @@ class Survival:
 
     def status(self) -> Mapping[str, Any]:
         loop, algorithm = self.loop, self.loop.algorithm
-        if self._exchange.meanwhile is not None:  # the round was broken off before anything has changed
+        if self._exchange.meanwhile is not None:  # the round was interrupted before any state changed
             self._exchange.meanwhile, self._busy = None, False
         state = self._before(loop.done) if self._has_model else None
         if state is not None and (what := check_finite(state[0])) is not None:
-            self._gives_up_model(f"{what} are no longer finite")  # so that no node takes it over
+            self._gives_up_model(f"{what} are no longer finite")  # so that no node copies it
         rounds = range(loop.done, self._config.rounds)
         talks = next((each for each in rounds if algorithm.talks(each)), max(loop.done, self._config.rounds))
         return {"round": loop.done, "talks": talks, "evaluated": loop.evaluated}
 
     def rebuild(self, roster: Roster) -> None:
-        """Lets all nodes go on before the same messages; those that join get a model."""
+        """Brings all nodes to the same communication round; joining nodes receive a model."""
         loop, own, exchange = self.loop, self.crew.node, self._exchange
         if (reason := self.crew.lacks(roster)) is not None:
             self.crew.check_end()
@@ -137,7 +137,7 @@ class Survival:
         if exchange.lost - before:
             self._lost_s = time.monotonic()
         loop.stop.present = roster.nodes
-        # A node that has finished the round which others have lost goes back to its beginning.
+        # A node that has finished a round that was interrupted at other nodes rolls it back.
         there = {node: roster.statuses[node] for node in roster.current}
         talks = min(each["talks"] for each in there.values())
         begins = {node: talks if each["talks"] > talks else each["round"] for node, each in there.items()}
@@ -172,7 +172,7 @@ class Survival:
             raise PeerError("the nodes of the run have changed")
 
     def _check(self) -> None:
-        """Raises an error where there is no use in a new group."""
+        """Raises an error if regrouping cannot help."""
         stop, members = self.loop.stop, self.crew.members
         if stop.asked or orphaned() or (not members.is_cut_off() and stop.told() is not None):
             raise AbortError("another node has ended")

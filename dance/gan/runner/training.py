@@ -30,7 +30,7 @@ from dance.gan.runner.resuming import Start
 from dance.gan.runner.stopping import Stop
 from dance.gan.runner.survival import Survival
 
-# Rounds between two questions of all nodes whether the budget is spent, each a message per node.
+# Rounds between two collective checks of the budget; each costs a message per node.
 ASK_EVERY = 10
 _SHOWN = ("d_loss", "g_loss", "score", "fid", "bytes_sent", "raw_bytes", "link_rate_mbps", "codecs")
 
@@ -97,7 +97,7 @@ class Training(LocalNodes):
         self.evaluated = self._reported = -1  # the rounds of the last evaluation and of the last rows
         self._rows: dict[int, dict[str, Any]] = {}
         self._has_generator = True  # whether node 0 has one of the reported round
-        # After a recovery nodes may be in different rounds: they ask and evaluate together from this one on.
+        # After a recovery nodes may be in different rounds: collective checks resume from this round.
         self._meets, self._owes_evaluation = 0, False
         self._changed = False  # whether the generator differs from that of the start
         self._summary: dict[str, Any] = {}
@@ -137,7 +137,7 @@ class Training(LocalNodes):
                 self._survival.run(partial(self._loop, progress))
             else:
                 self._loop(progress)
-                # All wait until node 0 has written: torchrun takes an early end for a failure of the others.
+                # All wait until node 0 has written: torchrun treats an early exit as a failure of the others.
                 self.exchange.any(False)
                 if self._crew is not None and not self.interrupted:
                     self._crew.end()
@@ -150,7 +150,7 @@ class Training(LocalNodes):
     def _loop(self, progress: Progress) -> None:
         """Trains until the last round, the end of the budget or a stop, and ends the run."""
         config = self.config
-        ended = config.simulate and self._budget.is_spent()  # a run that is resumed at its end
+        ended = config.simulate and self._budget.is_spent()  # a run that is resumed after its end
         if 0 < self.done == self._meets < config.rounds:
             self._between_rounds()
         while self.done < config.rounds and not ended:
@@ -189,7 +189,7 @@ class Training(LocalNodes):
             if ended and limited and not self.alone:  # alone: a resumed run counts equal bytes
                 spent = self.exchange.any(spent)
             self.interrupted = ended and not (limited and spent)
-            self.common = self.saved  # all nodes that have come so far have saved that, too
+            self.common = self.saved  # every node that has reached this point has saved it too
             if self._crew is not None:
                 self._crew.has_trained()
         self.seconds += time.perf_counter() - began
@@ -243,7 +243,7 @@ class Training(LocalNodes):
     def _evaluate(self, *, final: bool = False) -> None:
         """Gathers the nodes' rows, and evaluates at node 0. The run's bytes and seconds leave this out."""
         algorithm, folder = self.algorithm, self.folder
-        if self._reported != self.done:  # all nodes ask alike
+        if self._reported != self.done:  # the same at all nodes
             if not final:
                 if self._survival is not None:
                     self.check_finite()
@@ -283,7 +283,7 @@ class Training(LocalNodes):
         self._reported, self._changed = -1, self._changed or bool(joined)
 
     def meet_after(self, rounds: int, evaluated: int) -> None:
-        """Lets nodes ask and evaluate together again after `rounds`. evaluated: node 0's last evaluation."""
+        """Resumes collective checks and evaluations after `rounds`. evaluated: node 0's last evaluation."""
         self._meets = rounds
         self._owes_evaluation = any(map(self._evaluates, range(max(0, evaluated) + 1, rounds + 1)))
         self._budget = Budget(self.config, self.exchange)
