@@ -77,7 +77,7 @@ def remedy(who: str, error: ImportError) -> str | None:
     if not package:
         return None
     if extra == "torch":
-        return f"{who} needs torch: pip install 'dance-gan[gan]' (or [torch] for all but training)"
+        return f"{who} needs torch: pip install 'dance-gan[gan]' (or [torch], without GANs)"
     return f"{who} needs {package}: pip install 'dance-gan{extra and f'[{extra}]'}'"
 
 

@@ -115,7 +115,8 @@ def helps(*words: str) -> Iterator[tuple[str, str]]:
     yield " ".join(["dance", *words]), text
     listed = text.partition("\ncommands:\n")[2].partition("\n\n")[0]
     for word in ["gan"] if words == ("calibrate",) else re.findall(r"^  (\S+)", listed, re.MULTILINE):
-        yield from helps(*words, word)
+        if word != "offline":  # the same commands as by-hand
+            yield from helps(*words, word)
 
 
 def generate(app: Any) -> None:

@@ -177,7 +177,7 @@ def _check_findings(stats: CallStats) -> None:
     if stats.found_nonfinite():
         raise NonFiniteError(
             f"{stats.collective}: the input of some rank was NaN or infinite; its blocks counted as zero; "
-            "mend the input or pass nonfinite='zero'"
+            "fix the input or pass nonfinite='zero'"
         )
 
 

@@ -112,7 +112,7 @@ class TwoLevelCall:
             if self._nonfinite and self.request.nonfinite == "raise":
                 raise NonFiniteError(
                     f"{name}: the input of some rank is NaN or infinite; its blocks counted as zero for its "
-                    "whole site; mend the input or pass nonfinite='zero'"
+                    "whole site; fix the input or pass nonfinite='zero'"
                 )
 
     def _all_reduce(self, out: torch.Tensor) -> None:

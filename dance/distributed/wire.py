@@ -271,7 +271,7 @@ class Wire:
         if len(self._kept) >= _MAX_KEPT_CALLS and self.broken is None:
             self.broken = (
                 f"{len(self._kept)} calls were refused, here or by a peer, and their memory cannot be used "
-                "again; the process group is of no more use; do all ranks use the same codecs and sizes?"
+                "again; the process group is now unusable; do all ranks use the same codecs and sizes?"
             )
 
     def close(self) -> None:

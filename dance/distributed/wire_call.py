@@ -159,7 +159,7 @@ class WireCall:
             raise self._nonfinite_error(buffers)
 
     def _nonfinite_error(self, buffers: Sequence[EncodeBuffer]) -> NonFiniteError:
-        remedy = "it counted as zero everywhere; mend the input or pass nonfinite='zero'"
+        remedy = "it counted as zero everywhere; fix the input or pass nonfinite='zero'"
         for buffer in buffers:
             index = buffer.nonfinite_at
             if index >= 0:

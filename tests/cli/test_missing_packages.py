@@ -72,7 +72,7 @@ def test_without_torch(tmp_path: Path) -> None:
     for name in ("bandwidth", "data", "gan", "plan", "policy", "topology"):
         assert told[f"import {name}"] == f"dance.{name}"
     assert told["import partition"] == "dance.data.partitions"  # an earlier path of it
-    remedy = "needs torch: pip install 'dance-gan[gan]' (or [torch] for all but training)"
+    remedy = "needs torch: pip install 'dance-gan[gan]' (or [torch], without GANs)"
     assert told["import exchange"] == f"ModuleNotFoundError dance.distributed {remedy}"
     assert told["import metrics"] == f"ModuleNotFoundError dance.gan.metrics {remedy}"
     for name in ("ddp", "distributed", "fsdp", "gossip", "integrations", "local_sgd", "operators"):

@@ -260,7 +260,7 @@ def test_a_silent_peer_ends_the_exchange_with_its_name(timeout_s: float | None) 
     assert len(errors) == 2
     for error in errors:
         assert "gossip from node 0 to node 1 did not get through" in error
-        assert "of no more use" in error
+        assert "now unusable" in error
 
 
 def _nodes(count: int, text: str) -> list[GossipNode]:

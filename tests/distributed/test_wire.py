@@ -154,7 +154,7 @@ def _absent(rank: int) -> None:
     dd.all_reduce(torch.ones(NUMEL), codec=policy, group=deciding)
     if rank == 0:
         for _ in range(3):  # the first one's figures do not get through either
-            with pytest.raises(PeerError, match="of no more use"):
+            with pytest.raises(PeerError, match="now unusable"):
                 dd.all_reduce(torch.ones(NUMEL), codec=policy, group=deciding)
     dist.barrier()
     group = impatient_group(3)
@@ -163,7 +163,7 @@ def _absent(rank: int) -> None:
     if rank == 0:
         with pytest.raises(PeerError, match="did not get through"):
             dd.all_reduce(x, codec="int8", group=group)
-        with pytest.raises(PeerError, match="of no more use"):
+        with pytest.raises(PeerError, match="now unusable"):
             dd.all_reduce(x, codec="int8", group=group)
     dist.barrier()  # of the whole group, whose timeout of 60 s ends rank 1's wait and with it the test
 
@@ -436,7 +436,7 @@ def test_refusals_without_end_end() -> None:
     """Each keeps its memory for good, so their number is bounded."""
     for found in run_ranks(_refused, 2):
         assert "expected" in found[0]
-        assert "of no more use" in found[-1]
+        assert "now unusable" in found[-1]
 
 
 def _lost(rank: int) -> tuple[int, float, float]:

@@ -16,7 +16,7 @@ def timeout_s(group: dist.ProcessGroup) -> float:
 def lost(what: str, error: BaseException) -> str:
     """Returns the message for an operation that ``error`` ended; gloo then closes all connections."""
     reason = (str(error) or type(error).__name__).splitlines()[0]
-    return f"{what} did not get through ({reason}); the process group is of no more use"
+    return f"{what} did not get through ({reason}); the process group is now unusable"
 
 
 def why_lost(error: BaseException) -> str:
