@@ -150,8 +150,13 @@ def _to_json(value: Any, tensors: list[torch.Tensor], at: str) -> Any:
         return {"dict": pairs, **_kind_of(value, tensors, at)}
     if isinstance(value, Piece):
         return {"piece": _to_json(value.local, tensors, at), "start": value.start, "shape": value.shape}
-    if isinstance(value, np.ndarray) and value.dtype.kind in "biufc":
-        return {"array": _to_json(torch.from_numpy(np.require(value, requirements=["C", "W"])), tensors, at)}
+    if isinstance(value, np.ndarray):
+        if value.dtype.char not in "?bBhHiIlLqQefdFD":
+            raise ValueError(f"{at} has dtype {value.dtype}, which cannot be saved; cast it or leave it out")
+        # torch needs the native byte order, and plain strides also in dimensions of one element.
+        plain = np.require(value, f"{value.dtype.kind}{value.itemsize}", ["C", "W"])
+        array = np.ndarray(plain.shape, plain.dtype.str, plain)
+        return {"array": _to_json(torch.from_numpy(array), tensors, at)}
     if type(value).__module__.startswith("cupy"):
         return _to_json(value.get(), tensors, at)
     if isinstance(value, torch.Tensor) and value.dtype in _NAMES and value.layout == torch.strided:
