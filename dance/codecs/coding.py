@@ -40,6 +40,7 @@ def encode(
     Args:
         x: A float32, float16 or bfloat16 array of PyTorch, NumPy (with ml_dtypes), CuPy or DLPack. It is
             copied if it is not contiguous; float64 is converted to float32, which `decode` then returns.
+            ``lossless`` refuses float64.
         codec: A codec or its string.
         seed: Seed of stochastic codecs; see `derive_seed`.
         nonfinite: "raise" or "zero". Either way, a block with NaN or infinity is sent as zeros (none, fp16,
@@ -134,6 +135,8 @@ def _encode(
         state_address, state_dtype = open_state(_STATE[operation], state, memory)
     layout = c._layouts[dtype].get(numel) or c.layout(numel, dtype)
     spec, num_bytes, fixed = layout
+    if not fixed and type(c) is Lossless and not operation and "float64" in str(getattr(x, "dtype", "")):
+        raise ValueError("lossless: float64 would lose bits; cast it, or view its bits as float32")
     if out is None:
         # NumPy asks for huge pages; with small ones a lossless encode would take twice as long.
         if device < 0 and (num_bytes < SMALL_PAYLOAD or type(c) is Lossless):

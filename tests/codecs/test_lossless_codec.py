@@ -64,3 +64,11 @@ def test_a_forged_packet_is_refused() -> None:
     for each in (*wrong, *(forged(payload, numel) for numel in (0, 499, 501, 1 << 27))):
         with pytest.raises(dance.FrameError):
             dance.Packet.from_bytes(each)
+
+
+def test_float64_is_refused_instead_of_rounded() -> None:
+    x = np.array([0.1, 1e300])
+    for each in (x, torch.from_numpy(x)):
+        with pytest.raises(ValueError, match="float64 would lose bits"):
+            dance.encode(each[:1], "lossless")
+    assert dance.decode(dance.encode(x.view(np.float32), "lossless")).tobytes() == x.tobytes()
