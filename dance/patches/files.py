@@ -9,9 +9,10 @@ from __future__ import annotations
 import glob
 import json
 import os
+import secrets
 import shutil
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
@@ -72,9 +73,13 @@ def diff_files(
     Example:
         >>> diff_files("step-100", "step-101", "101.patch")  # doctest: +SKIP
     """
-    old, new = Path(old), Path(new)
+    old, new, out = (Path(each).expanduser() for each in (old, new, out))
+    if out.resolve() in (old.resolve(), new.resolve()):
+        raise ValueError(f"{out} is one of the two checkpoints; choose another output")
     bases: dict[tuple[str, str | None], _Segment] = {}
     for name, segments in _survey(old).items():
+        if ".cache" in name.split("/"):  # `hf download` writes the time there, so the receiver's differs
+            continue
         for each in segments:
             bases[name, each.tensor] = each
             if each.tensor is not None:  # it may have moved to another shard
@@ -82,7 +87,7 @@ def diff_files(
     files, done = _survey(new), 0
     total = sum(each.nbytes for segments in files.values() for each in segments)
     manifest: dict[str, list[Any]] = {name: [] for name in files}
-    with _output(Path(out), force) as temporary, open(temporary, "wb") as file:
+    with _output(out, force) as temporary, open(temporary, "wb") as file:
         writer = Writer(file)
 
         def counted(pieces: Iterator[Any]) -> Iterator[Any]:
@@ -132,17 +137,19 @@ def patch_files(
     Example:
         >>> patch_files("step-100", "101.patch", "step-101")  # doctest: +SKIP
     """
-    old, out, done = Path(old), Path(out), 0
+    old, patch, out = (Path(each).expanduser() for each in (old, patch, out))
+    done = 0
     old.stat()
     with open(patch, "rb") as source:
         opened = Patch.from_file(source)
-        files, total = _manifest(opened, Path(patch))
+        files, total = _manifest(opened, patch)
         with _output(out, force, folder="" not in files) as temporary:
             if total > (free := shutil.disk_usage(temporary.parent).free):
                 raise DanceError(f"{out} needs {total:,} bytes, but its disk has {free:,}; free some space")
+            for name in files:  # before any write: a folder that another process removes must stay missing
+                (temporary / name).parent.mkdir(parents=True, exist_ok=True)
             try:
                 for name, entries in files.items():
-                    (temporary / name).parent.mkdir(parents=True, exist_ok=True)
                     with open(temporary / name, "wb") as file:
                         for entry, base in entries:
                             for piece in opened.pieces(entry, _pieces(old, base) if base else None):
@@ -168,7 +175,7 @@ def _survey(root: Path) -> dict[str, list[_Segment]]:
 
     for folder, folders, names in os.walk(root, followlinks=True, onerror=fail):
         folders[:] = sorted(set(folders) - {".git"})
-        for path in sorted(Path(folder, name) for name in names):
+        for path in sorted(Path(folder, name) for name in names if name != ".git"):
             name = path.relative_to(root).as_posix()
             whole = [_Segment(name, 0, path.stat().st_size)]
             # macOS leaves ._NAME beside files that it copies.
@@ -276,10 +283,11 @@ def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
         if not force:
             raise ValueError(f"{out} exists; choose another output, or replace it with --force")
     place.parent.mkdir(parents=True, exist_ok=True)
-    temporary = place.with_name(f".{place.name}.{os.getpid()}.partial")
+    temporary = place.with_name(f".{place.name}.{secrets.randbelow(10**9)}.partial")
     for left in place.parent.glob(f".{glob.escape(place.name)}.*.partial"):  # left by a killed process
         if left.name[len(place.name) + 2 : -len(".partial")].isdecimal():
-            _delete(left)
+            with suppress(FileNotFoundError):
+                _delete(left.rename(temporary))  # if its process still runs, it cannot publish a part of it
     try:
         if folder:
             temporary.mkdir()
@@ -290,6 +298,8 @@ def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
             os.close(handle)
         temporary.replace(place)
     except OSError as error:
+        if isinstance(error, FileNotFoundError) and str(error.filename).startswith(str(temporary)):
+            raise DanceError(f"another process also writes {out}; let only one write it") from error
         error.filename = error.filename or str(out)
         raise
     finally:

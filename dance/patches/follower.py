@@ -10,8 +10,19 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dance.patches.elements import View
-from dance.patches.layout import Batch, Layout, combined, describe, mesh_of, named, overlap, tied_names, views
+from dance.patches.elements import View, digests
+from dance.patches.layout import (
+    Batch,
+    Layout,
+    combined,
+    describe,
+    mesh_of,
+    named,
+    overlap,
+    shard,
+    tied_names,
+    views,
+)
 from dance.patches.patch import Patch, PatchError, WrongBaseError
 from dance.patches.stores import Store, Version, read_records, write_records
 from dance.patches.tensors import apply, digest
@@ -83,7 +94,7 @@ class Follower:
             Whether there was a new version.
 
         Raises:
-            ValueError: Names, shapes or dtypes differ from the publisher's.
+            ValueError: Names, shapes or dtypes differ from the publisher's, or a tensor cannot be written.
             PatchError: A needed file is damaged; a later call succeeds after the next full version.
             PeerError: The publisher in the process group has ended.
             OSError: Reading has failed; call it again.
@@ -94,6 +105,8 @@ class Follower:
             finally:
                 self._source.done()
             return True
+        if timeout is None:
+            raise ValueError("update: timeout: expected seconds, got None; math.inf waits without a limit")
         end_s, pause_s = time.monotonic() + timeout, _POLL_S[0]
         while not (versions := self._versions()) or versions[-1] == self._held:
             if (left_s := self._agreed(lambda: end_s - time.monotonic())) <= 0:
@@ -124,10 +137,22 @@ class Follower:
         return [Version(**each) for each in self._agreed(lambda: list(map(vars, self._source.versions())))]
 
     def _catch_up(self, versions: list[Version]) -> None:
+        written = named(self._weights)
+        self._write(written, versions)
+        for name, tensor in named(self._weights).items():
+            ours, theirs = (View(name, shard(each)[0]) for each in (written[name], tensor))
+            if ours.place() != theirs.place() and digests([ours]) != digests([theirs]):
+                self._held = None
+                raise ValueError(
+                    f"Follower: the model or mapping returns a copy of {name!r}, so the update was lost; "
+                    "follow with a dict of tensors, and load that into the model"
+                )
+
+    def _write(self, weights: dict[str, Any], versions: list[Version]) -> None:
         if self._layout is None or self._layout.name != versions[-1].layout:
             self._layout = Layout(**self._agreed(lambda: json.loads(self._source.layout(versions[-1]).text)))
         layout = self._layout
-        tensors, untied = _matched(named(self._weights), layout)
+        tensors, untied = _matched(weights, layout)
         copies = untied if self._mesh is None else untied + [(each, name) for name, each in tensors.items()]
 
         def visit(batch: Batch, work: Callable[[dict[str, Any]], Any]) -> Any:
@@ -211,6 +236,8 @@ def _matched(own: dict[str, Any], layout: Layout) -> tuple[dict[str, Any], list[
                 f"Follower: {name!r} is {here} here, but published as {layout.tensors[name]}; "
                 "build the same model, and cast it or pass dtype= to the Publisher"
             )
+        if (view := View(name, shard(own[name])[0])).numel and not view.writable():
+            raise ValueError(f"Follower: {name!r} is read-only or expanded; pass a writable array or tensor")
         if owners.get(memory, published) != published:
             raise ValueError(
                 f"Follower: {name!r} is tied to {owners[memory]!r} here, but not at the publisher; untie "

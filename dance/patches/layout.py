@@ -27,10 +27,22 @@ def named(weights: Any) -> dict[str, Any]:
     elif not isinstance(weights, Mapping):
         raise ValueError(f"expected a module or a mapping of names to tensors, got {type(weights).__name__}")
     tensors = {name: value for name, value in weights.items() if hasattr(value, "shape")}
+    for name, value in weights.items():
+        if name not in tensors and not str(name).endswith("_extra_state") and _holds_tensors(value):
+            raise ValueError(
+                f"the tensors in {name!r}, a {type(value).__name__}, would be left out; pass a flat mapping "
+                "of names to tensors, or several models as a torch.nn.ModuleDict"
+            )
     found = {_WRAPPERS.sub("", name): value for name, value in tensors.items()}
     if not found:
         raise ValueError("expected a module or a mapping with at least one tensor, got none")
     return found if len(found) == len(tensors) else tensors
+
+
+def _holds_tensors(value: Any) -> bool:
+    if isinstance(value, (Mapping, list, tuple)):
+        return any(map(_holds_tensors, value.values() if isinstance(value, Mapping) else value))
+    return hasattr(value, "shape") or hasattr(value, "state_dict")
 
 
 def shard(tensor: Any) -> tuple[Any, Box]:
@@ -65,9 +77,15 @@ def views(tensors: Mapping[str, Any], batch: Batch) -> dict[str, Any]:
 
 def describe(name: str, tensor: Any, dtype: Any = None) -> str:
     """Returns dtype and shape, such as "bfloat16[768, 3]"; ``dtype`` replaces a floating-point one."""
-    own = View(name, shard(tensor)[0]).dtype
-    kind = str(dtype).removeprefix("torch.") if dtype is not None and "float" in own else own
-    return f"{kind}{list(tensor.shape)}"
+    view = View(name, shard(tensor)[0])
+    if dtype is None or "float" not in view.dtype:
+        return f"{view.dtype}{list(tensor.shape)}"
+    if view.is_torch != str(dtype).startswith("torch.") or getattr(tensor.dtype, "names", None):
+        raise ValueError(
+            f"Publisher: cannot cast {name!r} from {tensor.dtype} to {dtype!r}; pass a dtype of the tensor's "
+            "library, or cast it first"
+        )
+    return f"{str(dtype).removeprefix('torch.')}{list(tensor.shape)}"
 
 
 def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:

@@ -100,6 +100,8 @@ class Store:
     """The files below a path or URL."""
 
     def __init__(self, url: str | os.PathLike[str], options: Mapping[str, Any] | None) -> None:
+        if url == "":
+            raise ValueError("expected a folder or a URL, got ''; the current folder is '.'")
         with needed_by("publishing to a folder or URL"):
             import fsspec
         self.url = os.fspath(url).rstrip("/") or "/"

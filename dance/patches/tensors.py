@@ -155,6 +155,9 @@ def apply(
     """
     patch = patch if isinstance(patch, Patch) else Patch.from_bytes(patch)
     views = _views(tensors, None if strict and not patch.full else patch.entries)
+    for name in () if isinstance(tensors, dict) else views:
+        if views[name].numel and View(name, tensors[name]).place() != views[name].place():
+            raise ValueError(f"apply: {type(tensors).__name__} returns a copy of {name}; pass dict(tensors)")
     _native.sync_threads_with_torch()
     try:
         _check_names(patch, views, strict)
@@ -373,6 +376,8 @@ def _check_base(patch: Patch, views: Mapping[str, View], strict: bool) -> None:
         return
     if digest_of(found) == patch.result:
         raise WrongBaseError(f"the patch has already been applied: the tensors are its result {patch.result}")
+    if "files" in patch.metadata and wrong[0].isdecimal():
+        raise WrongBaseError("the patch is from `dance diff`; apply it with `dance patch` or patch_files")
     name, ours, theirs = wrong[0], found.get(wrong[0]), expected.get(wrong[0])
     if ours is None or theirs is None:
         why = "is missing" if ours is None else "is not in it (strict=False ignores that)"

@@ -24,7 +24,7 @@ import torch.distributed as dist
 from processes import forkserver, run_ranks
 
 from dance.errors import DanceError, PeerError
-from dance.patches import Follower, PatchError, Publisher, apply, layout, stores
+from dance.patches import Follower, PatchError, Publisher, apply, diff, layout, stores
 
 Weights = dict[str, Any]
 
@@ -348,6 +348,39 @@ def test_other_models_are_refused_unchanged(tmp_path: Path) -> None:
     ]:
         with pytest.raises(ValueError, match=message):
             Publisher(**{"weights": net, "to": tmp_path, **wrong})
+
+
+def test_tensors_that_would_be_left_out_or_miscast_are_refused(tmp_path: Path) -> None:
+    net, records = model(0), {}
+    apply(records, diff({}, {"w": torch.ones(2).bfloat16()}), like="numpy")
+    for inner in (net, net.state_dict(), tuple(net.parameters())):
+        with pytest.raises(ValueError, match=r"tensors in 'inner', a \w+, would be left out"):
+            Publisher({"inner": inner, "step": torch.tensor(1)}, tmp_path)
+    Publisher({"w": torch.ones(1), "names": ["a"], "0._extra_state": {"x": torch.ones(1)}}, tmp_path)
+    records["w"] = records["w"].view([("bfloat16", "u2")])  # as without ml_dtypes
+    for own, dtype in ((net, np.float16), (weights(0), torch.bfloat16), (records, np.float32)):
+        with pytest.raises(ValueError, match="cannot cast"):
+            Publisher(own, tmp_path, dtype=dtype)
+    with pytest.raises(ValueError, match="a folder or a URL, got ''"):
+        Publisher(net, "")
+
+
+def test_a_follower_that_cannot_write_its_weights_says_so(tmp_path: Path) -> None:
+    class Copying(torch.nn.Linear):
+        def state_dict(self) -> Any:
+            return {name: each.clone() for name, each in super().state_dict().items()}
+
+    Publisher(net := Copying(2, 2), tmp_path).publish()
+    assert Follower(copy.deepcopy(net), tmp_path).update()
+    follower = Follower(Copying(2, 2), tmp_path)
+    with pytest.raises(ValueError, match="returns a copy of 'weight'"):
+        follower.update()
+    assert follower.version is None
+    with pytest.raises(ValueError, match=r"got None; math\.inf"):
+        follower.update(timeout=None)
+    Publisher({"step": np.int64(3)}, tmp_path).publish()
+    with pytest.raises(ValueError, match="'step' is read-only"):
+        Follower({"step": np.int64(0)}, tmp_path).update()
 
 
 def _sharded(rank: int, folder: str) -> Any:

@@ -11,7 +11,8 @@ import numpy as np
 import pytest
 
 from dance import cli
-from dance.patches import PatchError, diff, diff_files, files, patch_files
+from dance.errors import DanceError
+from dance.patches import PatchError, apply, diff, diff_files, files, patch_files
 
 torch = pytest.importorskip("torch")
 save_file = pytest.importorskip("safetensors.torch").save_file
@@ -183,3 +184,51 @@ def test_existing_outputs_stay(pair: tuple[Path, ...], capsys: pytest.CaptureFix
     assert "exists" in run(capsys, "patch", old, patch, "-o", old, "--force")[1]
     assert "-o NEW" in run(capsys, "patch", old, patch)[1]
     assert content(old.parent) == before
+
+
+def test_folders_of_git_worktrees_and_of_hf_download(pair: tuple[Path, ...], tmp_path: Path) -> None:
+    old, new, patch = pair
+    for folder in (old, new):
+        (folder / ".cache").mkdir()
+        (folder / ".cache" / "config.json.metadata").write_text("the sender's time")
+    wanted = content(new)
+    (new / ".git").write_text("gitdir: elsewhere")
+    diff_files(old, new, patch, force=True)
+    (old / ".cache" / "config.json.metadata").write_text("the receiver's time")
+    patch_files(old, patch, tmp_path / "out")
+    assert content(tmp_path / "out") == wanted
+
+
+def test_paths_may_begin_with_a_tilde(pair: tuple[Path, ...], monkeypatch: pytest.MonkeyPatch) -> None:
+    home = pair[0].parent
+    monkeypatch.setenv("HOME", str(home))
+    diff_files("~/old", "~/new", "~/second")
+    patch_files("~/old", "~/second", "~/out")
+    assert content(home / "out") == content(pair[1])
+
+
+def test_a_second_writer_never_leaves_a_part_of_a_folder(pair: tuple[Path, ...], tmp_path: Path) -> None:
+    old, _, patch = pair
+    seen = []
+
+    def stop(done: int, total: int) -> None:
+        raise KeyboardInterrupt
+
+    def start_another(done: int, total: int) -> None:
+        seen.append(done)
+        if len(seen) == 3:
+            with pytest.raises(KeyboardInterrupt):
+                patch_files(old, patch, tmp_path / "out", progress=stop)
+
+    with pytest.raises(DanceError, match="another process also writes"):
+        patch_files(old, patch, tmp_path / "out", progress=start_another)
+    assert set(tmp_path.iterdir()) == set(pair)
+
+
+def test_mistaken_arguments_are_named(tmp_path: Path) -> None:
+    old, new = save(tmp_path / "old", 0, 0), save(tmp_path / "new", 1, 0)
+    with pytest.raises(ValueError, match="one of the two checkpoints"):
+        diff_files(old, new, new, force=True)
+    diff_files(old, new, tmp_path / "patch")
+    with pytest.raises(PatchError, match="apply it with `dance patch`"):
+        apply(state(0), (tmp_path / "patch").read_bytes())

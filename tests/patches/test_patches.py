@@ -336,3 +336,9 @@ def test_the_golden_file_still_applies() -> None:
     assert state.keys() == {"w", "new", "tied"}
     assert np.array_equal(state["w"], np.arange(5000) + (np.arange(5000) % 97 == 0))
     assert state["tied"].tolist() == state["new"].tolist() == [[1, 2], [3, 4]]
+
+
+def test_a_mapping_that_returns_copies_is_refused(tmp_path: Path) -> None:
+    np.savez(tmp_path / "old.npz", w=np.zeros(3))
+    with np.load(tmp_path / "old.npz") as old, pytest.raises(ValueError, match="returns a copy of w"):
+        apply(old, diff(old, {"w": np.ones(3)}))
