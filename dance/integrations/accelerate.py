@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 from weakref import WeakSet
 
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.errors import NonFiniteError
 from dance.integrations.attachment import Attachment, around, sync_before
 from dance.local_sgd.checks import all_ddp_modules
 
@@ -17,25 +20,33 @@ def install(accelerator: Any, attachment: Attachment) -> None:
     """Attaches to the models and optimizers that ``accelerator`` has prepared, and will prepare."""
     if not is_distributed(accelerator):
         return
-    parameters: dict[Any, set[torch.Tensor]] = {}  # by state
+    models: dict[Any, torch.nn.Module] = {}  # by state
 
     def add(model: torch.nn.Module) -> None:
-        parameters[attachment._add(model)] = {*model.parameters()}
+        models[attachment._add(model)] = model
 
-    def owns(optimizer: Any, state: Any) -> bool:
-        return any(each in parameters[state] for group in optimizer.param_groups for each in group["params"])
+    def optimizers_of(state: Any) -> list[Any]:
+        own = {*models[state].parameters()}
+        return [o for o in accelerator._optimizers if any(own & {*g["params"]} for g in o.param_groups)]
+
+    def ends_step(optimizer: Any, state: Any) -> bool:
+        """Of several optimizers for one model, the last prepared one ends a step, or one that repeats."""
+        found, ahead = optimizers_of(state), attachment._ahead.setdefault(state, set())
+        if optimizer not in found:
+            return False
+        ends = optimizer is found[-1] or optimizer in ahead
+        if ends:
+            ahead.clear()
+        if optimizer is not found[-1]:
+            ahead.add(optimizer)
+        return ends
 
     def count_steps(optimizer: Any) -> None:
         @around(optimizer, "step")
         def step(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
             result = former(*args, **options)
             if accelerator.sync_gradients:
-                # Of several optimizers for one model, the last prepared one ends the step.
-                later = accelerator._optimizers[accelerator._optimizers.index(optimizer) + 1 :]
-                own = [each for each in attachment.states if owns(optimizer, each)]
-                attachment._stepped(
-                    accelerator.scaler, [s for s in own if not any(owns(o, s) for o in later)]
-                )
+                attachment._stepped(accelerator.scaler, (s for s in models if ends_step(optimizer, s)))
             return result
 
     wrappers = {ddp.module: ddp for ddp in all_ddp_modules()}
@@ -58,12 +69,22 @@ def install(accelerator: Any, attachment: Attachment) -> None:
     def backward(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
         if not attachment.states or (attachment.is_local and not accelerator._optimizers):
             raise ValueError("attach: nothing would be sent; pass model and optimizer to accelerator.prepare")
-        return former(*args, **options)
+        result = former(*args, **options)
+        for state, model in models.items() if attachment.is_local else ():
+            if not optimizers_of(state) and any(each.grad is not None for each in model.parameters()):
+                warnings.warn(
+                    f"attach: a {type(model).__name__} has gradients but is never averaged; pass its "
+                    "optimizer to accelerator.prepare, or freeze it with requires_grad_(False)",
+                    stacklevel=3,
+                )
+        return result
 
     @around(accelerator, "free_memory")
     def free_memory(former: Callable[..., Any], *objects: Any) -> Any:
+        with suppress(NonFiniteError):  # a diverged model must not prevent the next attempt
+            attachment.sync()
         attachment._clear()
-        parameters.clear()
+        models.clear()
         seen.clear()
         return former(*objects)
 
@@ -80,7 +101,7 @@ def install(accelerator: Any, attachment: Attachment) -> None:
         former(*args, **options)
         attachment._resume_from(folders.pop(), accelerator._optimizers, accelerator.scaler)
 
-    sync_before(accelerator, ("save_state", "wait_for_everyone", "end_training"), attachment)
+    sync_before(accelerator, ("save_state", "save_model", "wait_for_everyone", "end_training"), attachment)
 
 
 def is_distributed(accelerator: Any) -> bool:
@@ -113,10 +134,14 @@ def prepare_without_traffic(
     def prepare_model(
         former: Callable[..., Any], model: Any, device_placement: Any = None, evaluation_mode: bool = False
     ) -> Any:
+        if attachment.is_local and model in seen:
+            if model not in accelerator._models:
+                accelerator._models.append(model)
+            return model
         known = model in seen or any(isinstance(each, DistributedDataParallel) for each in model.modules())
         if evaluation_mode or known or not any(each.requires_grad for each in model.parameters()):
             return former(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
-        vars(model).pop("_is_accelerate_prepared", None)  # after an evaluation it would never be wrapped
+        _unmark(model)  # after an evaluation it would never be wrapped
         handler, accelerator.ddp_handler = accelerator.ddp_handler, _WithoutBroadcast(accelerator.ddp_handler)
         try:  # for evaluation a model is placed, cast and compiled as for training, but not wrapped in DDP
             model = former(model, device_placement=device_placement, evaluation_mode=attachment.is_local)
@@ -126,7 +151,20 @@ def prepare_without_traffic(
         prepared(model)
         return model
 
+    @around(accelerator, "prepare")
+    def prepare(former: Callable[..., Any], *objects: Any, **options: Any) -> Any:
+        result = former(*objects, **options)
+        for model in seen if attachment.is_local else ():
+            _unmark(model)  # or a later trainer without local SGD would not wrap it in DDP
+        return result
+
     return seen
+
+
+def _unmark(model: torch.nn.Module) -> None:
+    """Removes Accelerate's mark of a prepared model; `torch.compile` keeps it on the inner module."""
+    for each in model.modules():
+        vars(each).pop("_is_accelerate_prepared", None)
 
 
 class _WithoutBroadcast:

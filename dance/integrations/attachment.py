@@ -77,6 +77,7 @@ class Attachment:
         self._device = torch.device("cpu")
         self._start_nbytes = 0
         self._scale: float | None = None
+        self._ahead: dict[Any, set[Any]] = {}  # by state: optimizers that have stepped within an open step
 
     @property
     def bytes_sent(self) -> int:
@@ -93,11 +94,11 @@ class Attachment:
     def sync(self) -> None:
         """Under local SGD, averages the ranks' models if they differ; all ranks call it."""
         for each in self.states if self.is_local else ():
-            if not each.in_sync:
+            if self._ahead.pop(each, None) or not each.in_sync:
                 each.sync()
 
     def _clear(self) -> None:
-        self.states, self._start_nbytes, self._scale = [], 0, None
+        self.states, self._start_nbytes, self._scale, self._ahead = [], 0, None, {}
 
     def _add(self, model: torch.nn.Module, steps: int | None = None) -> Any:
         """Starts compression for ``model``, which is in DDP unless under local SGD; returns its state."""
@@ -149,6 +150,7 @@ class Attachment:
         self, own: Mapping[str, Any] | None, path: object, optimizers: Sequence[Any], scaler: Any
     ) -> None:
         """Loads a result of `_own_state` if every rank has its own; ``own`` is None if this one has not."""
+        self._ahead = {}
         fits = own is not None and own["kind"] == self._kind() and len(own["states"]) == len(self.states)
         given = everyones({"fits": fits}, gather_over(None, self._device))
         if own is None or not fits or given is not None:
@@ -184,7 +186,7 @@ class Attachment:
 
 
 def _own_file(folder: str) -> Path:
-    return Path(folder).expanduser() / f"dance_rank{dist.get_rank()}.pt"
+    return Path(folder) / f"dance_rank{dist.get_rank()}.pt"
 
 
 def around(owner: Any, name: str) -> Callable[[Callable[..., Any]], None]:

@@ -55,6 +55,7 @@ class _Hooks:
         self._is_set_up = True
         strategy, attachment = trainer.strategy, self._attachment
         strategy._ddp_kwargs["init_sync"] = False
+        written: dict[str, str] = {}  # this rank's file, by its own name for the checkpoint
 
         @around(trainer, "save_checkpoint")
         def save(
@@ -63,12 +64,17 @@ class _Hooks:
             attachment.sync()
             if attachment.states and not weights_only:
                 own = attachment._own_state(trainer.optimizers, _scaler(trainer))
-                strategy.checkpoint_io.save_checkpoint(own, _own_file(filepath, trainer))
+                folder, name = os.path.split(filepath)
+                if not trainer.interrupted:  # a name may contain a metric that differs between ranks
+                    name = strategy.broadcast(name)
+                path = written[os.fspath(filepath)] = _own_file(os.path.join(folder, name), trainer)
+                strategy.checkpoint_io.save_checkpoint(own, path)
             former(filepath, weights_only, *args, **options)
 
         @around(strategy, "remove_checkpoint")
         def remove(former: Callable[..., Any], filepath: Any) -> None:
-            strategy.checkpoint_io.remove_checkpoint(_own_file(filepath, trainer))
+            path = written.pop(os.fspath(filepath), None) or _own_file(filepath, trainer)
+            strategy.checkpoint_io.remove_checkpoint(path)
             former(filepath)
 
         if attachment.is_local:
@@ -121,6 +127,11 @@ class _Hooks:
             self._attachment._stepped(_scaler(trainer))
             trainer.should_stop |= self._attachment.done
 
+    def on_train_epoch_end(self, *_: Any) -> None:
+        self._in_batch = False  # a batch that is skipped or fails has no end
+
+    on_exception = on_train_epoch_end
+
     def on_validation_start(self, *_: Any) -> None:
         self._attachment.sync()
 
@@ -134,4 +145,7 @@ def _scaler(trainer: Any) -> Any:
 def _own_file(checkpoint: Any, trainer: Any) -> str:
     """Returns the path of this rank's own state, beside the checkpoint or, for a symlink, its target."""
     path = os.path.realpath(checkpoint) if os.path.islink(checkpoint) else os.fspath(checkpoint)
+    folder, name = os.path.split(path)
+    if name.startswith("hpc_ckpt_"):  # Lightning reads all digits after this as the checkpoint's number
+        return os.path.join(folder, f"dance_rank{trainer.global_rank}.{name.removesuffix('.ckpt')}")
     return f"{path}.dance_rank{trainer.global_rank}"

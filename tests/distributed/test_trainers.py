@@ -257,6 +257,102 @@ def saved_by_one(out: Path) -> Run:
     return run
 
 
+# What a loop under Accelerate does, and the rounds that the first model has then completed.
+LOOPS = {
+    "optimizers in another order": 3,
+    "idle last optimizer": 2,
+    "optimizer of a new layer": 2,
+    "free_memory": 3,
+    "save_model": 3,
+    "prepared again": 3,
+    "prepared again without attach": 3,
+    "optimizer not prepared": 2,
+}
+
+
+def looped(how: str, out: Path) -> Run:
+    from accelerate import Accelerator
+
+    torch.manual_seed(dist.get_rank())
+    accelerator, run = Accelerator(cpu=True), Run()
+    model = torch.nn.Sequential(torch.nn.Linear(4, 4), torch.nn.Linear(4, 4))
+    attachment = attach(accelerator, every=2)
+    accelerator.prepare(*(model if how == "optimizer not prepared" else [model]))
+    local = attachment.states[0]
+    if how == "optimizer of a new layer":
+        model[1] = torch.nn.Linear(4, 3)
+    first, last = (torch.optim.SGD(each.parameters(), 0.1) for each in model)
+    first = first if how == "optimizer of a new layer" else accelerator.prepare(first)
+    last = last if how == "optimizer not prepared" else accelerator.prepare(last)
+    optimizers = {"optimizers in another order": (last, first), "idle last optimizer": (first,)}
+    for _ in range(4 if "optimizer" in how else 5):
+        accelerator.backward(model(torch.randn(2, 4)).square().mean())
+        for optimizer in optimizers.get(how, (first, last)):
+            optimizer.step()
+            optimizer.zero_grad()
+    if how == "free_memory":
+        accelerator.free_memory()
+    elif how == "save_model":
+        accelerator.save_model(model, out)
+    else:
+        attachment.sync()
+    if how == "prepared again":
+        assert accelerator.prepare(model) is model
+        assert attachment.states == [local]
+    run.seen["end"], run.rounds = trained(model), local.round
+    if how == "prepared again without attach":
+        run.wrapper = type(Accelerator(cpu=True).prepare(model)).__name__
+    return run
+
+
+def saved_by_lightning(out: Path) -> Run:
+    """Each rank names checkpoints after its own metric, epochs end early, and one is resumed as on SLURM."""
+    import lightning
+    from lightning.pytorch.callbacks import ModelCheckpoint
+    from lightning.pytorch.plugins.environments import LightningEnvironment
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.layer = torch.nn.Linear(4, 4)
+
+        def on_train_batch_start(self, batch, index):
+            return -1 if index == 1 else None
+
+        def training_step(self, batch, index):
+            self.log("own", float(self.global_rank))
+            return self.layer(batch).square().mean()
+
+        def on_train_epoch_end(self):
+            run.mean = float(self.trainer.strategy.reduce(torch.tensor(float(self.global_rank))))
+
+        def configure_optimizers(self):
+            return torch.optim.SGD(self.parameters(), 0.1)
+
+    def fitted(epochs: int, resume: str | None) -> Any:
+        trainer = lightning.Trainer(
+            accelerator="cpu",
+            devices=2,
+            strategy="ddp",
+            plugins=[LightningEnvironment()],
+            max_epochs=epochs,
+            default_root_dir=out,
+            logger=False,
+            enable_progress_bar=False,
+            enable_model_summary=False,
+            callbacks=[ModelCheckpoint(out / "named", "{epoch}-{own:.0f}")],
+        )
+        attach(trainer, every=4)
+        trainer.fit(Module(), torch.utils.data.DataLoader(torch.ones(8, 4)), ckpt_path=resume)
+        return trainer
+
+    run = Run()
+    fitted(2, None).save_checkpoint(out / "hpc_ckpt_1.ckpt")
+    run.names = sorted(each.name for each in (out / "named").iterdir())
+    run.resumed = Path(fitted(3, "hpc").ckpt_path).name
+    return run
+
+
 TRAINERS = {"transformers": with_transformers, "accelerate": with_accelerate, "lightning": with_lightning}
 
 
@@ -300,6 +396,8 @@ def work(rank: int, world: int) -> dict[Any, Any]:
                 found[trainer] = train(second.with_name(f"third {number}"), first)
         if world == 2:
             found["saved by one"] = fresh(saved_by_one, Path(shared[0], "one"))[0]["said"]
+            found |= {how: fresh(looped, how, Path(shared[0], how)) for how in LOOPS}
+            found["saved by lightning"] = fresh(saved_by_lightning, Path(shared[0], "lightning files"))
         if world != 3:
             return found
         try:  # rank 2 fails, and its process ends
@@ -364,6 +462,29 @@ def test_a_checkpoint_without_the_file_of_a_rank_resumes_with_a_warning(trainer:
 
 def test_saving_at_one_rank_only_is_refused_with_the_remedy() -> None:
     assert all("call what saves or evaluates at all ranks" in said for said in ran("saved by one"))
+
+
+@pytest.mark.parametrize("how", [each for each in LOOPS if each != "optimizer not prepared"])
+def test_loops_under_accelerate_end_with_one_model(how: str) -> None:
+    (one, said), (two, _) = ran(how)
+    assert one["seen"]["end"].tobytes() == two["seen"]["end"].tobytes()
+    assert (one["rounds"], said) == (LOOPS[how], [])
+
+
+def test_a_model_whose_optimizer_is_not_prepared_causes_a_warning() -> None:
+    assert all(
+        "pass its optimizer to accelerator.prepare" in said[0] for _, said in ran("optimizer not prepared")
+    )
+
+
+def test_a_later_trainer_without_local_sgd_wraps_the_model_in_ddp() -> None:
+    assert all(run["wrapper"] == "DistributedDataParallel" for run, _ in ran("prepared again without attach"))
+
+
+def test_lightning_finds_the_files_of_all_ranks_and_reduces_after_a_skipped_batch() -> None:
+    for run, said in ran("saved by lightning"):
+        assert run["names"] == [f"epoch=1-own=0.ckpt{end}" for end in ("", ".dance_rank0", ".dance_rank1")]
+        assert (run["resumed"], run["mean"], said) == ("hpc_ckpt_1.ckpt", 0.5, [])
 
 
 def test_a_lost_rank_ends_the_others_and_leaves_the_last_checkpoint_whole() -> None:
