@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import json
 import os
 import socket
@@ -67,8 +68,10 @@ class Hub(End):
                 partial(Door, self), host, port, server_host_keys=[key], login_timeout=_LOGIN_S, **SSH
             )
         except OSError as error:
+            is_used = error.errno == errno.EADDRINUSE
+            remedy = "is it running already?" if is_used else f'edit "listen" in {self._path}'
             raise DanceError(
-                f"the hub cannot listen on port {port}: {error.strerror or error}; is it running already?"
+                f"the hub cannot listen on port {port}: {error.strerror or error}; {remedy}"
             ) from None
         self.spawn(self._follow_invitation())
 
@@ -110,14 +113,20 @@ class Hub(End):
             if earlier is None or not await earlier.answers():
                 self.enter(door)
                 self._adopt(running)
-                writer.write(b"\n")
+                new = [name for name in self.invitation.keys if name == door.name and self.job.grows]
+                ranks = [*self.plan.ranks, *self._ranks([] if door.name in self.plan.ranks else new)]
+                writer.write(Plan(settings=self.job.settings(ranks)).line())  # which the site may refuse
                 await reader.readline()  # its other connection is ready
                 if self.doors.get((door.name, CONTROL)) is door:
                     say(f"{door.name} is connected")
                     self._listeners[door] = writer
                     self._replan(also=writer)
-                    if await reader.readline():
-                        self._done_s[door.name] = time.monotonic() + _ENDING_S
+                    with suppress(*FAILURES):
+                        if await reader.readline():
+                            self._done_s[door.name] = time.monotonic() + _ENDING_S
+                            return
+                    if self.code is None:
+                        say(f"{door.name} is disconnected")
                     return
         writer.close()
 
@@ -173,10 +182,15 @@ class Hub(End):
     async def _follow_invitation(self) -> None:
         seen = None
         while True:
-            with suppress(OSError, ValueError):  # moved or damaged: the last one stays valid
-                if (now := ((found := os.stat(self._path)).st_ino, found.st_mtime_ns)) != seen:
-                    seen = now
+            now = (0, 0)
+            with suppress(OSError):
+                now = ((found := os.stat(self._path)).st_ino, found.st_ctime_ns)
+            if now != seen:
+                seen = now
+                try:
                     self._take(invitations.read(self._path))
+                except (OSError, ValueError) as error:  # the last one stays valid
+                    say(f"warning: no site can be added or withdrawn: {error}")
             self._replan()
             await asyncio.sleep(_LOOK_S)
 

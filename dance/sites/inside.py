@@ -23,8 +23,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
+from torch._C._distributed_c10d import PrefixStore
 
 from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named, sites_of
+from dance.base.write_text import digest
 from dance.distributed.members.interface import tcp_sockets
 from dance.errors import DanceError
 
@@ -52,10 +54,13 @@ def tunnel_gloo(network: int, own: int) -> None:
             store.set(f"port/{rank}", f"{own} {port}")
             store.wait(keys := [f"port/{other}" for other in range(size)], options._timeout)
             ports = [[*map(int, each.split())] for each in store.multi_get(keys)]
+            # A default group that is made again has the same keys; it must not find this one's values.
+            fresh = PrefixStore(digest(str(ports)), store)
             ports[rank] = [own, port]
             _tell(tunnel, ports[:rank] + ports[rank + 1 :])
             earlier = _connections()
-            plain(self, store, rank, size, options)
+            plain(self, fresh, rank, size, options)
+            store.delete_key(f"port/{rank}")
             callers = Counter(json.loads(_tell(tunnel, None)))
         ranks, called = [each for each, _ in ports], {peer for _, peer in _connections() - earlier}
         is_direct = {(address_of(network, each), port) for each, port in ports if each > own} <= called

@@ -75,11 +75,14 @@ def read(path: Path) -> Invitation:
         for name in (HUB, found.name, *found.keys):
             asyncssh.import_public_key(found.keys[name])
             _check_site(name, found.ranks[name])
-        host_and_port(found.address)
     except (AttributeError, KeyError, TypeError, ValueError):
         raise ValueError(
             f"{path} is damaged, or is no invitation of this version of dance; copy it again"
         ) from None
+    try:
+        host_and_port(found.address)
+    except ValueError as error:
+        raise ValueError(f"{path}: address: {error}") from None
     return found
 
 
@@ -105,7 +108,7 @@ def create(
 ) -> dict[str, Path]:
     """Writes the invitations of a new hub and its sites into ``folder``; returns the files by name."""
     host, port = host_and_port(address)
-    if not host:
+    if host in ("", "0.0.0.0", "::"):
         raise ValueError(f"{address!r} has no host; give the name or address at which sites reach the hub")
     listen = listen or (address if host in ("localhost", "::1") or host.startswith("127.") else f":{port}")
     host_and_port(listen)
@@ -150,13 +153,14 @@ def change(
         stem = file_name(name, fallback="site")
         file = folder / f"{stem if stem == name else f'{stem}-{digest(name)}'}{SUFFIX}"
         private[name], keys[name] = _new_keys()
-        files[name], counts[name] = file, ranks.get(name, 1)
+        files[name], counts[name] = file, ranks.get(name, hub.ranks.get(name, 1))
         if file.exists() and name not in withdrawn:
             raise ValueError(f"{file} exists; remove it, or use another --out")
+    keys = {name: keys[name] for name in (*hub.keys, *names) if name in keys}  # a new key keeps the order
     hub = replace(hub, keys=keys, ranks=counts)
     for name, file in files.items():
         _write(file, replace(hub, name=name, listen="", private_key=private[name]))
-    _write(path, hub)
+    _write(path.resolve() if path.is_symlink() else path, hub)
     return files
 
 

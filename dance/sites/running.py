@@ -15,6 +15,7 @@ from functools import partial
 from pathlib import Path
 
 from dance.base import launch, site_names
+from dance.base.write_text import in_shell
 from dance.errors import DanceError
 from dance.sites import invitation as invitations
 from dance.sites.hub import Hub
@@ -45,6 +46,8 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
         DanceError: The invitation is refused or in use, or the hub was not reached in time.
     """
     invitation = invitations.read(path)
+    if len(invitation.keys) == 1:
+        raise ValueError(f"{path} has no sites; add one with `dance invite {in_shell(path)} NAME`")
     if warning := invitations.protect(path):
         say(f"warning: {warning}")
     with suppress(OSError, ValueError):  # each group has a socket for each peer

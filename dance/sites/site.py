@@ -137,10 +137,12 @@ class Site(End):
         reader, writer = await control.open_connection(PLANS, 1)
         self._writer = writer
         writer.write((self.running or Plan()).line())
-        if not await reader.readline():
+        if not (offer := await reader.readline()):
             if control.is_closed():
                 raise ConnectionResetError("it has closed the connection")
             raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
+        if not self.plan.ranks and offer.endswith(b"}\n"):  # before the hub changes its run for this site
+            self.job.check(Plan.parse(offer))
         self._lanes[DATA] = data = await connect(self.invitation, DATA)
         await data.create_server(self._called, CALLBACK, 1, **CHANNEL)
         writer.write(b"\n")

@@ -117,6 +117,9 @@ def call_under_another_name() -> None:
 
 
 assert len({*resource.getrlimit(resource.RLIMIT_NOFILE)}) == 1
+dist.init_process_group("gloo")  # the next default group has the same keys in the store
+dist.barrier()
+dist.destroy_process_group()
 dist.init_process_group("gloo", "tcp://unused.invalid:1", rank=RANK, world_size=WORLD)  # the hub replaces it
 for program in (ddp, subgroup, two_levels, local_sgd, gossip, patches, places_of_others):
     program()

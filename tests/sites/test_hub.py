@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import io
 import json
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, redirect_stderr
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
@@ -21,7 +22,7 @@ asyncssh = pytest.importorskip("asyncssh")
 from dance.base.site_names import SOCKET, address_of  # noqa: E402
 from dance.sites import invitation  # noqa: E402
 from dance.sites.hub import Hub  # noqa: E402
-from dance.sites.plan import Job  # noqa: E402
+from dance.sites.plan import Job, Plan  # noqa: E402
 from dance.sites.site import Site, connect  # noqa: E402
 from dance.sites.tunnel import CONTROL, DATA, STORE, End, Pipe  # noqa: E402
 
@@ -41,10 +42,11 @@ class Run:
             self.files["hub"], self.invitation("hub"), names, {}, withdrawn, self.folder
         )
 
-    async def start(self, own: str | invitation.Invitation) -> Any:
+    async def start(self, own: str | invitation.Invitation, job: Job | None = None) -> Any:
         own = self.invitation(own) if isinstance(own, str) else own
         (folder := self.folder / str(len([*self.folder.iterdir()]))).mkdir()
-        end = Hub(own, Job(), folder, self.files["hub"]) if own.is_hub else Site(own, Job(), folder, 60.0)
+        job = job or Job()
+        end = Hub(own, job, folder, self.files["hub"]) if own.is_hub else Site(own, job, folder, 60.0)
         await end.open()
         self.ends.append(end)
         return end
@@ -218,3 +220,27 @@ async def test_a_site_that_is_done_waits_for_the_next_run() -> None:
         await run.stop(hub)
         await run.start("hub")
         await until(lambda: a.plan.started)
+
+
+@in_loop
+async def test_a_new_site_that_refuses_the_settings_gets_no_rank() -> None:
+    class Refusing(Job):
+        def check(self, plan: Plan) -> None:
+            raise ValueError("other settings")
+
+    async with started() as (run, hub, _, _):
+        run.change(["c"], [])
+        await until(lambda: "c" in hub.invitation.keys)
+        c = await run.start("c", Refusing())
+        await until(lambda: c.error or c.plan.started)
+        assert ([*hub.plan.ranks], str(c.error)) == (["hub", "a", "b", "b"], "other settings")
+
+
+@in_loop
+async def test_the_hub_reports_a_site_that_has_failed_and_an_invitation_that_has_gone() -> None:
+    with redirect_stderr(io.StringIO()) as said:
+        async with started() as (run, _, a, _):
+            await run.stop(a)
+            await until(lambda: "a is disconnected" in said.getvalue())
+            run.files["hub"].unlink()
+            await until(lambda: "no site can be added or withdrawn" in said.getvalue())

@@ -47,6 +47,7 @@ def test_any_name_gets_a_private_file_of_its_own_in_the_folder(tmp_path: Path) -
     [
         (["example.org", "c"], "HOST:PORT"),
         ([":29500", "c", "--out", "new"], "no host"),
+        (["0.0.0.0:29500", "c", "--out", "new"], "no host"),
         ([ADDRESS, "c"], "exists"),
         (["hub.invitation"], "no site is named"),
         (["hub.invitation", "a"], "taken"),
@@ -83,6 +84,35 @@ def test_a_copy_by_mail_opens_and_becomes_private_and_a_cut_one_is_named() -> No
         copy.write_text(damaged)
         with pytest.raises(ValueError, match="copy is damaged"):
             invitation.read(copy)
+
+
+def test_a_wrongly_edited_address_is_named() -> None:
+    main(["invite", ADDRESS, "a"])
+    path = Path("a.invitation")
+    path.write_text(path.read_text().replace(ADDRESS, "127.0.0.2"))
+    with pytest.raises(ValueError, match=r"a\.invitation: address: expected HOST:PORT.*127\.0\.0\.2"):
+        invitation.read(path)
+
+
+def test_a_site_with_a_new_key_keeps_its_place_and_its_ranks() -> None:
+    main(["invite", ADDRESS, "a", "b", "--ranks", "a=2"])
+    main(["invite", "hub.invitation", "a", "--withdraw", "a"])
+    hub = invitation.read(Path("hub.invitation"))
+    assert [(name, hub.ranks[name]) for name in hub.keys] == [("hub", 1), ("a", 2), ("b", 1)]
+
+
+def test_a_withdrawal_through_a_link_reaches_the_hubs_file() -> None:
+    main(["invite", ADDRESS, "a", "b", "--out", "keys"])
+    Path("hub.invitation").symlink_to("keys/hub.invitation")
+    main(["invite", "hub.invitation", "--withdraw", "a"])
+    assert [*invitation.read(Path("keys/hub.invitation")).keys] == ["hub", "b"]
+
+
+def test_a_hub_without_sites_does_not_wait(capsys: pytest.CaptureFixture[str]) -> None:
+    main(["invite", ADDRESS, "a"])
+    main(["invite", "hub.invitation", "--withdraw", "a"])
+    assert main(["join", "hub.invitation", "-m", "unused"]) == 2
+    assert "has no sites" in capsys.readouterr().err
 
 
 def test_messages_name_the_sites(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -170,6 +200,8 @@ def test_code_runs_only_where_the_site_names_it_too() -> None:
         ({"epsilon": 1.0, "secure_sums": True}, {"epsilon": 1.0}, "--secure-sums"),
         ({"epsilon": 1.0}, {"epsilon": 1.0, "secure_sums": True}, "--secure-sums"),
         ({"rounds": 9}, {"rounds": 5}, "--rounds"),
+        ({"codecs": {"model": "int2"}}, {"codecs": {"model": "int8"}}, "--codecs"),
+        ({}, {"codecs": {"model": "int8"}}, "--codecs"),
     ],
     ids=str,
 )
@@ -191,13 +223,23 @@ def test_the_hub_cannot_make_a_site_spend_epsilon_twice(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("folders", "nodes"), [(["test"], 1), (["test", "node-1"], 1), (["test", "cats"], 2)]
+    ("folders", "nodes"), [(["test"], 1), (["test", "node-1"], 1), (["test", "train"], 2), (["cats"], 2)]
 )
 def test_a_hub_with_images_trains_on_them(folders: list[str], nodes: int) -> None:
     for name in folders:
         Path("photos", name).mkdir(parents=True)
     hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
     assert job_of(RunConfig(data="photos"), {"data"}, hub).num_ranks("hub", 1) == nodes
+
+
+@pytest.mark.parametrize("other", ["cats/0.png", "0.png", "README.txt"])
+def test_a_hub_does_not_train_on_its_test_images(other: str) -> None:
+    for path in (Path("photos/test/0.png"), Path("photos", other)):
+        path.parent.mkdir(parents=True, exist_ok=True)
+        path.touch()
+    hub = invitation.read(invitation.create(Path(), ADDRESS, ["a", "b"], {})["hub"])
+    with pytest.raises(ValueError, match=f"photos/{Path(other).parts[0]} .*photos/train"):
+        job_of(RunConfig(data="photos"), {"data"}, hub)
 
 
 # ---- secure sums -------------------------------------------------------------------------------------------

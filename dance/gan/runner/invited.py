@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import re
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -36,6 +37,7 @@ _NETWORKS = ("model", "generator", "discriminator")  # which may name a function
 _CONVERSIONS = ("image_size", "image_channels")  # in which a site may differ from the hub
 _RECORD = "sites.json"  # in the hub's folder: the site of each node
 _RESTARTS = 3
+_TRAIN = re.compile(r"(?<![a-z])(?:train|training|trn)(?![a-z])", re.IGNORECASE)
 
 
 def job_of(config: RunConfig, named: Collection[str], invitation: Invitation) -> Job:
@@ -150,6 +152,10 @@ class SiteJob(Job):
                 raise refusal(name, text)
             group, _, last = name.rpartition(".")
             (values[group] if group else values)[last] = value
+        for kind, codec in self._config.codecs.items():
+            if (used := plan.settings.get(f"codecs.{kind}", "the default")) != codec:
+                text = f"the hub's run has {used} for {kind}, not {codec}; drop it to accept that"
+                raise refusal("codecs", text)
         resume = self._config.resume or (AUTO if plan.resumes else None)
         config = RunConfig.from_json({**values, "partition": "folders", "resume": resume})
         self._check_privacy(config)
@@ -174,7 +180,12 @@ def _has_images(root: Path) -> bool:
     """Returns whether the hub's folder holds more than test images, and copies of the sites' folders."""
     from dance.data.folder_layout import test_folder
 
-    return bool({*root.glob("[!.]*")} - {test_folder(root), *root.glob("node-*")})
+    test = test_folder(root)
+    others = sorted({*root.glob("[!.]*")} - {test, *root.glob("node-*")})
+    if test and others and not any(each.is_dir() and _TRAIN.search(each.name) for each in others):
+        text = f"{others[0]} is beside the test images in {test}; move the images that the hub trains on"
+        raise refusal("data", f"{text} into {root / 'train'}, and other files elsewhere")
+    return bool(others)
 
 
 def _arguments(config: RunConfig, folder: Path) -> list[str]:
