@@ -63,7 +63,7 @@ def attach(
         The state of the hook, for statistics and checkpoints.
 
     Raises:
-        ValueError: ``ddp`` already has a hook, or ranks differ in codec, ``start_step`` or ``min_bytes``.
+        ValueError: ``ddp`` already has a hook, or ranks differ in codec, rules or other settings.
 
     Example:
         >>> ddp = DistributedDataParallel(model)

@@ -159,6 +159,9 @@ class Rules:
     def __init__(self, patterns: Mapping[str, Like] | None) -> None:
         self._patterns = [(pattern, to_codec(like)) for pattern, like in (patterns or {}).items()]
 
+    def __str__(self) -> str:
+        return str({pattern: str(codec) for pattern, codec in self._patterns})
+
     def unused(self, names: Iterable[str]) -> list[str]:
         """Returns the patterns that match none of ``names``."""
         known = list(names)

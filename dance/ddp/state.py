@@ -112,6 +112,7 @@ class CompressionState(HasRankState):
         codec = codec_in_words(str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec)
         others: dict[str, Any] = {"start_step": self.start_step, "min_bytes": self.min_bytes}
         others |= {"hierarchical": self.hierarchical, "group": self.sites}
+        others |= {"rules": self._rules, "feedback": self._feedback is not False}
         return {"codec": codec} | {name: str(value) for name, value in others.items()}
 
     def __repr__(self) -> str:

@@ -222,7 +222,7 @@ def _run_plain(
     _finish_plain(
         state, lambda: start(group, x, out, True), lambda: _new_stats(request, state, bundles, reason)
     )
-    if request.mean:
+    if request.divides:
         out.div_(state.world)
     return True
 
@@ -265,7 +265,7 @@ def _run_direct(
             add_residuals(feedback, whole.keys, whole.shapes, given.values)
         feedback.count_all(whole.keys)
     result = given if request.outputs is None else FlatBuffer(request.outputs, device, read=False)
-    start, mean, world = request.direct, request.mean, state.world
+    start, mean, world = request.direct, request.divides, state.world
     assert start is not None
 
     # Neither `complete` nor `done` may refer to the request, which holds the group: see Running.
@@ -368,13 +368,14 @@ def _run_compressed(
         buffers = encode_buffers()
         try:
             wire_call = WireCall(state.wire, call, stats, request.nonfinite)
+            wire_call.mean = request.divides
             request.on_host(wire_call, buffers, (results or buffers)[0].values)
         finally:
             events = [result.copy_back() for result in results]
         return events[-1] if events else None
 
     def on_device(watch: Stopwatch) -> torch.Tensor:
-        device_call = DeviceCall(group, stats, request.first.device, watch, request.mean, request.two_hops)
+        device_call = DeviceCall(group, stats, request.first.device, watch, request.divides, request.two_hops)
         buffers = encode_buffers()
         request.on_device(device_call, buffers, results[0].values)
         for result in results:

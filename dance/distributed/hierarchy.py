@@ -79,6 +79,10 @@ def sites_of(group: GroupLike) -> Sites | None:
     """Returns the rows of a 2-D mesh or of a list of lists; None for anything else."""
     if isinstance(group, SitesOver):
         return group.sites
+    if hasattr(group, "tolist"):
+        raise ValueError(
+            f"dance.distributed: expected as group lists of ranks, got the array {group}; pass group.tolist()"
+        )
     rows: Any = group.mesh.tolist() if isinstance(group, DeviceMesh) and group.ndim > 1 else group
     if not isinstance(rows, (list, tuple)):
         return None

@@ -123,6 +123,7 @@ class Request:
     def __post_init__(self) -> None:
         self.first = self.inputs[0].tensors[0]  # all tensors have its dtype and device
         self.mean = bool(self.op == dist.ReduceOp.AVG)
+        self.divides = self.mean and self.between is None  # a two-level call divides by itself
         # Sums, and collectives that only move data; other reductions cannot be compressed.
         self.compressible = self.op is None or self.mean or bool(self.op == dist.ReduceOp.SUM)
 

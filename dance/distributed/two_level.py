@@ -37,33 +37,36 @@ _Collective = tuple[Callable[..., Any], torch.Tensor]  # a torch collective, and
 
 def in_two_levels(request: Request, levels: Hierarchy) -> Request:
     """Returns the request that executes ``request`` between the sites of ``levels``."""
-    request.check()
     ways = replace(request, group=None)  # the group's thread must not hold the group
 
     def direct(_: Any, x: torch.Tensor, out: torch.Tensor, async_op: bool) -> Work:
         work = Work(CallStats(collective=ways.collective, world=levels.world, numel=x.numel()), [out])
         body = partial(TwoLevelCall(levels, ways, None, [x]).run, out)
+        if not (ways.async_op and x.is_cpu):
+            levels.state.worker.drain()  # calls within a site are matched by their order
         if async_op and x.is_cpu:
             levels.state.worker.submit(lambda: work.finish(capture_exception(body)))
             return work
-        levels.state.worker.drain()  # calls within a site are matched by their order
         body()
         work.finish(None)
         return work
 
     def compressed(call: WireCall | DeviceCall, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        if isinstance(call, DeviceCall):
+            levels.state.worker.drain()  # a site runs one call at a time
         TwoLevelCall(levels, ways, call, [each.values for each in buffers], buffers).run(out)
 
     shares = len(levels.lanes), levels.num_lanes
+    if request.source is not None:  # only the lane of the source crosses between sites
+        shares = int(levels.place(request.source)[1] in levels.lanes), 1
     return replace(
         request,
-        op=dist.ReduceOp.SUM if request.mean else request.op,
         direct=direct,
         on_host=compressed,
         on_device=compressed,
         scattered=False,
         between=levels.state,
-        shares={"broadcast": (1, 1), "all_gather": (shares[0], 1)}.get(request.collective, shares),
+        shares=(shares[0], 1) if request.collective == "all_gather" else shares,
     )
 
 
@@ -238,13 +241,13 @@ class TwoLevelCall:
     def _check_same(self) -> None:
         """Compares the calls within the site, because gloo aborts a process that receives too much."""
         request = self.request
-        text = f"{request.collective} {request.source} {[(len(x), x.dtype) for x in self.vectors]}"
-        digest = zlib.crc32(text.encode())
+        said = request.collective, request.mean, request.source, [(len(x), x.dtype) for x in self.vectors]
+        digest = zlib.crc32(repr(said).encode())
         if self._most([digest, -digest], []) != [digest, -digest]:
             raise _EndedTogetherError(
                 PeerError(
-                    f"{request.collective}: ranks of this site differ in collective, source, size or dtype; "
-                    "do all ranks make the same calls in the same order?"
+                    f"{request.collective}: ranks of this site differ in collective, operation, source, size "
+                    "or dtype; do all ranks make the same calls in the same order?"
                 )
             )
 

@@ -108,7 +108,9 @@ class WireCall:
 
     def over(self, wire: Wire) -> WireCall:
         """Returns the same call over another wire, with the same statistics; it raises no NonFiniteError."""
-        return WireCall(wire, self._call, self.stats, "zero")
+        call = WireCall(wire, self._call, self.stats, "zero")
+        call.mean = self.mean
+        return call
 
     def _begin_window(self) -> None:
         self._wire.receiving.reset()

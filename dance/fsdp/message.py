@@ -119,6 +119,11 @@ def messages_of(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
             )
         for group in groups:
             if group is not None:
+                if not hasattr(group.mesh_info, "shard_mesh_size"):
+                    raise ValueError(
+                        f"fsdp: {path or type(each).__name__!r} is replicated, not sharded; call fully_shard "
+                        "with a mesh of shape (ranks, 1) instead, or use DDP and dance.ddp.attach"
+                    )
                 found.setdefault(id(group), (path, [], group))[1].append(each)
     if not found:
         raise ValueError("fsdp: no module is sharded; call torch.distributed.fsdp.fully_shard first")

@@ -55,6 +55,8 @@ class Replicas(dist.ProcessGroup):
         rest, self._rest = self._rest, None
         if rest is not None:
             x += rest.to(x.device)
+            if rest.is_cuda:  # it is freed now, and was loaded in another stream
+                rest.record_stream(torch.cuda.current_stream(rest.device))
         # NaN or infinity reaches every shard, so that all ranks skip the step and forget its residuals.
         x.view(group.size(), -1)[:, :1] += 0.0 * x.sum(dtype=torch.float32)
         self._divisor = group.size() if op == dist.ReduceOp.AVG else 1

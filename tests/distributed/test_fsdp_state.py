@@ -86,6 +86,11 @@ def detach(rank: int, world: int) -> list[dict[str, np.ndarray]]:
 def refuse(rank: int, world: int) -> None:
     with pytest.raises(ValueError, match="fully_shard first"):
         dance.fsdp.attach(plain())
+    if torch.__version__ >= "2.13":
+        from torch.distributed._composable.replicate_with_fsdp import replicate
+
+        with pytest.raises(ValueError, match="replicated, not sharded"):
+            dance.fsdp.attach(replicate(plain(), mesh=sharded(world).first.weight.device_mesh))
     with pytest.raises(ValueError, match="dense gather_codec"):
         dance.fsdp.attach(sharded(world), gather_codec="topk:ratio=0.1")
     model = sharded(world)

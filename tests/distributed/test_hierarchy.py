@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import os
 import pickle
+import threading
 from collections.abc import Callable
 from copy import deepcopy
 from functools import partial
@@ -239,6 +240,38 @@ def mistakes(rank: int) -> None:
     assert (x - WORLD).abs().max() < 1e-5
 
 
+def other_operations(rank: int) -> None:
+    x = torch.ones(NUMEL)
+    with pytest.raises(PeerError, match="pass the same op"):
+        dd.all_reduce(x, AVG if rank < 2 else dist.ReduceOp.SUM, dist.new_group())
+    with pytest.raises(PeerError, match="ranks of this site differ"):
+        dd.all_reduce(x, AVG if rank % 2 else dist.ReduceOp.SUM)
+
+
+def sites_as_an_array(rank: int) -> None:
+    for group in (torch.tensor(MACHINES), torch.tensor(MACHINES).numpy()):
+        with pytest.raises(ValueError, match=r"group\.tolist\(\)"):
+            dd.all_reduce(torch.ones(NUMEL), group=group)  # type: ignore[arg-type]
+
+
+def waiting_in_a_callback(rank: int) -> None:
+    x, gate = torch.ones(NUMEL), threading.Event()
+    hierarchy_of(None, x.device).state.worker.submit(gate.wait)  # type: ignore[union-attr, arg-type]
+    work = dd.all_reduce(x, async_op=True)
+    assert work is not None
+    ended = work.get_future().then(lambda _: dd.all_reduce(x, codec="none"))
+    gate.set()
+    with pytest.raises(RuntimeError, match="would wait for itself"):
+        ended.wait()
+
+
+def bytes_of_a_broadcast(rank: int) -> None:
+    """One rank of each site takes part between the sites."""
+    before = dd.stats()["bytes_received"]
+    dd.broadcast(torch.ones(NUMEL), 1, codec="none")
+    assert dd.stats()["bytes_received"] - before == 4 * NUMEL * (rank % 2)
+
+
 class Weighted(torch.nn.Module):
     """Its gradients are its input."""
 
@@ -294,6 +327,12 @@ def ddp(rank: int, layout: str) -> None:
     assert deepcopy(state).sites == pickle.loads(pickle.dumps(state)).sites == state.sites
 
 
+def other_settings(rank: int) -> None:
+    for name, value in (("rules", {"*": "none"}), ("feedback", False)):
+        with pytest.raises(ValueError, match=f"ranks differ in {name}"):
+            dance.ddp.attach(DistributedDataParallel(Weighted()), **({name: value} if rank < 2 else {}))
+
+
 def fsdp(rank: int, replicated: bool) -> None:
     from torch.distributed.fsdp import fully_shard
 
@@ -330,7 +369,11 @@ CASES: dict[str, Callable[[int], None]] = {
     for case in (reductions, copies, statistics, feedback, momentum, not_finite, policy, ddp)
     for layout in LAYOUTS
 }
-CASES |= {case.__name__: case for case in (dtypes, later_groups, single_level, mistakes)}
+CASES |= {case.__name__: case for case in (dtypes, later_groups, single_level, mistakes, other_settings)}
+CASES |= {
+    case.__name__: case
+    for case in (other_operations, sites_as_an_array, waiting_in_a_callback, bytes_of_a_broadcast)
+}
 if torch.__version__ >= "2.9":
     CASES |= {"fsdp": partial(fsdp, replicated=False), "hsdp": partial(fsdp, replicated=True)}
 TRAINING = [name for name in CASES if name.startswith(("ddp", "fsdp", "hsdp", "policy"))]

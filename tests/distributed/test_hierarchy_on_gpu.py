@@ -34,8 +34,13 @@ def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) ->
     )
     if not replicated:
         return upset(rank, device, between, mesh["within"])
-    fully_shard(model, mesh=mesh)
-    dance.fsdp.attach(model, "int8", min_bytes=0)
+    model = torch.nn.Sequential(torch.nn.Linear(40, 40), torch.nn.Linear(40, 40), model).to(device)
+    for module in (*model, model):
+        fully_shard(module, mesh=mesh)
+    flat = dance.fsdp.attach(model, "int8", min_bytes=0, hierarchical=False)
+    model(torch.randn(8, 40).to(device)).square().mean().backward()
+    flat.detach()  # its residuals cover the shards of other ranks too
+    dance.fsdp.attach(model, "int8", min_bytes=0).load_state_dict(flat.state_dict())
     optimizer = torch.optim.SGD(model.parameters(), 0.1)
     torch.manual_seed(rank + 1)
     for _ in range(3):
@@ -43,6 +48,27 @@ def sharded(rank: int, device: torch.device, group: Any, *, replicated: bool) ->
         optimizer.step()
         optimizer.zero_grad()
     return [each.to_local().detach().clone().cpu() for each in model.parameters()]  # type: ignore[attr-defined]
+
+
+def beside_the_host(rank: int, device: torch.device, group: Any) -> Found:
+    """Sums on the GPU while one on the CPU is still running, in a group with gloo and NCCL."""
+    import simulated_nccl
+
+    import dance.distributed as dd
+    from dance.distributed.hierarchy import hierarchy_of
+
+    if device == GPU:
+        group = simulated_nccl.new_group(with_gloo=True)
+        levels = hierarchy_of(group, device)
+        assert levels is not None
+        for each in (levels.within, *levels.lanes.values()):
+            simulated_nccl.add_gloo(each)
+    torch.manual_seed(rank)
+    found = [torch.randn(1 << 16).to(each) for each in (device, CPU, device)]
+    for work in [dd.all_reduce(each, group=group, async_op=True) for each in found]:
+        assert work is not None
+        work.wait()
+    return [each.cpu() for each in found]
 
 
 JOBS: dict[str, Any] = {
@@ -53,6 +79,7 @@ JOBS: dict[str, Any] = {
     "local SGD with a delay": partial(local_sgd, delay=1),
     "local SGD of low rank": partial(local_sgd, low_rank=2),
     "local SGD upset": partial(upset, codec="topk:ratio=0.1"),
+    "beside the host": beside_the_host,
     "hsdp": partial(sharded, replicated=True),
     "local SGD of shards": partial(sharded, replicated=False),
 }

@@ -153,8 +153,13 @@ def new_group(*, with_gloo: bool = False, timeout_s: float = 900.0) -> dist.Proc
     """A group of all ranks, ``with_gloo`` as by "cpu:gloo,cuda:nccl"; the default group must exist."""
     register()
     group: Any = dist.new_group(backend=NAME, timeout=timedelta(seconds=timeout_s))
-    if with_gloo:  # torch combines no backends that are written in Python
-        group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, group._host)
-        dist.distributed_c10d._world.pg_backend_config[group] = f"cpu:gloo,cuda:{NAME}"
+    if with_gloo:
+        add_gloo(group)
     assert isinstance(group, dist.ProcessGroup)
     return group
+
+
+def add_gloo(group: Any) -> None:
+    """Lets ``group`` move CPU tensors too; torch combines no backends that are written in Python."""
+    group._register_backend(torch.device("cpu"), dist.ProcessGroup.BackendType.GLOO, group._host)
+    dist.distributed_c10d._world.pg_backend_config[group] = f"cpu:gloo,cuda:{NAME}"
