@@ -85,7 +85,7 @@ def joined(arguments: list[str], flags: Sequence[str]) -> list[str]:
             into = values.setdefault(flag, [])
             if equals:
                 into.append(value)
-        elif argument.startswith("--"):
+        elif re.match("-[-a-z]", argument):
             into = rest
             rest.append(argument)
         else:

@@ -6,7 +6,7 @@ import csv
 import os
 import re
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 
@@ -22,10 +22,11 @@ _ENDINGS = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", 
 # Tables are searched in the given folder, in those between it and the images, and in these sub-folders.
 _FOLDERS = ("labels", "annotations", "metadata", "csv")
 # The only other column is not a label if it has such a name, or mostly unique values in _FEW or more rows.
-_NO_LABELS = (*ROW_NUMBERS, "split", "partition", "fold", "set", "subset", "caption", "text")
+_NO_LABELS = (*ROW_NUMBERS, "split", "partition", "fold", "set", "subset", "usage", "caption", "text")
 _FEW = 20
 # Sub-folders with such names are shards of one dataset, not classes.
 _PIECE = re.compile(r"(.*[-_ ])?(part|images?|imgs?|batch|fold|chunk|split)[-_ ]*\d+", re.IGNORECASE)
+_HELD_OUT = re.compile(r"(?<![a-z])(val|test)", re.IGNORECASE)
 _STYLEGAN = re.compile(r".*/\d{5}/img\d{8}\.\w+")
 # Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
 _MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
@@ -66,32 +67,49 @@ def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], 
     """Returns the labels in the tables below `path`, and what was skipped. ``folders``: class by file."""
     places = _places(path, [*folders])
     index = Index(folders if places else ())
+    repeat = bool(places) and len({*map(os.path.basename, folders)}) < len(folders)  # as in train/ and test/
     may_be_classes = not all(not name or _PIECE.fullmatch(name) for name in {*folders.values()})
     left_out: list[str] = []
     tables: list[tuple[str, Table]] = []
     for place in places:
         try:
-            tables += [(place, table)] if (table := _table(place, index, folders)) else []
+            if table := _table(place, Index(_meant(place, folders), index) if repeat else index, folders):
+                tables.append((place, table))
+            elif not may_be_classes and place.lower().endswith((".csv", ".tsv")):
+                left_out.append(f"{os.path.basename(place)} (no row names one image; list their paths)")
         except UnclearTableError as error:  # noqa: PERF203
             left_out.append(f"{os.path.basename(place)} ({error})")
         except (ValueError, csv.Error) as error:
             if not place.lower().endswith(".txt"):
                 left_out.append(str(error).removeprefix(f"{os.path.dirname(place)}{os.sep}"))
     labels: dict[str, str] = {}
-    for place, table in sorted(tables, key=lambda each: -len(each[1].rows)):  # train.csv and test.csv
-        if labels.keys() & table.rows.keys():
-            continue
+    used: list[tuple[str, Table]] = []
+    for place, table in sorted(tables, key=lambda each: (-len(each[1].rows), not _names_labels(each[1]))):
         name = os.path.basename(place)
+        before = next((each for each in used if not each[1].rows.keys().isdisjoint(table.rows)), None)
+        if before and _names_labels(before[1]) and not _names_labels(table):
+            continue
+        if (
+            before and _HELD_OUT.search(name) and not _HELD_OUT.search(before[0])
+        ):  # of images that are not read
+            continue
         try:
             own = _labels(place, table, strict=may_be_classes and not _has_only_labels(name, table))
             if may_be_classes and not _replaces_folders(table, own, folders):
                 continue
         except (DanceError, ValueError) as error:
+            if before:
+                continue
             if not may_be_classes and not isinstance(error, UnclearTableError):
                 raise
             left_out.append(f"{name} ({str(error).removeprefix(place).lstrip(':, ')})")
             continue
+        if before:
+            if _agree(labels, own):
+                continue
+            return {}, [*left_out, f"{before[0]} and {name} (their labels differ; keep only the right one)"]
         labels |= own
+        used.append((name, table))
         if may_be_classes:
             left_out.append(f"sub-folders as classes ({name} has the labels)")
         if table.strays:
@@ -99,6 +117,27 @@ def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], 
     # Merge hand-typed labels that differ only in case, except short ones such as the letters A and a.
     usual = {label.casefold(): label for label, _ in reversed(Counter(labels.values()).most_common())}
     return {file: usual[each.casefold()] if each[2:] else each for file, each in labels.items()}, left_out
+
+
+def _meant(place: str, files: Collection[str]) -> list[str]:
+    """Returns the files of the sub-folders that a table's path names, as train.csv and train/a.csv do."""
+    root = os.path.dirname(os.path.commonprefix([*files]))  # noqa: RUF071 - keeps a leading ./
+    words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", os.path.relpath(place, root)).lower()
+    tops = {file: file[len(root) + 1 :].partition(os.sep)[0].lower() for file in files}
+    named = {*words.split(os.sep), *re.split(r"[\W_]+", words)}
+    return [file for file, top in tops.items() if top in named]
+
+
+def _names_labels(table: Table) -> bool:
+    return any(letters(name).removesuffix("id").endswith(LABELS) for name in table.header)
+
+
+def _agree(one: Mapping[str, str], other: Mapping[str, str]) -> bool:
+    """Returns whether two tables give common images equal labels, or equal classes under other names."""
+    pairs = {(one[file].casefold(), other[file].casefold()) for file in one.keys() & other.keys()}
+    if {*one.values()}.isdisjoint(other.values()):
+        return len(pairs) == len(dict(pairs)) == len({label for _, label in pairs})
+    return all(a == b for a, b in pairs)
 
 
 def _places(path: Path, files: Sequence[str]) -> list[str]:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from fractions import Fraction
+from operator import index
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
@@ -40,8 +41,9 @@ def partition(
     """
     if num_nodes < 1:
         raise ValueError(f"partition: expected at least one node, got {num_nodes}")
-    labels = None if isinstance(labels_or_n, int) else np.asarray(labels_or_n)
-    n = labels_or_n if isinstance(labels_or_n, int) else len(labels_or_n)
+    given = np.asarray(labels_or_n)
+    labels, n = (given, len(given)) if given.ndim else (None, index(given.item()))
+    num_nodes, seed = index(num_nodes), index(seed)  # NumPy's integers overflow
     if n < num_nodes:
         raise ValueError(f"partition: {n} images cannot be divided over {num_nodes} nodes; use fewer nodes")
     kind, _, parameter = spec.partition(":")

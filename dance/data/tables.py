@@ -38,17 +38,22 @@ class UnclearTableError(ValueError):
 
 
 class Index:
-    """Looks up a path by any name that a table may use for it; ambiguous names find nothing."""
+    """Looks up a path by any name that a table may use for it; ambiguous names find nothing.
 
-    def __init__(self, paths: Iterable[str]) -> None:
+    first: an index that is asked before this one.
+    """
+
+    def __init__(self, paths: Iterable[str], first: Index | None = None) -> None:
         self._paths: dict[str, str] = {}
+        self._first = first
         for path in paths:
             for name in _forms(path):
                 if self._paths.setdefault(name, path) != path:
                     self._paths[name] = ""
 
     def find(self, cell: str) -> str | None:
-        return next(filter(None, map(self._paths.get, _forms(cell))), None)
+        found = self._first.find(cell) if self._first else None
+        return found or next(filter(None, map(self._paths.get, _forms(cell))), None)
 
 
 @lru_cache(maxsize=1 << 14)  # the cells of wide tables repeat

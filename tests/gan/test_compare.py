@@ -16,6 +16,7 @@ from html.parser import HTMLParser
 from pathlib import Path
 from typing import Any
 
+import numpy as np
 import pytest
 import tiny_dino
 import torch
@@ -37,7 +38,7 @@ from dance.gan.compare.folder import mark_diverged, state_of
 from dance.gan.compare.plan import PlannedRun, growing, plan
 from dance.gan.compare.references import as_webp
 from dance.gan.compare.report import spans_of
-from dance.gan.compare.running import Estimate
+from dance.gan.compare.running import Ended, Estimate, do
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.runner.engine import train
@@ -166,6 +167,29 @@ def test_a_planned_painter_has_the_settings_that_its_run_will_save() -> None:
     methods = parse_methods(["experts", "ac-gan", "md-gan", "standalone", "gaussians"])
     for one in plan(methods, (0,), RunConfig(simulate=True, model="painter"), Path("o")):
         assert resolve(one.config).config == one.config
+
+
+def test_settings_at_their_defaults_replace_those_of_the_painter(tmp_path: Path) -> None:
+    np.save(file := tmp_path / "a.npy", np.random.default_rng(0).integers(0, 256, (32, 28, 28), np.uint8))
+    base = RunConfig(simulate=True, model="painter", d_nodes=2, data=str(file), out=str(tmp_path))
+    methods = "ac-gan:layout=adaptive", "gaussians:evaluate_images=50"
+    first, quick, _ = planned_of(CompareConfig(methods=methods, seeds=(0,), run=base), {"batch_size"})
+    assert (first.config.layout, first.config.batch_size) == ("adaptive", base.batch_size)
+    assert do(quick.config) == "done"
+    assert read_run(quick.folder).config.batch_size == base.batch_size
+    assert state_of(quick.folder, replace(quick.config, megabytes=0.01)) == "changed"
+
+
+def test_a_setting_without_effect_in_its_method_is_named(
+    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
+) -> None:
+    monkeypatch.setattr("dance.gan.compare.command.claimed", lambda *_: nullcontext())
+    monkeypatch.setattr("dance.gan.compare.command.execute", lambda *_, **__: Ended())
+    monkeypatch.setattr("dance.gan.compare.command.state_of", lambda *_: "new")
+    words = "compare --simulate --mdgan.swap-epochs 2 --methods md-gan:flgan.epochs=2 fl-gan:flgan.epochs=2"
+    assert cli.main(words.split()) == 0
+    (text,) = caplog.messages
+    assert text.startswith("warning: md-gan epochs=2: --flgan.epochs has no effect in md-gan")
 
 
 def test_a_plan_goes_seed_by_seed() -> None:
@@ -410,6 +434,8 @@ def test_one_algorithm_with_two_settings_is_two_methods(compared: Path) -> None:
     assert "data mine" in dict(unlike.settings)["b"]
     again = replace(runs[0], seed=1, config=replace(runs[0].config, seed=1), folder=Path("o/a/seed-1"))
     assert len({each.label for each in labelled([*runs, again])}) == 2
+    longer = replace(runs[1], config=replace(runs[0].config, rounds=5000))
+    assert [each.label for each in labelled([runs[0], longer])] == ["ac-gan (a/seed-0)", "ac-gan (b/seed-0)"]
 
 
 def test_a_budget_in_bytes_ends_a_run(tmp_path: Path) -> None:

@@ -157,6 +157,7 @@ def test_mlp_is_doubted_for_colour_photos_only() -> None:
     assert "dcgan" in (doubt(RunConfig(), (3, 32, 32)) or "")
     assert doubt(RunConfig(model="dcgan"), (3, 32, 32)) is None
     assert doubt(RunConfig(), (1, 28, 28)) is None
+    assert doubt(RunConfig(algorithm="gaussians"), (3, 32, 32)) is None
 
 
 def test_large_photos_are_doubted_and_get_a_size_to_train_with(tmp_path: Path) -> None:

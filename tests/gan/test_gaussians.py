@@ -186,3 +186,26 @@ def test_files_of_nodes_with_other_classes_are_joined(
         write(Path("bad.gaussians"), file.kind, {**file.about, **change}, packets)
         with pytest.raises(DanceError, match="is not a valid file of Gaussians"):
             by_hand.show("bad.gaussians")
+
+
+@pytest.mark.medium
+def test_a_node_needs_ten_images_and_no_batch(config: RunConfig) -> None:
+    few = replace(config, data=f"{config.data}/node-3", partition="iid", evaluate_images=50)
+    with pytest.raises(ValueError, match="needs 10 images, but D-Node 3 of 6 holds only 8"):
+        train(replace(few, d_nodes=6))
+    folder = train(replace(few, d_nodes=5, evaluate_accuracy="off")).folder
+    with pytest.raises(ValueError, match=r"megabytes is None .* start a new run"):
+        train(RunConfig(resume=str(folder), megabytes=0.01))
+
+
+@pytest.mark.medium
+def test_files_name_the_classes_left_out_and_keep_the_padding(
+    config: RunConfig, tmp_path: Path, capsys: Capture
+) -> None:
+    own = Path(config.data) / "node-1"
+    (own / "dim" / "0.png").rename(own / "light" / "0.png")
+    settings = RunConfig(conditional=True, image_size=8, image_fit="pad")
+    file = by_hand.gaussians(own, "1", tmp_path / "1.gaussians", settings)
+    assert "left out, with fewer than 10 images: light\n" in capsys.readouterr().out
+    saved = json.loads((by_hand.join([file], config.folder).folder / "config.json").read_text())
+    assert (saved["image_size"], saved["image_fit"]) == (8, "pad")

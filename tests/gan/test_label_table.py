@@ -300,3 +300,33 @@ def test_a_table_never_spoils_class_folders(tmp_path: Path) -> None:
         (tmp_path / "labels.csv").write_text(text)
         check_shades(found := data.load(tmp_path))
         assert said in " ".join(found.left_out)
+
+
+@pytest.mark.parametrize("place", ["{}/metadata.csv", "{}.csv", "labels/{}Labels.csv"])
+def test_splits_may_repeat_the_names_of_files(tmp_path: Path, place: str) -> None:
+    (tmp_path / "labels").mkdir()
+    for split, text in ("train", table()), ("test", table(form="{name},ant")):
+        pictures(tmp_path / split)
+        (tmp_path / place.format(split)).write_text(text)
+    found = data.load(tmp_path)
+    check(found)
+    assert found.test_labels.tolist() == [0] * len(NAMES)
+
+
+def test_a_table_that_names_no_image_says_so(tmp_path: Path) -> None:
+    pictures(tmp_path)
+    (tmp_path / "labels.csv").write_text(table(form="old-{name},{label}"))
+    assert "labels.csv (no row names one image; list their paths)" in data.load(tmp_path).left_out
+
+
+def test_tables_that_contradict_each_other_give_no_labels(tmp_path: Path) -> None:
+    pictures(tmp_path)
+    (tmp_path / "labels.csv").write_text(table())
+    (tmp_path / "age.csv").write_text(table("file,age", "{name},3"))
+    (tmp_path / "names.csv").write_text(table(form="{name},the {label}"))
+    (tmp_path / "val.csv").write_text(table(form="{name},cat"))
+    check(data.load(tmp_path))
+    (tmp_path / "labels_fixed.csv").write_text("file,label\nimg_000.png,dog\n")
+    found = data.load(tmp_path)
+    assert found.labels is None
+    assert "labels.csv and labels_fixed.csv (their labels differ; keep only the right one)" in found.left_out

@@ -208,6 +208,10 @@ def test_labels_travel_as_files_although_each_node_has_another_class(photos: Pat
     for name, file in zip(names, files, strict=True):
         by_hand.train(plans[name], photos / name, file)
     assert "classes   red, blue" in by_hand.show(files[0])
+    early = load_generator(by_hand.join(files[1:], tmp_path / "joined").folder)
+    assert next(early.blocks(2))[1].tolist() == [1, 1]
+    with pytest.raises(ValueError, match="class 'red' was not learned"):
+        early.sample(1, classes=[0])
     generator = load_generator(by_hand.join(files, tmp_path / "joined", data=photos / "node-2").folder)
     assert generator.class_names == ("red", "blue")
     images = generator(torch.randn(4, generator.noise_size), torch.tensor([0, 1, 1, 0]))

@@ -110,3 +110,8 @@ def test_partition_without_labels() -> None:
     assert sum(len(indices) for indices in data.partition(100, "iid", 3, 0)) == 100
     with pytest.raises(ValueError, match="needs labels"):
         data.partition(100, "classes:2", 3, 0)
+
+
+def test_numpy_integers_split_as_those_of_python() -> None:
+    found = data.partition(np.int64(10), "iid", np.int32(3), np.int64(5))
+    assert [*map(list, found)] == [*map(list, data.partition(10, "iid", 3, 5))]

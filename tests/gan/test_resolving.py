@@ -78,6 +78,7 @@ def test_the_algorithm_is_the_first_that_fits_and_the_reason_names_the_flag(
         ({"flgan": FlganConfig(epochs=2), "topology": "ring"}, ["--flgan.epochs"]),
         ({"algorithm": "experts", "topology": "ring", "delta": 1e-6}, ["--delta", "--topology"]),
         ({"algorithm": "standalone", "codec": "int8"}, ["--codec"]),
+        ({"algorithm": "gaussians", "rounds": 500}, ["--rounds"]),
         ({"epsilon": 1.0, "g_learning_rate": 0.1}, ["--g-learning-rate"]),
         ({"codec": "int8", "codecs": {"image": "fp16"}, "round_ms": 5.0}, ["--codecs", "--round-ms"]),
         ({"channels": 8, "gradient_penalty": 1.0}, ["--channels", "--gradient-penalty"]),

@@ -184,11 +184,14 @@ def test_places_that_are_taken_and_runs_without_generator(
 ) -> None:
     (tmp_path / "full").mkdir()
     (tmp_path / "full" / "letter.txt").write_text("mine")
+    (tmp_path / "model.safetensors").write_text("mine")
     (tmp_path / "begun").mkdir()
     (tmp_path / "begun" / "config.json").write_text("{}")
     for run_, out, text in (
         (labelled, "full", "has files in it"),
         (labelled, "full/letter.txt", "exists"),
+        (labelled, "model.pt2", "model.safetensors exists"),
+        (labelled, "grid.jpg", "cannot write .jpg"),
         (tmp_path / "none", "new", "does not exist"),
         (tmp_path / "full", "new", "holds no generator"),
         (tmp_path / "begun", "new", "saved no round yet"),
@@ -201,6 +204,13 @@ def test_places_that_are_taken_and_runs_without_generator(
     assert not (tmp_path / "new").exists()
     assert cli.main(["sample", str(labelled), "--classes", "white dgo", "--out", str(tmp_path / "new")]) == 2
     assert "did you mean 'white dog'" in capsys.readouterr().err
+
+
+def test_a_short_flag_ends_the_classes(labelled: Path, tmp_path: Path) -> None:
+    words = ["sample", str(labelled), "--classes=1", "-n", "3", "--classes", "0"]
+    assert cli.main([*words, "--out", str(tmp_path / "a.npz")]) == 0
+    with np.load(tmp_path / "a.npz") as arrays:
+        assert arrays["labels"].tolist() == [1, 0, 1]
 
 
 def test_points_are_no_pictures(tmp_path: Path) -> None:

@@ -18,10 +18,10 @@ from dance.errors import DanceError
 from dance.gan.algorithms.gaussians import RANK, Hub, fitted
 from dance.gan.by_hand.container import File, writable, write
 from dance.gan.by_hand.node import images_in
-from dance.gan.by_hand.terms import check_name, class_names, described, shape_of
+from dance.gan.by_hand.terms import check_name, class_names, described, held_classes, shape_of
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
-from dance.gan.models.gaussians import CODECS, Layout
+from dance.gan.models.gaussians import CODECS, LEAST, Layout
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import content
 from dance.gan.nodes.parts import NodeData, check_labels
@@ -65,6 +65,10 @@ def gaussians(
     with torch_threads(1):
         own = NodeData(images=images.images, labels=images.labels)
         found = fitted(replace(config, num_classes=images.num_classes), own, 1)
+    counts, labels = found["clusters"].T
+    sent = {classes[int(label)] for label in labels[counts > 0] if classes}
+    if classes and (few := [each for each in held_classes(images) if each not in sent]):
+        say(f"left out, with fewer than {LEAST} images: {visible(', '.join(few))}")
     clusters, rank, _ = found["directions"].shape
     about = {"name": name, **described(images, config), "classes": classes}
     about |= {"clusters": clusters, "rank": rank}

@@ -298,6 +298,8 @@ def _join(
         config = replace(
             hub.config, out=str(out), data=", ".join(names), simulate=True, evaluate_accuracy="off"
         )
+        if new[0].about.get("image_fit") == "pad":  # `evaluate` converts real images as the nodes did
+            config = replace(config, image_fit="pad", image_size=shape[1])
         images: dict[str, Any] = {
             "shape": list(shape),
             "class_names": list(classes),

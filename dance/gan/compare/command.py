@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import shlex
 import uuid
 from collections.abc import Collection, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
+from operator import attrgetter
 from pathlib import Path
 
 from dance.base.files import claimed
@@ -44,6 +46,7 @@ differ only in their seed are one method.
 example:
   dance compare runs/a runs/b"""
 
+_LOG = logging.getLogger("dance.gan")
 _MOST_ROUNDS = 1_000_000
 _GIVEN = RunConfig()
 _RIVALS = (
@@ -89,7 +92,12 @@ def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] 
     words: the command line, for the report. named: the explicit settings. Raises ValueError for invalid
     settings before anything runs, and DanceError for failed runs after all others have ended.
     """
+    from dance.gan.runner.resolving import without_effect  # needs torch, which --help does not
+
     planned = planned_of(config, named)
+    for one in (one for one in planned if one.seed == config.seeds[0] and not one.method.rival):
+        for text in without_effect(one.config, one.method.changes):
+            _LOG.warning("warning: %s: %s", visible(one.method.label), text)
     out = Path(config.run.out or "runs/compare")
     command = shlex.join(["dance", "compare", *words])
     known: dict[str, Finished] = {}
@@ -155,9 +163,9 @@ def planned_of(config: CompareConfig, named: Collection[str] = ()) -> list[Plann
         rounds = growing(20_000, growth=1.4) if limited else growing(common.rounds)
         common = replace(common, evaluate_every=0, evaluate_at=rounds)
     methods, out = parse_methods(config.methods), Path(common.out or "runs/compare")
-    planned = plan(methods, config.seeds, common, out)
+    planned = plan(methods, config.seeds, common, out, named)
     if config.rivals:
-        planned = plan([*methods, *_rivals(planned, common)], config.seeds, common, out)
+        planned = plan([*methods, *_rivals(planned, common)], config.seeds, common, out, named)
     if common.rounds == _MOST_ROUNDS and common.virtual_seconds is None:
         planned = [_ending(one) for one in planned]
     return planned
@@ -206,7 +214,8 @@ def print_table(contents: Contents, out: Path) -> None:
 
 def labelled(runs: Sequence[Finished]) -> list[Finished]:
     """Names runs by their algorithms, and by their folders where one algorithm has several settings."""
-    settings = [repr(replace(without_limits(run.config), seed=0)) for run in runs]
+    budget = attrgetter("rounds", "megabytes", "virtual_seconds")
+    settings = [repr((replace(without_limits(run.config), seed=0), budget(run.config))) for run in runs]
     above = os.path.commonpath([run.folder.resolve().parent for run in runs])
     names: dict[str, str] = {}
     for run, own in zip(runs, settings, strict=True):

@@ -116,8 +116,8 @@ def mark_diverged(folder: Path, error: str) -> None:
 
 def without_limits(config: RunConfig) -> RunConfig:
     """Returns the config with defaults for all settings that do not affect a round."""
-    default = RunConfig()
-    return dataclasses.replace(config, **{name: getattr(default, name) for name in WHERE_AND_WHEN})
+    default, names = RunConfig(), {*WHERE_AND_WHEN} - {*config.spec.sized_by}
+    return dataclasses.replace(config, **{name: getattr(default, name) for name in names})
 
 
 def _read(path: Path) -> dict[str, Any]:

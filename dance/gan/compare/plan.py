@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any, get_args
@@ -71,10 +71,13 @@ class PlannedRun:
         return f"{self.method.label}, seed {self.seed}"
 
 
-def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: Path) -> list[PlannedRun]:
+def plan(
+    methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: Path, named: Collection[str] = ()
+) -> list[PlannedRun]:
     """Returns the runs below `out`, seed by seed, so that every method has a first result early.
 
-    base: the common settings. Raises ValueError for a config that cannot run, before any run starts.
+    base: the common settings. named: those of them that count even at their defaults.
+    Raises ValueError for a config that cannot run, before any run starts.
     """
     from dance.gan.algorithms.moments.terms import settled  # these need torch, which --help does not
     from dance.gan.runner.resolving import with_painter
@@ -89,7 +92,7 @@ def plan(methods: Sequence[Method], seeds: Sequence[int], base: RunConfig, out: 
                 config = dataclasses.replace(config, megabytes=None, evaluate_megabytes=())
             if not config.spec.private:  # the only one that a common --epsilon can be for
                 config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
-            config = with_painter(settled(config))  # as the run will save it, for `state_of`
+            config = with_painter(settled(config), {*named, *method.changes})  # as the run will save it
             validate(config)
             runs.append(PlannedRun(method=method, seed=seed, config=config))
     return runs

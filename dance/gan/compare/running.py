@@ -23,6 +23,7 @@ from dance.errors import DanceError, NonFiniteError
 from dance.gan.compare.folder import DIVERGED_FILE, State, mark_diverged, share_done, state_of
 from dance.gan.compare.plan import PlannedRun
 from dance.gan.config import RunConfig
+from dance.gan.config.named_settings import kinds_by_name
 from dance.gan.output.report import read_metrics
 
 _LOG = "log.txt"
@@ -74,7 +75,7 @@ def do(config: RunConfig) -> State:
                 result = train(dataclasses.replace(config, resume=str(folder)))
             else:
                 (folder / DIVERGED_FILE).unlink(missing_ok=True)  # of a run with other settings
-                result = train(config)
+                result = train(config, named=kinds_by_name())  # the plan has applied all defaults
             if result.interrupted:
                 return "begun"
     except NonFiniteError as error:

@@ -56,6 +56,8 @@ class AlgorithmSpec:
     """Whether a run can be resumed with another number of D-Nodes."""
     one_round: bool = False
     """Whether it ends after one round, whatever `rounds` says."""
+    sized_by: tuple[str, ...] = ()
+    """Limits that determine its messages, so that a run cannot continue with other ones."""
     private: bool = False
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
 
@@ -209,6 +211,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         own_models=True,
         resizable=lambda config: config.partition == "folders",
         one_round=True,
+        sized_by=("megabytes",),
     ),
 }
 # The kinds of messages that `RunConfig.codecs` may name, of all algorithms.

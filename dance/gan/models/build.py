@@ -120,7 +120,8 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
     channels, height, width = image_shape
     if max(height, width) > _LARGE:
         return f"images of {width} x {height} pixels train slowly; --image-size 32 or 64 makes them smaller"
-    if (config.generator or config.model) != "mlp" or channels == 1 or min(height, width) < _PHOTO:
+    is_mlp = (config.generator or config.model) == "mlp" and "model" not in config.spec.ignores
+    if not is_mlp or channels == 1 or min(height, width) < _PHOTO:
         return None
     better = "painter or dcgan" if painter.suits(image_shape) else "dcgan or sngan"
     return (

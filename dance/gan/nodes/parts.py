@@ -26,6 +26,7 @@ from dance.distributed.same import Gather
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
+from dance.gan.models.gaussians import LEAST
 
 FOLDERS = "folders"
 _UNREAD = -1  # in place of a number of images, where a node could not read them
@@ -156,7 +157,7 @@ def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = N
     else:
         indices = partition(labels, spec, num_parts, config.seed)
         batch = config.batch_size * (config.d_nodes if alone else 1)
-        _check_sizes(batch, [len(index) for index in indices], f"{data.name} ({spec})")
+        _check_sizes(config, batch, [len(index) for index in indices], f"{data.name} ({spec})")
     parts = []
     for number, index in enumerate(indices):
         chosen = torch.from_numpy(np.asarray(index))
@@ -173,12 +174,17 @@ def _first_d(config: RunConfig) -> int:
     return 1 if config.spec.pooled else config.num_nodes - config.d_nodes
 
 
-def _check_sizes(batch: int, counts: Sequence[int], what: str) -> None:
-    smallest = min(range(len(counts)), key=lambda n: counts[n])
-    if counts[smallest] < batch:
+def _check_sizes(config: RunConfig, batch: int, counts: Sequence[int], what: str) -> None:
+    least = min(counts)
+    holds = f"D-Node {counts.index(least) + 1} of {len(counts)} holds only {least} of {what}"
+    if "batch_size" in config.spec.ignores:
+        if least < LEAST:
+            raise ValueError(
+                f"{config.algorithm}: a node needs {LEAST} images, but {holds}; use fewer --d-nodes"
+            )
+    elif least < batch:
         raise ValueError(
-            f"batch_size: {batch} images a batch, but D-Node {smallest + 1} of {len(counts)} holds only "
-            f"{counts[smallest]} of {what}; use a smaller --batch-size or fewer --d-nodes"
+            f"batch_size: {batch} images a batch, but {holds}; use a smaller --batch-size or fewer --d-nodes"
         )
 
 
@@ -211,7 +217,9 @@ def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None
         raise DanceError(f"partition folders: the images of {who} cannot be read; its own terminal says why")
     described = rows[first_d:].tolist()
     _check_alike(config, described)
-    _check_sizes(config.batch_size, [row[0] for row in described], f"the images in its folder below {root}")
+    _check_sizes(
+        config, config.batch_size, [row[0] for row in described], f"the images in its folder below {root}"
+    )
     first, real = described[0], folders.public if 0 in here else None
     shape = first[1:4]
     if real is not None and list(real.shape) != shape:

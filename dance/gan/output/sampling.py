@@ -8,6 +8,7 @@ from __future__ import annotations
 import io
 import math
 import os
+import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -25,6 +26,8 @@ from dance.gan.output.report import write_file
 from dance.gan.output.trained import BLOCK, TrainedGenerator, export
 
 _PROGRAM = ".pt2"
+# Endings that ask for a file, not for a folder of that name.
+_FILES = re.compile(r"\.(png|jpe?g|webp|gif|tiff?|np[yz]|zip|pt[2h]?|onnx|safetensors)", re.IGNORECASE)
 _LARGEST = 65_535  # of 16 bits
 
 
@@ -84,14 +87,17 @@ def write_sample(
 
 
 def check_free(out: Path) -> None:
-    """Raises DanceError if there is something at `out` that files would mix with, or replace."""
+    """Raises DanceError if files would replace or mix with others at `out`, or for an unknown format."""
     if out.is_dir() and out.suffix not in (".npz", ".png", _PROGRAM):
         with writing(out):
             if next(out.iterdir(), None) is None:
                 return
         raise DanceError(f"{out} has files in it; choose another --out, or empty it first")
-    if out.exists():
-        raise DanceError(f"{out} exists; choose another --out, or remove it first")
+    for file in (out, out.with_suffix(".safetensors")) if out.suffix == _PROGRAM else (out,):
+        if file.exists():
+            raise DanceError(f"{file} exists; choose another --out, or remove it first")
+    if out.suffix not in (".npz", ".png", _PROGRAM) and _FILES.fullmatch(out.suffix):
+        raise DanceError(f"{out}: cannot write {out.suffix}; give a folder, FILE.png, FILE.npz or FILE.pt2")
 
 
 def as_files_have_them(images: torch.Tensor, value_range: tuple[float, float] | None) -> NDArray[Any]:

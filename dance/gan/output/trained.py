@@ -29,6 +29,7 @@ from dance.gan.models.build import count_parameters
 from dance.gan.models.build import generator as built_generator
 from dance.gan.models.custom import registered
 from dance.gan.models.from_noise import Choice
+from dance.gan.models.gaussians import LEAST, Gaussians
 from dance.gan.models.torch_defaults import plain_torch, rng
 from dance.gan.nodes.parts import RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
@@ -96,7 +97,7 @@ class TrainedGenerator(nn.Module):
         Args:
             num_images: How many.
             seed: The seed of the noise.
-            classes: The numbers of the classes to sample, in turn; none given: all.
+            classes: The numbers of the classes to sample, in turn; none given: all that it has learned.
 
         Returns:
             Images (num_images, *image_shape) in [-1, 1].
@@ -115,9 +116,16 @@ class TrainedGenerator(nn.Module):
         known = range(len(self.class_names))
         if wrong := [number for number in classes if number not in known]:
             raise ValueError(f"sample: class {wrong[0]}: the generator has {len(known)} classes, from 0")
+        fits = [each.labels.tolist() for each in self.module.modules() if isinstance(each, Gaussians)]
+        learned = sorted({*known}.intersection(*fits))  # a class without sketches would get those of others
+        if wrong := [number for number in classes if number not in learned]:
+            raise ValueError(
+                f"sample: class {self.class_names[wrong[0]]!r} was not learned; add the generator of a node "
+                f"with {LEAST} images of it, or choose another class"
+            )
         # Noise is sampled on the CPU, so it is the same for all devices.
         device = next((tensor.device for tensor in self.state_dict().values()), None)
-        shown = torch.tensor(list(classes or known), device=device)
+        shown = torch.tensor(list(classes or learned), device=device)
         for start in range(0, num_images, BLOCK):
             noise = torch.randn(BLOCK, self.noise_size, generator=rng(seed, start, 0, "noise", "sample"))
             labels = shown[torch.arange(start, start + BLOCK) % len(shown)] if len(shown) else None

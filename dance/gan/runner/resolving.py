@@ -94,8 +94,9 @@ def resolve(
         found = begun(with_rates(config))  # the default folder is named after the algorithm
     if found.resume is not None:
         return Resolution(config=settled(resumed(found, named)), auto=auto)
-    found = settled(found)
-    warnings = tuple(_without_effect(found))
+    warnings = tuple(without_effect(found := settled(found)))
+    if found.spec is _QUICK and config.rounds not in (found.rounds, RunConfig.rounds):
+        warnings += (f"--rounds has no effect in {found.algorithm}; drop it",)
     found, explicit = with_painter(found, named), named if choose else None
     result = Resolution(config=found, reason=reason, warnings=warnings, auto=auto, named=explicit)
     if not choose or shape:
@@ -223,10 +224,10 @@ def _misfits(spec: AlgorithmSpec, config: RunConfig, named: Collection[str]) -> 
     return found
 
 
-def _without_effect(config: RunConfig) -> Iterator[str]:
-    """Yields a sentence for each setting that differs from its default and changes nothing."""
+def without_effect(config: RunConfig, among: Collection[str] | None = None) -> Iterator[str]:
+    """Yields a sentence for each setting, of all or `among` some, that is changed and changes nothing."""
     spec = config.spec
-    for name in _changed(config):
+    for name in (name for name in _changed(config) if among is None or name in among):
         top = name.partition(".")[0]
         if top in _SPECIFIC and top not in spec.settings:
             owners = " or ".join(each for each, other in SPECS.items() if top in other.settings)

@@ -89,7 +89,7 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
             continue
         moved = name == "data" and not {value, before[name]} & {*names()}
         moved = moved or (name == "d_nodes" and saved.spec.resizable(saved))
-        if name not in _FREE and not moved:
+        if (name not in _FREE and not moved) or name in saved.spec.sized_by:
             raise ValueError(
                 f"resume: {name} is {before.get(name)!r} in {file}, got {value!r}; "
                 "drop that flag, or start a new run without --resume"
