@@ -6,7 +6,7 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
-from os.path import isfile  # False for a text that is longer than any file name
+from os.path import expanduser, isfile  # isfile is False for a text that is longer than any file name
 from typing import TypeVar
 
 from dance.bandwidth.readers import read_trace
@@ -95,7 +95,7 @@ def parse_link(text: str) -> Link:
     up, down = mbps[0], mbps[-1]
     if len(mbps) <= 2 and up is not None and down is not None:
         return Link(rate_mbps=up, down_mbps=down if len(mbps) == 2 else None, delay_s=delay_s)
-    if isfile(rates):
+    if isfile(expanduser(rates)):
         with located("", f" (a file of links for nodes is given as @{rates})"):
             return Link(trace=read_trace(rates), delay_s=delay_s)
     raise ValueError(

@@ -111,8 +111,7 @@ class CompressionState(HasRankState):
         """Returns the settings that must be equal at all ranks, as texts."""
         codec = codec_in_words(str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec)
         others: dict[str, Any] = {"start_step": self.start_step, "min_bytes": self.min_bytes}
-        others |= {"hierarchical": self.hierarchical, "group": self.sites}
-        others |= {"rules": self._rules, "feedback": self._feedback is not False}
+        others |= {"hierarchical": self.hierarchical, "group": self.sites, "rules": self._rules}
         return {"codec": codec} | {name: str(value) for name, value in others.items()}
 
     def __repr__(self) -> str:

@@ -307,7 +307,9 @@ def _all_gather(outputs: Sequence[torch.Tensor], bundle: Bundle, *options: Any) 
         collective="all_gather",
         inputs=[bundle],
         outputs=outputs,
-        direct=lambda own, x, out, async_op: torch_all_gather(out, x, group=own, async_op=async_op),
+        direct=lambda own, x, out, later: torch_all_gather(
+            _sendable(out), _sendable(x), group=own, async_op=later
+        ),
         on_host=on_host,
         on_device=lambda call, buffers, out: call.all_gather(buffers[0], out),
     )
@@ -365,7 +367,9 @@ def broadcast(
             inputs=[one_bundle(tensor, codec, key)],
             source=source,
             num_targets=None if state.rank == source else 0,
-            direct=lambda own, x, out, later: dist.broadcast(x, group=own, group_src=root, async_op=later),
+            direct=lambda own, x, out, later: dist.broadcast(
+                _sendable(x), group=own, group_src=root, async_op=later
+            ),
             on_host=on_host,
             on_device=lambda call, buffers, out: call.broadcast(buffers[0], root),
         ),
@@ -383,4 +387,20 @@ def _levels(
 
 
 def _run(levels: Hierarchy | None, request: Request) -> Work | None:
-    return run(in_two_levels(request, levels) if levels and request.compressible else request)
+    # A sum that gloo refuses has to fail in one level: within a site it would leave the site unusable.
+    is_refused = request.op is not None and _is_exotic(request.first.dtype)
+    return run(
+        in_two_levels(request, levels) if levels and request.compressible and not is_refused else request
+    )
+
+
+def _is_exotic(dtype: torch.dtype) -> bool:
+    """Returns whether gloo lacks ``dtype``: float8, int16, and unsigned integers of more than a byte."""
+    if dtype.itemsize == 1:
+        return dtype.is_floating_point
+    return dtype in (torch.int16, torch.uint16, torch.uint32, torch.uint64)
+
+
+def _sendable(x: torch.Tensor) -> torch.Tensor:
+    """Returns float8 as bytes, which gloo can send; other tensors as they are."""
+    return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x

@@ -205,6 +205,20 @@ def dtypes(rank: int) -> None:
     assert torch.equal(torch.cat(parts), torch.cat([rows[:, :NUMEL], rows[:, -3:]], 1).sum(0))
 
 
+def dtypes_that_gloo_lacks(rank: int) -> None:
+    """A sum fails as torch's does and leaves the sites usable; float8 weights can be copied."""
+    for dtype in torch.int16, torch.float8_e4m3fn:
+        with pytest.raises(RuntimeError, match="Invalid scalar type"):
+            dd.all_reduce(torch.ones(4 * NUMEL, dtype=dtype), codec="none")
+    rows = inputs(MACHINES, 4 * NUMEL).to(torch.float8_e4m3fn)
+    for hierarchical in True, False:
+        dd.broadcast(x := rows[rank].clone(), 1, codec="lossless", hierarchical=hierarchical)
+        assert torch.equal(x.view(torch.uint8), rows[1].view(torch.uint8))
+        out = torch.empty_like(rows).view(-1)
+        dd.all_gather_into_tensor(out, rows[rank], codec="lossless", hierarchical=hierarchical)
+        assert torch.equal(out.view(torch.uint8), rows.view(-1).view(torch.uint8))
+
+
 def single_level(rank: int) -> None:
     rows, cpu = inputs(MACHINES), torch.device("cpu")
     dd.all_reduce(x := rows[rank].clone(), hierarchical=False)
@@ -328,9 +342,8 @@ def ddp(rank: int, layout: str) -> None:
 
 
 def other_settings(rank: int) -> None:
-    for name, value in (("rules", {"*": "none"}), ("feedback", False)):
-        with pytest.raises(ValueError, match=f"ranks differ in {name}"):
-            dance.ddp.attach(DistributedDataParallel(Weighted()), **({name: value} if rank < 2 else {}))
+    with pytest.raises(ValueError, match="ranks differ in rules"):
+        dance.ddp.attach(DistributedDataParallel(Weighted()), rules={"*": "none"} if rank < 2 else None)
 
 
 def fsdp(rank: int, replicated: bool) -> None:
@@ -374,6 +387,7 @@ CASES |= {
     case.__name__: case
     for case in (other_operations, sites_as_an_array, waiting_in_a_callback, bytes_of_a_broadcast)
 }
+CASES["dtypes_that_gloo_lacks"] = dtypes_that_gloo_lacks
 if torch.__version__ >= "2.9":
     CASES |= {"fsdp": partial(fsdp, replicated=False), "hsdp": partial(fsdp, replicated=True)}
 TRAINING = [name for name in CASES if name.startswith(("ddp", "fsdp", "hsdp", "policy"))]

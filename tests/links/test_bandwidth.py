@@ -91,6 +91,12 @@ def test_trace_files(tmp_path: Path) -> None:
     assert link.sent_s(0.0, 1_250_000) == link.received_s(0.0, 1_250_000) == pytest.approx(1.0)
 
 
+def test_a_trace_in_the_home_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "trace.txt").write_text("5.0 10\n6.0 20\n")
+    assert parse_links("1: ~/trace.txt", 2).of(1).sent_s(0.0, 1_250_000) == pytest.approx(1.0)
+
+
 def test_link_texts() -> None:
     link = parse_link("10mbit,5ms")
     assert (link.rate_mbps, link.down_mbps, link.delay_s) == (10.0, None, 0.005)

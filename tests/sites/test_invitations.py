@@ -151,6 +151,13 @@ def test_every_setting_is_shared_or_known_to_stay_local() -> None:
     assert {each.name for each in fields(RunConfig)} - {*SHARED} == local | simulated
 
 
+def test_the_hub_says_that_it_ignores_the_number_of_nodes(capfd: pytest.CaptureFixture[str]) -> None:
+    hub = invitation.read(invitation.create(Path("keys"), ADDRESS, ["a", "b"], {})["hub"])
+    job = job_of(RunConfig(d_nodes=5), ["d_nodes"], hub)
+    assert job.settings(["hub", "a", "b"])["d_nodes"] == 2
+    assert "--d-nodes has no effect" in "".join(capfd.readouterr())
+
+
 def test_a_site_takes_the_settings_and_keeps_its_paths() -> None:
     plan = hub_plan(rounds=7, codecs={"model": "int2"}, out="hubs", image_size=16, image_range=(0.0, 9.0))
     assert "hubs" not in json.dumps(plan.settings)

@@ -46,6 +46,8 @@ def job_of(config: RunConfig, named: Collection[str], invitation: Invitation) ->
         raise refusal("simulate", "a simulated run has no sites; drop it, or --invitation")
     if "partition" in named and config.partition != "folders":
         raise refusal("partition", "each site trains on its own images; drop it")
+    if "d_nodes" in named and invitation.is_hub:
+        say("warning: --d-nodes has no effect at the hub: each invited site is one node")
     if "data" in named and not Path(config.data).is_dir():
         raise refusal("data", f"expected the folder of this site's images, got {config.data}")
     return HubJob(config, named, invitation) if invitation.is_hub else SiteJob(config, named)
