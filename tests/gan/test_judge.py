@@ -95,6 +95,7 @@ COPIES: dict[str, Callable[[Tensor], Tensor]] = {
     "exact": lambda x: x,
     "mirrored": lambda x: x.flip(3),
     "shifted": lambda x: x.roll((4, -1), (2, 3)),
+    "darker and paler": lambda x: 0.4 * x - 0.4,
     "mirrored, shifted and noisy": lambda x: (
         x.flip(3).roll((-2, 3), (2, 3)) + 0.05 * photos(len(x), 9).sign()
     ),
@@ -108,13 +109,18 @@ def test_copies_are_found_and_new_images_and_fog_are_none(held_out: int) -> None
     found = {name: judge.evaluate(change(train)) for name, change in COPIES.items()}
     assert {name: row.copies for name, row in found.items()} == dict.fromkeys(COPIES, 1.0)
     assert found["exact"].feature_copies == found["mirrored"].feature_copies == 1.0
-    assert judge.evaluate(torch.cat([train[:50], photos(150, 2) * 0.1])).copies == 0.25
+    assert judge.evaluate(torch.cat([train[:50], photos(150, 2) * 0.0])).copies == 0.25
     # A new image passes the 1 % quantile of 60 with a chance of 2.6 %, which itself varies by 2 %.
     for row in (judge.evaluate(photos(200, 3)), judge.evaluate_real()):
         assert row.copies < 0.1
         assert row.feature_copies < 0.5  # among 16 random features, near neighbours arise by chance
     assert any("rewards a generator that copies" in note for note in judge.notes) == (held_out < 10)
     assert any("rough" in note for note in judge.notes) == (held_out < 100)
+
+
+def test_pale_images_are_no_copies_of_the_only_pale_photograph() -> None:
+    train = torch.cat([photos(60, 0), 0.2 * photos(1, 4)])
+    assert Judge(train, photos(120, 1)).evaluate(0.2 * photos(200, 3)).copies < 0.1  # as for new images
 
 
 def test_duplicates_among_real_images_hide_no_copies() -> None:

@@ -15,6 +15,7 @@ from torch import Tensor
 _NEIGHBOURS = 10
 _SIDE, _THUMBNAIL = 32, 8  # the most pixels a side at which images are compared, and shortlisted
 _SHORTLIST = 40
+_FLAT = 0.02  # a standard deviation of pixels that is mere noise, and is not amplified further
 # Isolation (see `_isolation`) below this is a copy, even if held-out images duplicate training images.
 _SURE = 0.5
 
@@ -39,10 +40,11 @@ def in_features(rows: Tensor, train: Tensor, mirrored: Tensor, own: Tensor | Non
 def in_pixels(images: Tensor, train: Tensor, own: Tensor | None = None) -> Tensor:
     """Returns the isolation of images (n, c, h, w), as `in_features` does.
 
-    The distance is the least over mirroring and over shifts by up to an eighth of the side.
+    The distance is the least over mirroring and over shifts by up to an eighth of the side. Brightness and
+    contrast do not count: else every smooth image would single out the palest photograph of its colour.
     """
     factor = math.ceil(min(train.shape[2:]) / _SIDE)
-    images, train = (F.avg_pool2d(x, factor) if factor > 1 else x for x in (images, train))
+    images, train = (_standardised(F.avg_pool2d(x, factor)) for x in (images, train))
     margin = min(train.shape[2:]) // 8
     shortlist = _shortlist(images, train, margin, own)
     inner = train[:, :, margin : train.shape[2] - margin, margin : train.shape[3] - margin]
@@ -51,6 +53,11 @@ def in_pixels(images: Tensor, train: Tensor, own: Tensor | None = None) -> Tenso
         windows = F.unfold(torch.stack([image, image.flip(2)]), inner.shape[2:]).transpose(1, 2).flatten(0, 1)
         distances.append(torch.cdist(inner[chosen].flatten(1), windows).amin(1))
     return _isolation(torch.stack(distances), shortlist.shape[1], images.flatten(1).norm(dim=1))
+
+
+def _standardised(images: Tensor) -> Tensor:
+    centred = images - images.mean((2, 3), keepdim=True)
+    return centred.div_(centred.std((1, 2, 3), correction=0, keepdim=True).clamp(min=_FLAT))
 
 
 def _shortlist(images: Tensor, train: Tensor, margin: int, own: Tensor | None) -> Tensor:
