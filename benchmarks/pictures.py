@@ -88,7 +88,9 @@ def cpu_seconds() -> float:
 
 def trained(config: Config, name: str, flags: Sequence[object]) -> list[Path]:
     """Returns the folder of a run for each seed; cost.json has its CPU seconds and its kB a node."""
-    words = [*map(str, flags), *QUIET.split(), *shlex.split(config.flags)]
+    # A flag about rounds would make a network the default.
+    quiet = QUIET.replace("--evaluate-every 0", "") if name == "fashion" else QUIET
+    words = [*map(str, flags), *quiet.split(), *shlex.split(config.flags)]
     runs = [config.out / f"{name}-{digest(' '.join(words))}" / f"seed-{seed}" for seed in config.seeds]
     for seed, run in zip(config.seeds, runs, strict=True):
         if not (run / "cost.json").exists():
