@@ -159,8 +159,9 @@ def _flags(
             under = HEADINGS["out"] if path in ("config", "judge") and "config" in hints else under  # train
             under = _FIRST if path == "invitation" and not _is_required(field) else under
             under = "earlier" if text.startswith("Earlier name of ") else under
-            if field.default is True:  # tyro accepts only the flag that switches it off
-                path, text = f"{prefix}no_{field.name}", f"Do not {text[0].lower()}{text[1:]}"
+            if field.default is True:  # listed by the flag that changes something
+                text = f"Do not {text[0].lower()}{text[1:]} (default: --{path.replace('_', '-')})"
+                path = f"{prefix}no_{field.name}"
             yield under, path if _is_required(field) else f"--{path.replace('_', '-')}", field, hint, text
 
 

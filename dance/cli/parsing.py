@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Mapping, Sequence
-from dataclasses import is_dataclass
+from dataclasses import fields, is_dataclass
 from typing import Annotated, Any, get_type_hints
 
 
@@ -28,7 +28,8 @@ def parse(kind: Any, program: str, description: str, arguments: list[str], defau
         if name in getattr(kind, "__annotations__", {}):
             kind.__annotations__[name] = Annotated[hints[name], argument]
     flags: tuple[Any, ...] = (tyro.conf.PositionalRequiredArgs,)
-    if default is None:  # a default may have set a flag, so both --flag and --no-flag must then be accepted
+    # Where a flag is, or may be, on by default, both --flag and --no-flag must be accepted.
+    if default is None and not any(field.default is True for field in fields(kind)):
         flags = (*flags, tyro.conf.FlagCreatePairsOff)
     rules = tyro.constructors.ConstructorRegistry()
     rules.primitive_rule(_mapping_rule)

@@ -11,6 +11,8 @@ import pytest
 from dance import cli
 from dance.cli import codecs
 from dance.cli.codecs import CodecsConfig
+from dance.cli.flags import help_text
+from dance.cli.parsing import parse
 
 torch = pytest.importorskip("torch")
 safetensors = pytest.importorskip("safetensors.torch")
@@ -79,3 +81,9 @@ def test_the_page_has_the_figures_that_depend_on_no_machine() -> None:
     for line in table[2:]:
         codec, *figures = cells(line)
         assert documented[codec] == figures, f"docs/codecs.md: run `dance codecs` again: {codec}"
+
+
+@pytest.mark.parametrize("flag", ["--speed", "--no-speed"])
+def test_a_flag_that_is_on_by_default_has_both_forms(flag: str) -> None:
+    assert parse(CodecsConfig, "dance codecs", "", [flag]).speed == (flag == "--speed")
+    assert flag in help_text(CodecsConfig, "dance codecs", "")
