@@ -6,6 +6,7 @@
 
 #include "codecs/operation.h"
 #include "cpu/elements.h"
+#include "cpu/shuffle.h"
 
 namespace dance::cpu {
 namespace {
@@ -39,9 +40,9 @@ inline __attribute__((always_inline)) Floats load_floats(const float* from) {
 template <class Vector, class Join>
 inline __attribute__((always_inline)) Vector join_lanes(const Vector* lanes, const Join& join) {
   Vector all = join(join(lanes[0], lanes[2]), join(lanes[1], lanes[3]));
-  all = join(all, __builtin_shufflevector(all, all, 4, 5, 6, 7, 0, 1, 2, 3));
-  all = join(all, __builtin_shufflevector(all, all, 2, 3, 0, 1, 6, 7, 4, 5));
-  return join(all, __builtin_shufflevector(all, all, 1, 0, 3, 2, 5, 4, 7, 6));
+  all = join(all, shuffle<4, 5, 6, 7, 0, 1, 2, 3>(all, all));
+  all = join(all, shuffle<2, 3, 0, 1, 6, 7, 4, 5>(all, all));
+  return join(all, shuffle<1, 0, 3, 2, 5, 4, 7, 6>(all, all));
 }
 
 template <class Term>
