@@ -108,12 +108,17 @@ def variables(port: int, world: int, local_world: int, threads: int = 1) -> dict
         "LOCAL_WORLD_SIZE": str(local_world),
         "MASTER_ADDR": "127.0.0.1",
         "MASTER_PORT": str(port),
-        "GLOO_SOCKET_IFNAME": "lo",  # no port is opened to the network
+        "GLOO_SOCKET_IFNAME": loopback_interface(),  # no port is opened to the network
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # the store is here: no port has to be guessed
         "TORCHELASTIC_RESTART_COUNT": "0",
         # If this process is killed, torch would print every node's C++ stack.
         "TORCH_CPP_LOG_LEVEL": os.environ.get("TORCH_CPP_LOG_LEVEL", "ERROR"),
     }
+
+
+def loopback_interface() -> str:
+    """Returns the name of the loopback interface: "lo" on Linux, "lo0" on macOS."""
+    return "lo0" if sys.platform == "darwin" else "lo"
 
 
 def supervise(

@@ -39,7 +39,6 @@ encode_update = _core.encode_update
 outer_step = _core.outer_step
 cuda_scratch_nbytes = _core.cuda_scratch_nbytes
 cuda_built = _core.cuda_built
-cuda_problem = _core.cuda_problem
 header_write = _core.header_write
 header_parse = _core.header_parse
 payload_check = _core.payload_check
@@ -61,6 +60,16 @@ PARALLEL_NUMEL, PARALLEL_SPARSE_NUMEL = 1 << 17, 1 << 13
 _MAX_THREADS = 256  # csrc/cpu/parallel.h: kMaxThreads
 _SMALL_GRAINS = 12  # 2^18 elements become 64
 _syncs_with_torch = True
+
+
+def cuda_problem() -> str:
+    """Returns why this process cannot use CUDA memory, and the remedy; "" if it can."""
+    if getattr(getattr(sys.modules.get("torch"), "version", None), "hip", None):  # its tensors claim CUDA
+        return (
+            "PyTorch is built for AMD GPUs (ROCm), for which dance has no kernels; use the collectives, "
+            "hooks and patches, which encode on the CPU"
+        )
+    return _core.cuda_problem()
 
 
 def set_num_threads(num_threads: int) -> None:
@@ -165,15 +174,21 @@ def small_grains() -> Iterator[Callable[[], int]]:
         _core.set_grain_shift(0)
 
 
-def info() -> dict[str, Any]:
+def info(*, launch: bool = False) -> dict[str, Any]:
     """Returns the features of this build and this machine.
 
     Keys: version, cpu_targets (built in), cpu_target (active; ``DANCE_CPU`` forces one), threads, cuda_built,
     cuda_available, cuda_problem (the cause and remedy), cuda_architectures, cuda_version (of the build),
     cuda_least_driver (the oldest NVIDIA driver that runs it; None if that is unknown).
+
+    Args:
+        launch: Also launch a kernel on the current GPU, as `dance info` does. Only that shows whether this
+            build has code for it, but it creates a CUDA context, which takes memory and rules out `fork`.
     """
     sync_threads_with_torch()
-    problem, cuda_version = _core.cuda_problem(), getattr(_core, "cuda_version", "")
+    problem, cuda_version = cuda_problem(), getattr(_core, "cuda_version", "")
+    if launch and not problem:
+        problem = _core.cuda_launch_problem()
     return {
         "version": _core.version,
         "cpu_targets": list(_core.cpu_targets()),

@@ -23,6 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
+from dance.distributed.staging import working_device
 from dance.errors import PeerError, needed_by
 
 with needed_by(__name__):
@@ -233,7 +234,7 @@ class LowRank(Copyable):
             low.right = _product(low.left, low.value, next(parts))
         self._count(encode_s=time.perf_counter() - begun_s)
         work = self._all_reduce(message)
-        if message.is_cuda:
+        if not message.is_cpu:
             # NCCL only enqueues. Factors are read, and freed, in the order of the stream that made them.
             work.wait()
             self._complete(underway, begun_s)
@@ -375,10 +376,10 @@ def make_orthonormal(matrices: Sequence[torch.Tensor]) -> None:
         _, rank, n = each.shape
         alike.setdefault((rank, 1 << (n - 1).bit_length()), []).append(each)
     for (rank, padded), group in alike.items():
-        counts = [len(each) for each in group]
-        rows = torch.zeros(sum(counts), rank, padded, dtype=torch.float64, device=group[0].device)
+        counts, device = [len(each) for each in group], working_device(group[0].device)
+        rows = torch.zeros(sum(counts), rank, padded, dtype=torch.float64, device=device)
         for part, each in zip(torch.split(rows, counts), group, strict=True):
-            part[:, :, : each.shape[2]] = each
+            part[:, :, : each.shape[2]] = each.to(device)
         for r in range(rank):
             row = rows[:, r]
             before = _sum(row * row).sqrt()
@@ -391,7 +392,7 @@ def make_orthonormal(matrices: Sequence[torch.Tensor]) -> None:
             scale = torch.where(after <= _DEGENERATE * before, 0.0, 1.0 / after)
             row *= scale[:, None]
         for part, each in zip(torch.split(rows, counts), group, strict=True):
-            each.copy_(part[:, :, : each.shape[2]])
+            each.copy_(part[:, :, : each.shape[2]].float())
 
 
 def _unit(rows: torch.Tensor) -> torch.Tensor:

@@ -39,7 +39,8 @@ class FlatBuffer:
     """One or more tensors of one dtype as the vector ``values`` on ``device``, without a copy if possible.
 
     Read ``values`` after `wait_for_copy`; `copy_back` writes it to the tensors. Tensors on a GPU are copied
-    to pinned host memory in the current stream, and back in a separate stream.
+    to pinned host memory in the current stream, and back in a separate stream. Copies of other
+    accelerators block.
     """
 
     def __init__(self, tensors: Sequence[torch.Tensor], device: torch.device, *, read: bool = True) -> None:
@@ -56,7 +57,7 @@ class FlatBuffer:
         self.values = torch.empty(total, dtype=first.dtype, device=device, pin_memory=self._staged)
         if read:
             for part, tensor in zip(self._parts(), self._tensors, strict=True):
-                part.copy_(tensor, non_blocking=True)
+                part.copy_(tensor, non_blocking=tensor.is_cuda)
         if self._staged:  # results are written after the work that the caller has enqueued
             self._event = torch.cuda.Event()  # type: ignore[no-untyped-call]
             self._event.record(torch.cuda.current_stream(first.device))
@@ -90,7 +91,7 @@ class FlatBuffer:
         # Inference mode belongs to the caller's thread; outside of it torch refuses to write to its tensors.
         with torch.inference_mode(any(tensor.is_inference() for tensor in self._tensors)):
             for part, tensor in zip(self._parts(), self._tensors, strict=True):
-                tensor.copy_(part, non_blocking=True)
+                tensor.copy_(part, non_blocking=tensor.is_cuda)
 
     def _parts(self) -> list[torch.Tensor]:
         parts = torch.split(self.values, [tensor.numel() for tensor in self._tensors])

@@ -36,6 +36,7 @@ from dance.distributed.exchange.waiting import why_lost
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.pieces import Pieces
 from dance.distributed.request import NONE, Bundle, Request, choose_codecs, dtype_text, join
+from dance.distributed.staging import is_staged, working_device
 from dance.distributed.streams import Download, Enqueued, Stopwatch
 from dance.distributed.wire import CallId
 from dance.distributed.wire_call import WireCall
@@ -209,7 +210,7 @@ def _run_plain(
     Calls that are asynchronous or on a GPU, have feedback or a policy, or need copies of their tensors are
     left to `_run_direct`.
     """
-    if request.async_op or request.feedback is not None or request.first.is_cuda:
+    if request.async_op or request.feedback is not None or not request.first.is_cpu:
         return False
     if len(bundles) > 1 or bundles[0].policy is not None:
         return False
@@ -253,7 +254,8 @@ def _run_direct(
     state, stats, feedback = running.state, running.stats, request.feedback
     _count_as_direct(stats)
     whole = join(bundles, NONE)
-    tensors, device = whole.tensors, request.first.device
+    tensors, device = whole.tensors, working_device(request.first.device)
+    waits = not request.async_op or is_staged(request.first.device)
     if feedback is not None:
         state.wait_for_residuals(feedback, whole.keys)
     add = feedback is not None and request.num_targets != 0 and feedback.has_any_residual(whole.keys)
@@ -293,12 +295,12 @@ def _run_direct(
     start_s = time.monotonic()
     try:
         pending = start(group, given.values, result.values, True)
-        if not request.async_op:
+        if waits:
             pending.wait()
     except BaseException as error:
         _add_reason(error)
         raise
-    if request.async_op:
+    if not waits:
         with suppress(RuntimeError):  # gloo's reduce_scatter has no future
             pending.get_future().add_done_callback(done)
             return
@@ -397,7 +399,7 @@ def _run_compressed(
     if feedback is not None:
         state.encoding[running] = feedback, keys
     task = partial(running.execute, on_host, inputs)
-    if request.async_op:
+    if request.async_op and not is_staged(request.first.device):
         running.share_figures(group)  # ahead of the payloads, which take longer
         state.worker.submit(task)
     else:

@@ -47,7 +47,8 @@ class GroupState:
             if not torch.cuda.is_available():
                 raise ValueError(
                     f"dance.distributed: the group's backends are {dist.get_backend_config(group)!r}, none "
-                    "of them gloo, and torch finds no GPU for another; call init_process_group('gloo')"
+                    "of them gloo, and torch finds no CUDA GPU for another; call init_process_group('gloo'), "
+                    "or name gloo beside the accelerator's backend, as in 'cpu:gloo,xpu:xccl'"
                 )
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it

@@ -19,6 +19,7 @@ from dance.codecs.packet import Packet
 from dance.distributed.hierarchy import GroupLike, hierarchy_of, process_group
 from dance.distributed.pieces import Pieces
 from dance.distributed.same import Gather, by_value, everyones, gather_over
+from dance.distributed.staging import working_device
 from dance.distributed.verbs import broadcast
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
@@ -120,7 +121,7 @@ class ModelTensors:
             step = _BROADCAST_NBYTES // pieces.tensors[0].element_size()
             for start in range(0, pieces.numel, step):
                 span = start, min(start + step, pieces.numel)
-                values = pieces.gather(span).to(self.device)
+                values = pieces.gather(span).to(working_device(self.device))
                 num_bytes += _broadcast(values, send, sends=dist.get_rank(group) == 0)
                 pieces.scatter(span, values)
         copies = _broadcast_sends(dist.get_rank(group), world)

@@ -31,6 +31,7 @@ from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Bundle, CodecLike, Request, choose_codecs
 from dance.distributed.routine import Move
+from dance.distributed.staging import is_staged, lent_to_threads
 from dance.distributed.streams import Download, Stopwatch, upload
 from dance.distributed.two_level import Share, TwoLevelCall
 from dance.distributed.wire import CallId
@@ -184,8 +185,9 @@ class StreamedMean:
             with state.beside(self.device):
                 running.enqueue(self.device, partial(self._on_device, running, buffers, note, wait), buffers)
                 running.share_figures(self._group)
-        elif wait:
-            state.worker.run(task)
+        elif wait or is_staged(self._via):
+            with lent_to_threads(self._via):
+                state.worker.run(task)
             running.share_figures(self._group)
         else:
             running.share_figures(self._group)  # ahead of the payloads, which take longer

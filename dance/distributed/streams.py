@@ -37,7 +37,7 @@ def keep_pace(device: torch.device) -> None:
 def upload(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     """Returns a CPU tensor on ``device``; unlike `torch.Tensor.to` it does not wait for the stream."""
     if device.type != "cuda":
-        return values
+        return values.to(device)
     pinned = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
     return pinned.copy_(values).to(device, non_blocking=True)
 

@@ -16,6 +16,7 @@ from torch.nn.functional import one_hot
 import dance
 from dance.codecs import Codec
 from dance.distributed.request import one_bundle
+from dance.distributed.staging import working_device
 from dance.distributed.verbs import all_reduce_bundles
 
 _RIDGE = 1e-3  # added to the eigenvalues of the correlations, whose mean is 1
@@ -50,7 +51,8 @@ def fit_classifier(
         if layer.bias is not None:
             weight = torch.cat([weight, layer.bias[:, None].float()], 1)
             inputs = torch.cat([inputs, inputs.new_ones(len(inputs), 1)], 1)
-        found = fitted(weight, [(inputs, labels)], mean, steps, codec).contiguous()
+        found = fitted(weight, [(inputs, labels)], mean, steps, codec)
+        found = found.to(working_device(found.device)).contiguous()
         # Eigenvectors are rounded differently on different machines.
         dist.broadcast(found, dist.get_global_rank(group, 0) if group else 0, group)
         layer.weight.copy_(found[:, : layer.in_features])

@@ -271,7 +271,7 @@ def _mark(tensor: torch.Tensor) -> tuple[int, bytes]:
     """Returns a number that changes with the address and version of ``tensor``, and a few of its elements."""
     values = values_of(tensor)
     flat = values.view(-1) if values.is_contiguous() else values[(0,) * (values.dim() - 1)]
-    probes = flat[:: len(flat) // _PROBES + 1].to("cpu", torch.float64, copy=True).numpy().tobytes()
+    probes = flat[:: len(flat) // _PROBES + 1].cpu().double().numpy().tobytes()
     return values.data_ptr() + (0 if tensor.is_inference() else tensor._version), probes
 
 

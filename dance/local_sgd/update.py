@@ -22,6 +22,7 @@ from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.pieces import Pieces, shaped
+from dance.distributed.staging import in_turn, is_staged
 from dance.local_sgd.outer import steps_of
 from dance.local_sgd.vectors import Spans, Vector, count, cut, pieces_of
 from dance.plan import Span
@@ -69,7 +70,10 @@ class Update:
         """Times the block; in other threads, also sets the training thread's stream and inference mode."""
         start_s = time.perf_counter()
         stream = None if threading.get_ident() == self._thread else self._stream
-        if stream is None and self._inference == torch.is_inference_mode_enabled():
+        if is_staged(device := self.start.values.device):
+            with in_turn(device), torch.inference_mode(self._inference):
+                yield
+        elif stream is None and self._inference == torch.is_inference_mode_enabled():
             yield
         elif stream is None:
             with torch.inference_mode(self._inference):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
+import socket
 import subprocess
 import tempfile
 import threading
@@ -16,7 +17,7 @@ from pathlib import Path
 
 from dance.base import launch, site_names
 from dance.base.write_text import in_shell
-from dance.errors import DanceError
+from dance.errors import DanceError, UnavailableError
 from dance.sites import invitation as invitations
 from dance.sites.hub import Hub
 from dance.sites.plan import Job, Plan
@@ -44,7 +45,13 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
     Raises:
         ValueError: ``path`` holds no invitation, or the job refuses the hub's settings.
         DanceError: The invitation is refused or in use, or the hub was not reached in time.
+        UnavailableError: The system is not Linux.
     """
+    if not hasattr(socket, "TCP_USER_TIMEOUT") or not os.path.isdir("/proc/self/fd"):
+        raise UnavailableError(
+            "invitations need Linux, for its /proc, TCP options and loopback addresses beyond 127.0.0.1; "
+            "run this site in a Linux container or virtual machine"
+        )
     invitation = invitations.read(path)
     if len(invitation.keys) == 1:
         raise ValueError(f"{path} has no sites; add one with `dance invite {in_shell(path)} NAME`")

@@ -3,7 +3,11 @@
 // torch's own dispatcher, autograd, futures and DistributedDataParallel treat them as CUDA tensors. Operations run on
 // the CPU, at once; order.h tells where a GPU could run them in another order. New memory is filled with 0xff, which is
 // NaN in every float format. A copy to pinned memory that does not block arrives only when the host has waited for it.
+//
+// With SIMULATED_OTHER it is an accelerator of another kind (PrivateUse1), with the limits of Apple's: it has no
+// float64, and a copy to any memory of the host that does not block is late.
 #include <ATen/detail/CUDAHooksInterface.h>
+#include <ATen/detail/PrivateUse1HooksInterface.h>
 #include <ATen/ops/_reshape_alias_native.h>
 #include <ATen/ops/as_strided_native.h>
 #include <ATen/ops/empty.h>
@@ -34,8 +38,20 @@ using c10::Stream;
 using simulated::Clock;
 using simulated::StreamKey;
 
-constexpr c10::DeviceType kDevice = c10::DeviceType::CUDA;
+#ifdef SIMULATED_OTHER
+#define KIND PrivateUse1
+#else
+#define KIND CUDA
+#endif
+// torch's macros paste their arguments, so these expand KIND first.
+#define REGISTER_GUARD(kind, guard) C10_REGISTER_GUARD_IMPL(kind, guard)
+#define IMPLEMENT(space, kind, m) TORCH_LIBRARY_IMPL(space, kind, m)
+
+constexpr c10::DeviceType kDevice = c10::DeviceType::KIND;
+constexpr bool kIsOther = kDevice != c10::DeviceType::CUDA;
 constexpr int kDevices = 2;
+
+bool is_here(const Tensor& tensor) { return tensor.device().type() == kDevice; }
 
 struct Arrival {  // a copy to the host that nobody has waited for
   StreamKey stream;
@@ -143,7 +159,7 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     order.record_stream(reinterpret_cast<uintptr_t>(data.get()), key(stream));
   }
 };
-C10_REGISTER_GUARD_IMPL(CUDA, Guard)
+REGISTER_GUARD(KIND, Guard)
 
 // DistributedDataParallel wants a timer for each type of device.
 struct HostTimer final : c10d::Timer {
@@ -208,6 +224,15 @@ DeviceMemory device_memory;
 PinnedMemory pinned_memory;
 const bool allocates = (c10::SetAllocator(kDevice, &device_memory, 1), true);
 
+#ifdef SIMULATED_OTHER
+struct Hooks final : at::PrivateUse1HooksInterface {
+  bool isBuilt() const override { return true; }
+  bool isAvailable() const override { return true; }
+  bool hasPrimaryContext(DeviceIndex) const override { return true; }
+  at::Allocator* getPinnedMemoryAllocator() const override { return &pinned_memory; }
+};
+const bool hooked = (at::RegisterPrivateUse1HooksInterface(new Hooks), true);
+#else
 struct Hooks final : at::CUDAHooksInterface {
   void init() const override {}
   bool hasCUDA() const override { return true; }
@@ -233,12 +258,13 @@ struct Hooks final : at::CUDAHooksInterface {
 // place.
 static_assert(sizeof(Hooks) == sizeof(at::CUDAHooksInterface));
 const auto* const hooks = new (const_cast<at::CUDAHooksInterface*>(&at::detail::getCUDAHooks())) Hooks;
+#endif
 
 // -------------------------------------------------------------------------------------------------- operations
 
 // The same memory as a tensor of the CPU.
 Tensor on_host(const Tensor& tensor) {
-  if (!tensor.defined() || !tensor.is_cuda()) return tensor;
+  if (!tensor.defined() || !is_here(tensor)) return tensor;
   const auto options = tensor.options().device(c10::DeviceType::CPU).requires_grad(false);
   if (tensor.numel() == 0) return at::empty_strided(tensor.sizes(), tensor.strides(), options);
   return at::from_blob(const_cast<void*>(tensor.const_data_ptr()), tensor.sizes(), tensor.strides(), options);
@@ -253,14 +279,14 @@ Tensor on_device(const Tensor& tensor, Device device) {
 
 // Gives `tensor` the size and the elements of `result` if the operation has resized it.
 void follow(const Tensor& tensor, const Tensor& result) {
-  if (!tensor.defined() || !tensor.is_cuda() || tensor.sizes() == result.sizes()) return;
+  if (!tensor.defined() || !is_here(tensor) || tensor.sizes() == result.sizes()) return;
   const Tensor made = on_device(result, tensor.device());
   tensor.unsafeGetTensorImpl()->set_storage_keep_dtype(made.storage());
   tensor.unsafeGetTensorImpl()->set_sizes_and_strides(made.sizes(), made.strides());
 }
 
 void touch(const Tensor& tensor, StreamKey stream, uint64_t count, bool writes, const std::string& name) {
-  if (!tensor.defined() || !tensor.is_cuda() || tensor.numel() == 0) return;
+  if (!tensor.defined() || !is_here(tensor) || tensor.numel() == 0) return;
   int64_t span = 1;
   for (int64_t dim = 0; dim < tensor.dim(); ++dim) span += (tensor.size(dim) - 1) * tensor.stride(dim);
   const auto first = reinterpret_cast<uintptr_t>(tensor.const_data_ptr());
@@ -312,7 +338,7 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
   std::vector<Tensor> reads, writes;
   std::optional<Device> device;
   const auto take = [&](const Tensor& tensor, bool writes_it) {
-    if (tensor.defined() && tensor.is_cuda()) {
+    if (tensor.defined() && is_here(tensor)) {
       if (!device) device = tensor.device();
       (writes_it ? writes : reads).push_back(tensor);
     }
@@ -372,20 +398,20 @@ void run(const c10::OperatorHandle& op, torch::jit::Stack* stack) {
 Tensor& copy(Tensor& self, const Tensor& from, bool non_blocking) {
   const std::string name = "aten::copy_";
   const std::lock_guard<Mutex> guard(lock);
-  if (self.is_cuda() && from.is_cuda()) {
+  if (is_here(self) && is_here(from)) {
     const DeviceIndex source = from.device().index(), target = self.device().index();
     if (source != target) order.wait(current_key(source), order.record(current_key(target)));
     use({from}, {self}, source, name);
     if (source != target) order.wait(current_key(target), order.record(current_key(source)));
     on_host(self).copy_(on_host(from));
-  } else if (self.is_cuda()) {
+  } else if (is_here(self)) {
     use({}, {self}, self.device().index(), name);
     on_host(self).copy_(from);
     if (!non_blocking) wait_for_stream(self.device().index());
   } else {
     const DeviceIndex device = from.device().index();
     use({from}, {}, device, name);
-    if (non_blocking && pinned.count(self.storage().data()) > 0) {
+    if (non_blocking && (kIsOther || pinned.count(self.storage().data()) > 0)) {
       const Clock clock = order.record(current_key(device));
       arrivals.push_back({current_key(device), clock.at(current_key(device)), self, on_host(from).clone()});
       std::memset(self.mutable_data_ptr(), 0xff, self.is_contiguous() ? self.nbytes() : self.itemsize());
@@ -400,9 +426,10 @@ Tensor& copy(Tensor& self, const Tensor& from, bool non_blocking) {
 Tensor make(at::IntArrayRef size, std::optional<at::IntArrayRef> strides, std::optional<at::ScalarType> dtype,
             std::optional<Device> device, std::optional<at::MemoryFormat> format) {
   const c10::DeviceIndex index = device && device->has_index() ? device->index() : current_device;
-  const DeviceIndex before = std::exchange(current_device, index);
   const auto type = dtype.value_or(c10::get_default_dtype_as_scalartype());
-  const c10::DispatchKeySet keys(c10::DispatchKey::CUDA);
+  TORCH_CHECK_TYPE(!kIsOther || type != at::kDouble, "this device has no float64");
+  const DeviceIndex before = std::exchange(current_device, index);
+  const c10::DispatchKeySet keys(c10::DispatchKey::KIND);
   Tensor made = strides ? at::detail::empty_strided_generic(size, *strides, &device_memory, keys, type)
                         : at::detail::empty_generic(size, &device_memory, keys, type, format);
   current_device = before;
@@ -446,9 +473,9 @@ const Tensor& resize(const Tensor& self, at::IntArrayRef size, std::optional<at:
   return self;
 }
 
-TORCH_LIBRARY_IMPL(_, CUDA, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&run>()); }
+IMPLEMENT(_, KIND, m) { m.fallback(torch::CppFunction::makeFromBoxedFunction<&run>()); }
 
-TORCH_LIBRARY_IMPL(aten, CUDA, m) {
+IMPLEMENT(aten, KIND, m) {
   m.impl("empty.memory_format", &empty);
   m.impl("empty_strided", &empty_strided);
   m.impl("as_strided", &at::native::as_strided_tensorimpl);

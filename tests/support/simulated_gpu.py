@@ -25,9 +25,11 @@ from dance.errors import FrameError
 
 ROOT = Path(__file__).parents[2]
 SOURCES = ROOT / "tests" / "simulated_cuda"
+OTHER = "-DSIMULATED_OTHER"
 _SIZES = (4, 2, 2)  # bytes of an element, by number of dtype
 _SCRATCH = 64
 _POLLS = 64
+L2_NBYTES = 1 << 16
 _CLOCK = SimpleNamespace(spent_s=0.0, is_read=False)
 
 
@@ -38,9 +40,9 @@ def missing() -> str:
     return "" if shutil.which("c++") else "no C++ compiler (c++) on PATH"
 
 
-def build() -> Path:
+def build(*flags: str) -> Path:
     """The library of the simulated device, compiled once for each source and version of torch."""
-    key = hashlib.sha256(torch.__version__.encode())
+    key = hashlib.sha256(" ".join((torch.__version__, *flags)).encode())
     for path in sorted(SOURCES.iterdir()):
         key.update(path.read_bytes())
     made = ROOT / "build" / "simulated_cuda" / f"{key.hexdigest()[:16]}.so"
@@ -50,20 +52,20 @@ def build() -> Path:
         partial = made.with_suffix(f".{os.getpid()}")
         includes = [f"-I{home / 'include'}", f"-I{home / 'include/torch/csrc/api/include'}"]
         command = ["c++", "-std=c++20", "-O0", "-fPIC", "-shared", *includes, str(SOURCES / "device.cpp")]
-        command += [f"-L{home / 'lib'}", "-lc10", "-ltorch_cpu", "-o", str(partial)]
+        command += [*flags, f"-L{home / 'lib'}", "-lc10", "-ltorch_cpu", "-o", str(partial)]
         result = subprocess.run(command, capture_output=True, text=True, check=False)
         assert result.returncode == 0, result.stderr
         partial.replace(made)
     return made
 
 
-def require() -> Path:
+def require(*flags: str) -> Path:
     """Does `build`, or skips the test that calls it."""
     import pytest
 
     if reason := missing():
         pytest.skip(reason)
-    return build()
+    return build(*flags)
 
 
 def start(library: Path) -> None:
@@ -71,6 +73,24 @@ def start(library: Path) -> None:
     torch.ops.load_library(library)
     _replace_torch_cuda()
     _replace_kernels()
+
+
+def start_other(library: Path) -> torch.device:
+    """Gives this process an accelerator that is not CUDA; ``library`` was built with `OTHER`."""
+    torch.ops.load_library(library)
+    torch.utils.rename_privateuse1_backend("other")
+    module = SimpleNamespace(
+        is_available=lambda: True,
+        is_initialized=lambda: True,
+        device_count=lambda: 2,
+        current_device=lambda: 0,
+        manual_seed_all=lambda seed: None,
+        _is_in_bad_fork=lambda: False,
+        get_amp_supported_dtype=lambda: [torch.float16, torch.bfloat16],
+    )
+    torch._register_device_module("other", module)
+    torch.UntypedStorage.clone = lambda self: _bytes_of(self).clone().untyped_storage()  # for deepcopy
+    return torch.device("other", 0)
 
 
 def faults() -> list[str]:
@@ -188,6 +208,16 @@ class _Graph:
         time.sleep(self.seconds)
 
 
+CAPTURES = SimpleNamespace(failed=0, waits=0)
+
+
+def _set_sync_debug_mode(mode: Any) -> None:
+    """As `torch.cuda.set_sync_debug_mode`, but a wait raises only when the mode "error" ends."""
+    if mode != "error" and host_waits() > CAPTURES.waits:
+        raise RuntimeError("called a synchronizing CUDA operation")
+    CAPTURES.waits = host_waits()
+
+
 @contextmanager
 def _capture(graph: _Graph, pool: Any = None, stream: Any = None) -> Iterator[None]:
     _synchronize()  # as torch does
@@ -195,6 +225,7 @@ def _capture(graph: _Graph, pool: Any = None, stream: Any = None) -> Iterator[No
     with _using_stream(stream or Stream()):
         yield
     if host_waits() > waits:
+        CAPTURES.failed += 1
         raise RuntimeError("operation not permitted when stream is capturing")
     graph.seconds = time.perf_counter() - start_s
     _synchronize()  # nothing has run on a real device
@@ -240,9 +271,17 @@ def _replace_torch_cuda() -> None:
     cuda.synchronize = _synchronize
     cuda.get_device_capability = lambda device=None: (9, 0)
     cuda.get_device_properties = lambda device=None: SimpleNamespace(
-        name="simulated", major=9, minor=0, memory_clock_rate=1_000_000, memory_bus_width=512
+        name="simulated",
+        uuid=f"0000-{_device(device).index}",
+        major=9,
+        minor=0,
+        total_memory=1 << 34,
+        L2_cache_size=L2_NBYTES,
+        memory_clock_rate=1_000_000,
+        memory_bus_width=512,
     )
     cuda.CUDAGraph, cuda.graph, cuda.graph_pool_handle = _Graph, _capture, lambda: None
+    cuda.get_sync_debug_mode, cuda.set_sync_debug_mode = lambda: 0, _set_sync_debug_mode
     cuda.get_rng_state = lambda device=None: torch.get_rng_state()  # the CPU's generator draws for it
     cuda.get_rng_state_all = lambda: [torch.get_rng_state()]
     for name in ("set_rng_state", "set_rng_state_all", "manual_seed_all", "empty_cache"):
@@ -310,6 +349,7 @@ def _replace_kernels() -> None:
 
     native: Any = _native
     there = {"cuda_available": lambda: True, "cuda_built": lambda: True, "cuda_problem": lambda: ""}
+    there["cuda_launch_problem"] = lambda: ""
     native._core = SimpleNamespace(**{**vars(native._core), **there})  # for dance.info
     native.encode, native.decode, native.mix, native.Reduction = (
         encode,

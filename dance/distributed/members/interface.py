@@ -10,6 +10,8 @@ import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
+from dance.base.launch import loopback_interface
+
 NO_ROUTE = (
     ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "
     "or use `dance invite`, which needs one"
@@ -35,7 +37,7 @@ def choose_interface(addresses: Iterable[str]) -> None:
     # A member at a loopback address is on the machine of the store, which need not be this one.
     if own is None and routes and len(routes) < len(known):
         own = next(iter(routes))
-    _chosen = "lo" if own is None else _interface_of(own)
+    _chosen = loopback_interface() if own is None else _interface_of(own)
     if _chosen is None:
         os.environ.pop(_VARIABLE, None)
     else:
@@ -68,8 +70,15 @@ def keep_alive() -> None:
 
 
 def tcp_sockets() -> Iterator[socket.socket]:
-    """Yields a duplicate of each TCP socket of this process, also of those that C++ has opened."""
-    for name in os.listdir("/proc/self/fd"):
+    """Yields a duplicate of each TCP socket of this process, also of those that C++ has opened.
+
+    It yields none where the system does not list them, as on macOS.
+    """
+    try:
+        names = os.listdir("/proc/self/fd")
+    except FileNotFoundError:
+        return
+    for name in names:
         try:
             if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
                 continue
