@@ -5,6 +5,10 @@ from __future__ import annotations
 import json
 import re
 import shutil
+import socket
+import subprocess
+import sys
+from contextlib import ExitStack
 from copy import deepcopy
 from pathlib import Path
 from typing import Any
@@ -12,16 +16,18 @@ from typing import Any
 import numpy as np
 import pytest
 import torch
-from processes import run_ranks
-from released import generators, states, surface, trainers
+from processes import HANGS_S, run_ranks
+from released import attached, generators, invitations, patches, states, surface, trainers
 
 import dance
 from dance import cli
 from dance.gan.algorithms.acgan.recipes import read_recipes
+from dance.patches import Follower, Publisher, apply
 
 RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "released").glob("*/surface.json"))]
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
 SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]
+SINCE_0_3 = [release for release in SINCE_0_2 if release.name != "0.2.0"]
 
 
 @pytest.fixture(scope="module")
@@ -115,11 +121,12 @@ def assert_same_images(now: Any, then: Any) -> None:
     np.testing.assert_allclose(now, then, rtol=0, atol=1e-3)  # an eighth of one of 255 levels
 
 
-@pytest.mark.parametrize("run", generators.RUNS)
-def test_generators_draw_the_same(run: str, drawn: dict[str, Any]) -> None:
-    assert_same_images(generators.drawn(run), drawn[run])
-    assert generators.dance("sample", run, "-n", 3, "--out", "sample") == 0
-    assert len([*Path("sample").rglob("*.png")]) >= 3
+def test_generators_draw_the_same(drawn: dict[str, Any]) -> None:
+    assert len(drawn) >= 5
+    for run, then in drawn.items():
+        assert_same_images(generators.drawn(run), then)
+        assert generators.dance("sample", run, "-n", 3, "--out", f"sample-{run}") == 0
+        assert len([*Path(f"sample-{run}").rglob("*.png")]) >= 3
 
 
 @pytest.mark.skipif(torch.__version__ < "2.13", reason="torch does not open what a later torch exported")
@@ -172,6 +179,71 @@ def test_ledgers_keep_what_was_spent(capsys: pytest.CaptureFixture[str]) -> None
         assert all(old.items() <= new.items() for old, new in zip(before, after, strict=False))
 
 
-def test_released_files_name_no_folder_of_a_machine() -> None:
+def assert_version(tensors: dict[str, Any], version: int) -> None:
+    torch.testing.assert_close(tensors, patches.weights(version), rtol=0, atol=0)
+
+
+@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+def test_patches_restore_every_bit(release: Path, tmp_path: Path) -> None:
+    folder = release / "patches"
+    for base, name in ((patches.weights(1), "tensors.patch"), ({}, "full.patch")):
+        apply(base, (folder / name).read_bytes())
+        assert_version(base, 2)
+    packet = dance.Packet.from_bytes((folder / "lossless.packet").read_bytes())
+    decoded = dance.decode(packet, out=torch.empty(20, 30, dtype=torch.bfloat16))
+    assert torch.equal(decoded, patches.weights(1)["bfloat16"])
+    assert generators.dance("patch", folder / "old", folder / "files.patch", "-o", tmp_path / "new") == 0
+    for path in (folder / "new").iterdir():
+        assert (tmp_path / "new" / path.name).read_bytes() == path.read_bytes()
+
+
+@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+def test_published_versions_are_followed_and_continued(release: Path, tmp_path: Path) -> None:
+    folder = shutil.copytree(release / "patches" / "published", tmp_path / "published")
+    served = [patches.weights(version) for version in (0, 1, 3)]  # the first was never published
+    followers = [Follower(each, folder) for each in served]
+    for version in (patches.VERSIONS, patches.VERSIONS + 1):
+        if version > patches.VERSIONS:
+            assert Publisher(patches.weights(version), folder).publish() == version
+        for follower, tensors in zip(followers, served, strict=True):
+            assert follower.update()
+            assert follower.version == version
+            assert_version(tensors, version)
+    assert followers[2].bytes_received < followers[0].bytes_received  # it began with patches
+
+
+@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
+    """A step moves a weight by up to 0.1; the bound allows for some tens of roundings."""
+    pytest.importorskip("transformers")
+    with np.load(release / "attached" / "ends.npz") as then:
+        for now in run_ranks(attached.go_on, 2, release / "attached", tmp_path):
+            for way in attached.WAYS:
+                np.testing.assert_allclose(now[way], then[way], rtol=0, atol=1e-4, err_msg=way)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+def test_invitations_keep_their_ranks_and_admit_a_new_key(
+    release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    pytest.importorskip("asyncssh")
+    monkeypatch.chdir(tmp_path)
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        invitations.restore(release / "invitations", probe.getsockname()[1])
+    assert generators.dance("invite", "hub.invitation", "south", "--withdraw", "south") == 0
+    Path("rank.py").write_text("import os\nprint(os.environ['RANK'])\n")
+    with ExitStack() as stack:
+        started = []
+        for name in invitations.SITES:
+            command = [sys.executable, "-m", "dance", "join", f"{name}.invitation", "rank.py"]
+            started.append(stack.enter_context(subprocess.Popen(command, stdout=subprocess.PIPE)))
+            stack.callback(started[-1].kill)
+        assert [int(each.communicate(timeout=HANGS_S)[0]) for each in started] == [0, 1, 2]
+
+
+def test_released_files_hold_no_private_key_and_no_folder_of_a_machine() -> None:
     for path in (each for release in RELEASED for each in release.rglob("*") if each.is_file()):
-        assert not re.search(rb"/(home|tmp|root|usr|work)/|site-packages", path.read_bytes()), path
+        assert not re.search(rb"/(home|tmp|root|usr|work)/|site-packages|PRIVATE KEY", path.read_bytes()), (
+            path
+        )

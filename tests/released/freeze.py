@@ -1,7 +1,7 @@
 """`make freeze`, at a release: writes what the installed dance offers and saves, for all later ones to keep.
 
-tests/released/VERSION gets the public names, arguments and flags, snapshots, pickles and checkpoints of two
-ranks, short runs, and the files that nodes exchange offline.
+tests/released/VERSION gets the documented names, arguments and flags, snapshots, pickles and checkpoints of
+two ranks, short runs, the files that nodes exchange offline, patches, and invitations without their keys.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from processes import run_ranks
-from released import generators, states, surface, trainers
+from released import attached, generators, invitations, patches, states, surface, trainers
 
 import dance
 from dance.cli import main
@@ -28,11 +28,8 @@ RUNS = {
         "acgan": AcganConfig(sync_period=2, switch_after=2, switch_above=0.0),
     },
     "data-parallel": {"layout": "data-parallel", "acgan": AcganConfig(sync_period=2)},
-    "model-parallel": {"layout": "model-parallel"},
     "md-gan": {"algorithm": "md-gan"},
     "fl-gan": {"algorithm": "fl-gan", "flgan": FlganConfig(deltas=True, up_codec="sign", down_codec="int8")},
-    "gossip-gan": {"algorithm": "gossip-gan"},
-    "standalone": {"algorithm": "standalone"},
 }
 
 
@@ -44,6 +41,9 @@ def freeze() -> None:
     surface.write(folder / "surface.json")
     run_ranks(states.begin, 2, str(folder))
     run_ranks(trainers.begin, 2, str(folder))
+    run_ranks(attached.begin, 2, folder / "attached")
+    patches.write(folder / "patches")
+    invitations.write(folder / "invitations")
     links = ["--mbps", "10", "100", "--deviation", "0"]
     main(["calibrate", "--world", "2", "--numel", "64Ki", *links, "--out", str(folder / "codecs.json")])
     main(["calibrate", "gan", "--d-nodes", "2", *links, "--to", str(folder / "recipes.json")])

@@ -14,7 +14,7 @@ from dance.gan import load_generator
 
 NODES = ("node-1", "node-2")
 SMALL = ("--rounds", 8, "--g-widths", 8, "--d-widths", 8, "--latent", 8)
-RUNS = ("experts", "distilled", "moments", "joined", "joined-private")
+RUNS = ("experts", "distilled", "moments", "joined", "joined-private", "gaussians")
 
 
 def dance(*words: object) -> int:
@@ -57,6 +57,7 @@ def write(folder: Path) -> None:
         (*experts, "--out", "experts"),
         (*experts, "--experts.distil", 8, "--out", "distilled"),
         (*train, "--epsilon", 2, "--out", "moments"),
+        (*train, "--algorithm", "gaussians", "--out", "gaussians"),
         *(("by-hand", "summary", *own[node], "--name", node) for node in NODES),
         ("by-hand", "plan", "node-1.summary", "node-2.summary", "--out", ".", *SMALL),
         *(("by-hand", "train", *own[node], "--plan", f"{node}.plan") for node in NODES),

@@ -9,7 +9,7 @@ import json
 import os
 import re
 from collections.abc import Iterator
-from contextlib import redirect_stdout, suppress
+from contextlib import nullcontext, redirect_stdout, suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -19,10 +19,11 @@ MODULES = (
     *("bandwidth", "codecs", "data", "ddp", "distributed", "errors", "exchange", "feedback", "fsdp", "gan"),
     *("gan.models", "gossip", "local_sgd", "metrics", "operators", "partition", "plan", "policy", "powersgd"),
     *("report", "topology", "distributed.members", "elastic", "gan.by_hand", "race", "race.strategies"),
+    *("integrations", "patches"),
 )
 COMMANDS = (
     *("info", "bench", "codecs", "train", "compare", "calibrate", "calibrate gan", "data list", "data fetch"),
-    *("data spent", "sample", "race", "completion"),
+    *("data spent", "sample", "race", "completion", "evaluate", "diff", "patch", "invite"),
     *(f"by-hand {step}" for step in ("summary", "plan", "train", "private", "join", "show")),
 )
 
@@ -69,7 +70,7 @@ def _flags(command: str) -> dict[str, list[str]]:
     text = io.StringIO()
     narrow = mock.patch.dict(os.environ, COLUMNS="110")  # where there is room, flags stand in columns
     # Our own help only lists earlier names of flags. That of tyro, which reads the arguments, has all.
-    whole = mock.patch("dance.cli.parsing.print_help")
+    whole = nullcontext() if command == "invite" else mock.patch("dance.cli.parsing.print_help")
     with narrow, whole, redirect_stdout(text), suppress(SystemExit):
         main([*command.split(), "--help"])
     found = {}
@@ -136,6 +137,14 @@ def _arguments(old: list[Any], new: list[Any]) -> Iterator[str]:
 
 
 def write(path: Path) -> None:
-    path.write_text(
-        json.dumps(surface(), separators=(",", ":"), sort_keys=True).replace('],"', '],\n"') + "\n"
-    )
+    """Writes the flags, and the names that an earlier release has frozen or that the manual shows as code."""
+    root, found = Path(__file__).parents[2], surface()
+    earlier = [json.loads(each.read_text())["names"] for each in path.parents[1].glob("*/surface.json")]
+    manual = "\n".join(page.read_text() for page in (root / "README.md", *root.glob("docs/*.md")))
+    words = set(re.findall(r"\w+", " ".join(re.findall(r"```.*?```|`[^`]+`", manual, re.DOTALL))))
+    found["names"] = {
+        name: entry
+        for name, entry in found["names"].items()
+        if any(name in each for each in earlier) or words >= {*name.partition(":")[2].split(".")}
+    }
+    path.write_text(json.dumps(found, separators=(",", ":"), sort_keys=True).replace('],"', '],\n"') + "\n")
