@@ -138,18 +138,27 @@ def two_shot(c: Codec, numel: int, world: int, dtype: str, *, two_hops: bool = F
     return two_hops or c.packet_nbytes(numel, dtype) > ONE_SHOT_NBYTES
 
 
+def broadcast_sends(rank: int, world: int) -> int:
+    """Returns how many copies ``rank`` sends in a broadcast from rank 0 along gloo's binomial tree."""
+    return sum(rank < 1 << k < world - rank for k in range(world.bit_length()))
+
+
 def _nbytes(c: Codec, span: Span, dtype: str) -> int:
     return sum(c.packet_nbytes(stop - start, dtype) for start, stop in chunks(c, span))
 
 
-def _direct(collective: str, numel: int, world: int, dtype: str) -> Plan:
-    """Returns the cost of torch's own collectives: rings, and a tree for broadcast."""
-    raw = numel * _ITEM_NBYTES.get(dtype, 4)
+def direct_nbytes(collective: str, num_bytes: int, world: int) -> int:
+    """Returns what the busiest rank sends in torch's own collectives: rings, and a tree for broadcast."""
     factor = {
         "all_reduce": 2 * (world - 1) / world,
         "broadcast": (world - 1).bit_length(),
         "all_gather": world - 1,
         "neighbor_exchange": world - 1,
     }.get(collective, (world - 1) / world)
+    return round(factor * num_bytes)
+
+
+def _direct(collective: str, numel: int, world: int, dtype: str) -> Plan:
+    bytes_sent = direct_nbytes(collective, numel * _ITEM_NBYTES.get(dtype, 4), world)
     phases = 2 if collective == "all_reduce" else 1
-    return Plan(algorithm="direct", bytes_sent=round(factor * raw), phases=phases, encoded=0, decoded=0)
+    return Plan(algorithm="direct", bytes_sent=bytes_sent, phases=phases, encoded=0, decoded=0)

@@ -19,12 +19,17 @@ from dance.ddp.futures import after
 from dance.ddp.parameters import ddp_in
 from dance.ddp.powersgd import Matrices, PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
-from dance.distributed.buffers import Residual, add_keeping_rounding_error, is_used_up
-from dance.distributed.group import group_and_state
-from dance.distributed.hierarchy import SitesOver
-from dance.distributed.request import Bundle
-from dance.distributed.same import check_same, common_seed
-from dance.distributed.verbs import all_reduce_bundles
+from dance.distributed.toolkit import (
+    Bundle,
+    Request,
+    Residual,
+    add_keeping_rounding_error,
+    check_same,
+    common_seed,
+    group_and_state,
+    is_used_up,
+    submit,
+)
 
 _UNCOMPRESSED = "with the left factors"
 _SMALL = 1 << 14  # elements; larger matrices are reduced one by one
@@ -203,13 +208,20 @@ def _encode(state: CompressionState, batch: Batch, parts: Sequence[BucketPart]) 
             Bundle(part.codec, each, part.names if keeps else (None,) * len(part.names), part.shapes)
             for part, each in zip(some, taken, strict=True)
         ]
-        work = all_reduce_bundles(
-            *(bundles, dist.ReduceOp.SUM, SitesOver(state.sites, state.module.group), True),
-            *(state.residuals if keeps else None, state.min_bytes, state.seed, "zero"),
+        request = Request(
+            collective="all_reduce",
+            inputs=bundles,
+            op=dist.ReduceOp.SUM,
+            async_op=True,
+            feedback=state.residuals if keeps else None,
+            min_bytes=state.min_bytes,
+            seed=state.seed,
+            nonfinite="zero",
             hierarchical=state.hierarchical,
             two_hops=keeps,
             window_nbytes=_WINDOW_NBYTES,
         )
+        work = submit(request, state.module.group, sites=state.sites)
         assert work is not None
         done = work.get_future()
         done.add_done_callback(partial(_count, state, work))  # failed calls too

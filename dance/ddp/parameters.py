@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import gc
 import weakref
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from fnmatch import fnmatchcase
@@ -16,6 +15,7 @@ from torch.nn.parallel import DistributedDataParallel
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.ddp.buckets import Bucket
+from dance.distributed.torch_internals import all_ddp_modules
 
 _MAX_LOOKS = 512  # parameters checked per step, which takes 0.1 ms
 _COMPILED = "_orig_mod."  # torch.compile puts it before the names of the module that it wraps
@@ -138,11 +138,10 @@ class ModuleRef:
 
         Raises ValueError if the state is bound to another module that still exists.
         """
-        registered: list[DistributedDataParallel] = [
+        registered = [
             each
-            for each in gc.get_objects()
-            if issubclass(type(each), DistributedDataParallel)
-            and any(state is other for _, other in getattr(each, "_comm_hooks", ()))
+            for each in all_ddp_modules()
+            if any(state is other for _, other in getattr(each, "_comm_hooks", ()))
         ]
         for ddp in registered:
             if self._get() in (None, ddp) and any(parameter is each for each in ddp.module.parameters()):

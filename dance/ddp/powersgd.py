@@ -23,7 +23,7 @@ from contextlib import suppress
 from dataclasses import dataclass, fields
 from typing import Any, ClassVar
 
-from dance.distributed.staging import working_device
+from dance.distributed.toolkit import working_device
 from dance.errors import PeerError, needed_by
 
 with needed_by(__name__):
@@ -36,10 +36,8 @@ from dance.codecs.base import parse
 from dance.codecs.packet import derive_seed
 from dance.ddp.parameters import GroupRef
 from dance.ddp.stacks import Stacks
-from dance.distributed import all_reduce
-from dance.distributed.buffers import Spikes
-from dance.distributed.hierarchy import Hierarchy, Sites, SitesOver, hierarchy_of
-from dance.distributed.streams import Download
+from dance.distributed.hierarchy import Sites, place_between_sites
+from dance.distributed.toolkit import Download, Request, Spikes, one_bundle, submit
 from dance.plan import plan
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
@@ -148,7 +146,7 @@ class LowRank(Copyable):
     order, on the thread that also makes the other calls on the group, because collectives are matched by
     their order. All ranks get the same bits. If a gradient is not finite at any rank, the mean of that matrix
     is NaN at all ranks, and its residual and factors do not change; nor do they if the mean is a spike
-    (`dance.distributed.buffers.Spikes`).
+    (`dance.distributed.residuals.Spikes`).
     """
 
     _recreated: ClassVar = {"_lock": threading.Lock, "_group": GroupRef, "_underway": list, "_finite": list}
@@ -285,20 +283,21 @@ class LowRank(Copyable):
     def _all_reduce(self, message: torch.Tensor) -> Any:
         ring = self.ring_nbytes(message.numel())
         self._count(bytes_sent=ring, bytes_received=ring)
-        if self._levels() is None:
+        if self._place() is None:
             return dist.all_reduce(message, group=self.group, async_op=True)
-        return all_reduce(
-            message, group=SitesOver(self.sites, self.group), async_op=True, codec="none", min_bytes=0
-        )
+        inputs = [one_bundle(message, "none", None)]
+        request = Request(collective="all_reduce", inputs=inputs, op=dist.ReduceOp.SUM, async_op=True)
+        return submit(request, self.group, sites=self.sites)
 
-    def _levels(self) -> Hierarchy | None:
-        return hierarchy_of(SitesOver(self.sites, self.group), self._device) if self.hierarchical else None
+    def _place(self) -> tuple[int, int, range, int] | None:
+        return place_between_sites(self.group, self._device, self.sites) if self.hierarchical else None
 
     def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
         """Returns the bytes this rank sends in an uncompressed all-reduce; with sites, to other sites."""
-        levels, world = self._levels(), dist.get_world_size(self.group)
-        if levels is not None:
-            numel, world = numel * len(levels.lanes) // levels.num_lanes, len(levels.sites)
+        place, world = self._place(), dist.get_world_size(self.group)
+        if place is not None:
+            _, world, lanes, num_lanes = place
+            numel = numel * len(lanes) // num_lanes
         return plan("all_reduce", "none", numel, world, dtype=dtype).bytes_sent
 
     def _count(self, **more: float) -> None:

@@ -14,6 +14,7 @@ import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
+import dance
 from dance.base.snapshot import HasRankState, check_place, rank_and_world, resharded, restored, with_whole
 from dance.codecs import CODECS, Codec, Like
 from dance.codecs import codec as to_codec
@@ -25,10 +26,7 @@ from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_p
 from dance.ddp.powersgd import LowRank, PowerSGD
 from dance.distributed import CallStats, Work
 from dance.distributed.hierarchy import GroupLike, sites_of
-from dance.distributed.same import codec_in_words
-from dance.distributed.work import NonFiniteCalls, Totals
-from dance.policy import Auto
-from dance.policy.per_layer import for_tensor
+from dance.distributed.toolkit import NonFiniteCalls, Totals, codec_in_words
 
 NONE = to_codec("none")
 
@@ -84,7 +82,7 @@ class CompressionState(HasRankState):
             if isinstance(value, bool) or not isinstance(value, int) or value < 0:
                 raise ValueError(f"CompressionState: expected {name} to be a count, got {value!r}")
         self._rules = rules if isinstance(rules, Rules) else Rules(rules)
-        self._auto: Auto | None = None  # the policy of "auto"; it keeps its measurements if the codec changes
+        self._auto: Any = None  # the policy of "auto"; it keeps its measurements if the codec changes
         self._feedback = feedback
         # Only holds residuals: every call passes its own codec.
         self.residuals = ErrorFeedback("int8", undo=undo, residual_dtype=residual_dtype)
@@ -146,7 +144,7 @@ class CompressionState(HasRankState):
     def codec(self, codec: Algorithm) -> None:
         parsed = codec
         if isinstance(codec, str) and codec == "auto":
-            self._auto = self._auto or Auto()
+            self._auto = self._auto or dance.policy.Auto()
             parsed = self._auto
         elif isinstance(codec, str):
             parsed = _parsed(codec)
@@ -172,7 +170,8 @@ class CompressionState(HasRankState):
     def codec_of(self, name: str, ndim: int) -> Any:
         """Returns the codec or policy of a parameter; with PowerSGD, for the case that it is not factored."""
         given = NONE if isinstance(self._codec, PowerSGD) else self._codec
-        part, has_rule = for_tensor(given, name)  # rules of a `PerLayer` policy come first
+        # The rules of a `PerLayer` policy come first.
+        part, has_rule = given.for_tensor(name) if hasattr(given, "for_tensor") else (given, False)
         return part if has_rule else self._rules.choose(name, ndim, part)
 
     def keeps_residual(self, codec: Any) -> bool:

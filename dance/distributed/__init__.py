@@ -3,21 +3,16 @@
     import dance.distributed as dd
     dd.all_reduce(gradient, codec="int8")
 
-That call passes through these modules:
+ARCHITECTURE.md follows that call through these modules:
 
-    verbs         `all_reduce` checks its arguments and makes a `Request`
-    request       `choose_codecs` groups the tensors by codec; a policy may choose it
-    execution     `run` calls all of the others in turn, and ends with statistics in a `Work`
-    buffers       a `FlatBuffer` joins the tensors of a codec; an `EncodeBuffer` encodes them with residuals
-    all_reduce    the algorithm: which rank receives and sums which part
-    wire_call     the messages of one call: registers, checks, sends and awaits them
-    wire          the memory layout of packets; sends and receives of a gloo group, and its threads
+    collectives   `all_reduce` checks its arguments and makes a `Request`
+    request       the call as data; `choose_codecs` groups its tensors by codec
+    execution     makes the buffers, selects the transport and runs it, and ends with statistics in a `Work`
+    buffers       tensors as vectors, which encode their spans and take the sums
+    transport     the interface of `direct` (torch's own collectives), `gloo` (packets) and `nccl` (payloads)
 
-`group` keeps the state of a process group, and `work` the result. `spread` has the collectives without a
-reduction. Over NCCL `device` replaces the last three modules, in the CUDA stream from `streams`. Uncompressed
-calls end in `execution`, with torch's own collective. `same` compares ranks' settings.
-
-Where ranks form sites (`hierarchy`), `two_level` wraps the `Request`: the algorithm then runs between sites.
+`group` keeps the state of a process group. `nccl`, `two_level` and `policies` are imported by the first call
+that needs them. Training methods build on `toolkit`.
 
 CONTRIBUTING.md says what a new collective needs.
 """
@@ -29,9 +24,7 @@ from dance.errors import needed_by
 with needed_by(__name__):
     import torch.distributed
 
-    from dance.distributed.measured import links, policy, probe, stats
-    from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
-    from dance.distributed.verbs import (
+    from dance.distributed.collectives import (
         all_gather,
         all_gather_into_tensor,
         all_reduce,
@@ -39,6 +32,8 @@ with needed_by(__name__):
         broadcast,
         reduce_scatter_tensor,
     )
+    from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
+    from dance.distributed.stats import links, policy, probe, stats
     from dance.distributed.work import CallStats, Work
 
 # The names in torch 2.13, which has the older ones too.

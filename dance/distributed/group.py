@@ -4,34 +4,29 @@ from __future__ import annotations
 
 import copy
 import logging
-import threading
 import weakref
-from collections import deque
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec, Lossless, _native
 from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.exchange.waiting import lost
-from dance.distributed.members.interface import keep_alive
-from dance.distributed.routine import Routine
-from dance.distributed.same import everyones, gather_over, has_gloo, has_nccl
-from dance.distributed.streams import Download, SideStream, upload
-from dance.distributed.waiters import Worker
-from dance.distributed.wire import Wire
-from dance.distributed.work import Totals
-from dance.errors import PeerError, UnavailableError
+from dance.distributed.call_id import CallId
+from dance.distributed.gloo.wire import Wire
+from dance.distributed.request import Request
+from dance.distributed.settings_check import gather_over, gather_settings, has_gloo, has_nccl
+from dance.distributed.sockets import keep_alive
+from dance.distributed.streams import SideStream
+from dance.distributed.threads import Worker
+from dance.distributed.work import DirectCallTimer, Totals
+from dance.errors import UnavailableError
 
 _LOG = logging.getLogger("dance.distributed")
 _CPU = torch.device("cpu")
-_EARLY_CALLS = 3
-_GPU_CALLS = 8  # calls by which the host may run ahead of a GPU without waiting for measurements
 
 
 class GroupState:
@@ -58,12 +53,11 @@ class GroupState:
         self.worker = Worker("dance-collectives")
         self.totals = Totals()
         self.direct_timer = DirectCallTimer()
-        self.routines = Routine(), Routine()  # of local SGD: of whole models, and of shards
         self.calls = 0  # compressed ones; equal at all ranks
         # For each call in flight, the feedback and the keys whose residuals it may still change.
         self.encoding: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
-        self._agreements: weakref.WeakKeyDictionary[Any, Agreement] = weakref.WeakKeyDictionary()
+        self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()  # by policy
 
     @property
     def wire(self) -> Wire:
@@ -77,7 +71,7 @@ class GroupState:
     def for_sites(self, rank: int, world: int) -> GroupState:
         """Returns the state of calls between ``world`` sites; it shares all but the order of its calls."""
         state = copy.copy(self)
-        state.rank, state.world, state.calls, state.routines = rank, world, 0, (Routine(), Routine())
+        state.rank, state.world, state.calls = rank, world, 0
         return state
 
     def beside(self, device: torch.device) -> AbstractContextManager[None]:
@@ -109,7 +103,7 @@ class GroupState:
         """Returns whether all ranks can encode on their GPUs; the first call asks them."""
         if self._has_kernels is None:
             group, own = self._group(), {"problem": _kernel_problem(device)}
-            given = everyones(own, gather_over(group, device)) or [own]
+            given = gather_settings(own, gather_over(group, device)) or [own]
             problems = [f"rank {k}: {each['problem']}" for k, each in enumerate(given) if each["problem"]]
             self._has_kernels = not problems
             if problems and dist.get_rank(group) == 0:
@@ -118,11 +112,11 @@ class GroupState:
                 )
         return self._has_kernels
 
-    def agreement(self, policy: Any) -> Agreement:
-        found = self._agreements.get(policy)
-        if found is None:
-            found = self._agreements[policy] = Agreement(policy)
-        return found
+    def next_call(self, request: Request, keys: Sequence[str | None]) -> CallId:
+        """Counts a call in packets, and returns its identity; ``keys`` name the residuals of its inputs."""
+        self.calls += 1
+        named = () if request.collective == "neighbor_exchange" else keys  # neighbours may use others
+        return CallId(self.calls, request.collective, request.mean, request.source, named)
 
     def wait_for_residuals(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> None:
         """Waits for the calls in the group's thread if any of them still encodes one of ``keys``."""
@@ -172,81 +166,3 @@ def group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup,
     state = _STATES[group] = GroupState(group)
     weakref.finalize(group, state.close)
     return group, state
-
-
-class DirectCallTimer:
-    """Durations of overlapping direct collectives, without the time that they spent queued; thread-safe.
-
-    torch reports when a call ends, not when it leaves the queue, and gloo executes two at a time. So a call
-    begins when it is enqueued or when the one before it ends, whichever is later. If it was enqueued before
-    that end, the two share their time in proportion to their bytes: otherwise every second call would seem to
-    take no time.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._start_s = self._end_s = 0.0  # of the call that ended last, by the clock of time.monotonic
-        self._num_bytes = 0
-
-    def duration_s(self, enqueued_s: float, ended_s: float, num_bytes: int) -> float:
-        """Returns the duration of a call of ``num_bytes`` that has just ended."""
-        with self._lock:
-            seconds = ended_s - enqueued_s
-            if enqueued_s < self._end_s and num_bytes + self._num_bytes > 0:
-                both_s = ended_s - self._start_s
-                seconds = min(seconds, both_s * num_bytes / (num_bytes + self._num_bytes))
-            self._start_s = min(max(enqueued_s, self._end_s), ended_s)
-            self._end_s, self._num_bytes = max(ended_s, self._end_s), num_bytes
-            return seconds
-
-
-class Agreement:
-    """Shares a policy's measurements (all-reduce MAX), so that it makes the same choice at all ranks.
-
-    Called on the caller's thread, in the same order at all ranks. Measurements of the first calls reach the
-    policy at the start of the next call, later ones a call after that, which hides their exchange; over NCCL
-    9 to 16 calls later, in batches. A lost peer shows here first: `begin` and `share` raise PeerError.
-    """
-
-    def __init__(self, policy: Any) -> None:
-        self._policy = policy
-        self._pending: deque[tuple[int, Any, Download]] = deque()  # due call, gloo's work, measurements
-        self._calls = 0
-        self._round = 0
-
-    def begin(self) -> int:
-        """Passes due measurements to the policy; returns the number of this call, based on the policy's own
-        ``round`` if it has one, so that a resumed run keeps counting.
-        """
-        self._calls += 1
-        due = []
-        while self._pending and self._pending[0][0] <= self._calls:
-            due.append(self._pending.popleft())
-        for _, work, figures in reversed(due):  # the others have arrived before the last
-            _or_peer_error(figures.wait if work is None else work.wait)
-        for _, _, figures in due:
-            self._policy.agree(figures.wait().numpy())
-        self._round = getattr(self._policy, "round", self._round) + 1
-        return self._round
-
-    def share(self, group: dist.ProcessGroup, device: torch.device) -> bool:
-        """Starts sharing this rank's measurements if the policy asks for it; returns whether it did."""
-        if not self._policy.shares(self._round):
-            return False
-        figures = upload(torch.from_numpy(np.array(self._policy.figures(), dtype=np.float64)), device)
-        work = _or_peer_error(lambda: dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True))
-        due = self._calls + 2
-        if figures.is_cuda:
-            work.wait()  # the stream waits, not the host
-            work, due = None, (self._calls // _GPU_CALLS + 2) * _GPU_CALLS
-        self._pending.append(
-            (self._calls + 1 if self._calls <= _EARLY_CALLS else due, work, Download(figures))
-        )
-        return True
-
-
-def _or_peer_error(body: Callable[[], Any]) -> Any:
-    try:
-        return body()
-    except RuntimeError as error:
-        raise PeerError(lost("policy: the exchange of measurements", error)) from error

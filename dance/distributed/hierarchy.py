@@ -9,20 +9,18 @@ from __future__ import annotations
 import hashlib
 import os
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
-from datetime import timedelta
 from typing import Any, TypeAlias
 from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-import torch.distributed.distributed_c10d as c10d
 from torch.distributed.device_mesh import DeviceMesh
 
 from dance.distributed.group import group_and_state
-from dance.distributed.members.groups import may_end
-from dance.distributed.same import gather_over
+from dance.distributed.lifetime import may_end
+from dance.distributed.settings_check import gather_over
+from dance.distributed.torch_internals import new_group, store_of, timeout_of
 
 Sites: TypeAlias = tuple[tuple[int, ...], ...]
 """The global ranks of each site."""
@@ -73,6 +71,12 @@ class Hierarchy:
     def place(self, rank: int) -> tuple[int, int]:
         """Returns the site of a group rank, and its index there."""
         return next((site, each.index(rank)) for site, each in enumerate(self.sites) if rank in each)
+
+    def shares(self, collective: str, source: int | None = None) -> tuple[int, int]:
+        """Returns (k, n): this rank sends k / n times its input to other sites."""
+        if source is not None:  # only the lane of the source crosses between sites
+            return int(self.place(source)[1] in self.lanes), 1
+        return len(self.lanes), 1 if collective == "all_gather" else self.num_lanes
 
 
 def sites_of(group: GroupLike) -> Sites | None:
@@ -138,6 +142,24 @@ def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
     return known[sites]
 
 
+def place_between_sites(
+    group: GroupLike, device: torch.device, sites: Sites | None = None
+) -> tuple[int, int, range, int] | None:
+    """Returns this rank's site, the number of sites, the lanes that it serves and the number of all lanes.
+
+    None if calls in ``group``, or in its ``sites``, have a single level.
+    """
+    levels = hierarchy_of(group if sites is None else SitesOver(sites, process_group(group)), device)
+    if levels is None:
+        return None
+    return (
+        levels.site,
+        len(levels.sites),
+        range(levels.index, levels.num_lanes, levels.size),
+        levels.num_lanes,
+    )
+
+
 def hierarchies(group: dist.ProcessGroup) -> set[Hierarchy]:
     """Returns the hierarchies that calls have made of ``group``."""
     return {each for each in _HIERARCHIES.get(group, {}).values() if each is not None}
@@ -171,19 +193,11 @@ def _subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> 
     count, which differs between sites of unequal size.
     """
     name = "dance-" + hashlib.sha256(f"{purpose} {[*ranks]}".encode()).hexdigest()[:24]
-    timeout: timedelta = dist.default_pg_timeout
-    for kind in ("cuda", "cpu"):
-        with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
-            timeout = parent._get_backend(torch.device(kind)).options._timeout
-    helper: Any = c10d._new_process_group_helper
-    world, store = c10d._get_default_group(), c10d._get_default_store()
-    # With a bound device NCCL would split the default communicator, which again needs all processes.
-    bound, world.bound_device_id = world.bound_device_id, None
-    try:
-        rank, backend = ranks.index(world.rank()), dist.get_backend(parent)
-        group, _ = helper(len(ranks), rank, [*ranks], backend, store, group_name=name, timeout=timeout)
-    finally:
-        world.bound_device_id = bound
-    c10d._world.pg_group_ranks[group] = {each: k for k, each in enumerate(ranks)}
-    assert isinstance(group, dist.ProcessGroup)
-    return group
+    return new_group(
+        name,
+        {each: k for k, each in enumerate(ranks)},
+        backend=dist.get_backend(parent),
+        store=store_of(),
+        timeout=timeout_of(parent),
+        members=ranks,
+    )

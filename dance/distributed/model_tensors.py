@@ -16,11 +16,12 @@ import torch.distributed as dist
 from dance.codecs import DTYPES, _native
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
-from dance.distributed.hierarchy import GroupLike, hierarchy_of, process_group
+from dance.distributed.collectives import broadcast
+from dance.distributed.hierarchy import GroupLike, place_between_sites, process_group
 from dance.distributed.pieces import Pieces
-from dance.distributed.same import Gather, by_value, everyones, gather_over
+from dance.distributed.settings_check import Gather, by_value, gather_over, gather_settings
 from dance.distributed.staging import working_device
-from dance.distributed.verbs import broadcast
+from dance.plan import broadcast_sends
 
 Parameters: TypeAlias = "torch.nn.Module | Mapping[str, torch.Tensor] | Iterable[tuple[str, torch.Tensor]]"
 
@@ -107,15 +108,15 @@ class ModelTensors:
         for name, each in (self.frozen | self.buffers).items():  # copied as they are, so dtypes count, too
             layout[name] = f"{tuple(each.shape)} {str(each.dtype).removeprefix('torch.')}, not trained"
         sites, group = group, process_group(group)
-        levels = hierarchy_of(sites, self.device) if hierarchical else None
+        place = place_between_sites(sites, self.device) if hierarchical else None
         gather = gather_over(group, self.device)
-        check_layouts(self.caller, everyones(layout, gather) or [])
+        check_layouts(self.caller, gather_settings(layout, gather) or [])
         world = dist.get_world_size(group)
         if world == 1:
             return 0, 0
         tensors = differing([values_of(each) for kind in kinds for each in kind.values()], gather)
         num_bytes, send = 0, partial(dist.broadcast, group=group, group_src=0)
-        if levels is not None:
+        if place is not None:
             send = partial(broadcast, group=sites, group_src=0, codec="none")
         for pieces in (Pieces(some) for some in _by_dtype(tensors)):
             step = _BROADCAST_NBYTES // pieces.tensors[0].element_size()
@@ -124,9 +125,10 @@ class ModelTensors:
                 values = pieces.gather(span).to(working_device(self.device))
                 num_bytes += _broadcast(values, send, sends=dist.get_rank(group) == 0)
                 pieces.scatter(span, values)
-        copies = _broadcast_sends(dist.get_rank(group), world)
-        if levels is not None:
-            copies = 0 if levels.index else _broadcast_sends(levels.site, len(levels.sites))
+        copies = broadcast_sends(dist.get_rank(group), world)
+        if place is not None:
+            site, num_sites, lanes, _ = place
+            copies = broadcast_sends(site, num_sites) if 0 in lanes else 0
         return gather.bytes_sent, copies * num_bytes
 
 
@@ -153,7 +155,7 @@ def digest(tensor: torch.Tensor) -> int:
 def differing(tensors: Sequence[torch.Tensor], gather: Gather) -> list[torch.Tensor]:
     """Returns those of ``tensors`` that are not equal at all ranks."""
     own = [digest(each) for each in tensors]
-    if everyones({"digests": hashlib.sha256(repr(own).encode()).hexdigest()}, gather) is None:
+    if gather_settings({"digests": hashlib.sha256(repr(own).encode()).hexdigest()}, gather) is None:
         return []
     digests = gather(torch.tensor(own, dtype=torch.int64, device="cpu"))
     return list(compress(tensors, (digests != digests[0]).any(0).tolist()))
@@ -189,11 +191,6 @@ def _broadcast(values: torch.Tensor, send: Callable[[torch.Tensor], object], *, 
         with torch.inference_mode(values.is_inference()):
             values.copy_(decode(arrived, out=torch.empty_like(values, device="cpu")))
     return size.nbytes + data.nbytes
-
-
-def _broadcast_sends(rank: int, world: int) -> int:
-    """Returns how many copies ``rank`` sends in a broadcast from rank 0 along gloo's binomial tree."""
-    return sum(rank < 1 << k < world - rank for k in range(world.bit_length()))
 
 
 def is_frozen(tensor: torch.Tensor) -> bool:

@@ -1,23 +1,16 @@
-"""The public collectives between chosen pairs of ranks; they have a single level (see `verbs`)."""
+"""The public collectives between chosen pairs of ranks; they have a single level (see `collectives`)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import torch
-import torch.distributed as dist
 
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.device import DeviceCall
-from dance.distributed.execution import run
+from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import CodecLike, Request, check_tensors, one_bundle, policy_of
-from dance.distributed.spread import SendPlan, Spread
-from dance.distributed.verbs import MIN_BYTES, Buffers
-from dance.distributed.wire_call import WireCall
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, check_tensors, is_policy, one_bundle
 from dance.distributed.work import Work
 
 
@@ -56,44 +49,24 @@ def all_to_all_single(
     output_sizes = [] if output_split_sizes is None else list(output_split_sizes)
     if input_sizes or output_sizes:
         min_bytes = 0
-        if policy_of(codec, state, feedback=False) is not None:
+        if is_policy(codec):
             raise ValueError(
                 "all_to_all_single: with split sizes ranks would ask a policy about inputs of different "
                 f"sizes; pass a codec such as 'int8' or 'none', got {codec!r}"
             )
-    given = _splits("input", input, input_sizes, state.world)
-    taken = _splits("output", output, output_sizes, state.world)
-
-    def direct(own: dist.ProcessGroup, x: torch.Tensor, out: torch.Tensor, async_op: bool) -> Any:
-        to, of = ([stop - start for start, stop in spans] for spans in (taken, given))
-        return dist.all_to_all_single(out, x, to, of, group=own, async_op=async_op)
-
-    def copy_own(buffer: EncodeBuffer, out: torch.Tensor) -> None:
-        out[slice(*taken[state.rank])].copy_(buffer.values[slice(*given[state.rank])])
-
-    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
-        plans = [SendPlan(span=given[rank], targets=[rank]) for rank in call.peers]
-        places = {rank: out[slice(*taken[rank])] for rank in call.peers}
-        Spread(call=call, buffer=buffers[0], plans=plans, places=places, encode_first=True).run()
-        copy_own(buffers[0], out)
-
-    def on_device(call: DeviceCall, buffers: Buffers, out: torch.Tensor) -> None:
-        places = {rank: out[slice(*span)] for rank, span in enumerate(taken)}
-        call.all_to_all(buffers[0], given, places)
-        copy_own(buffers[0], out)
-
-    options = group, async_op, None, min_bytes, seed, nonfinite
-    return run(
-        Request(
-            *options,
-            collective="all_to_all",
-            inputs=[one_bundle(input, codec, None)],
-            outputs=[output],
-            direct=direct,
-            on_host=on_host,
-            on_device=on_device,
-        )
+    request = Request(
+        collective="all_to_all",
+        inputs=[one_bundle(input, codec, None)],
+        outputs=[output],
+        given=dict(enumerate(_splits("input", input, input_sizes, state.world))),
+        taken=dict(enumerate(_splits("output", output, output_sizes, state.world))),
+        async_op=async_op,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=False,
     )
+    return submit(request, group)
 
 
 def _splits(name: str, tensor: torch.Tensor, sizes: list[int], world: int) -> list[tuple[int, int]]:
@@ -159,24 +132,18 @@ def neighbor_exchange(
         raise ValueError(
             f"neighbor_exchange: expected {len(given)} tensors of {numel} elements for the results"
         )
-
-    def places(out: torch.Tensor) -> dict[int, torch.Tensor]:
-        return {rank: out[k * numel : (k + 1) * numel] for k, rank in enumerate(given)}
-
-    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
-        plans = [SendPlan(span=(0, numel), targets=list(neighbors))] if neighbors else []
-        Spread(call=call, buffer=buffers[0], plans=plans, places=places(out), empty_headers=False).run()
-
-    options = group, async_op, feedback, 0, seed, nonfinite
-    return run(
-        Request(
-            *options,
-            collective="neighbor_exchange",
-            inputs=[one_bundle(tensor, codec, key)],
-            outputs=list(tensor_list) or [tensor.new_empty(0)],
-            num_targets=len(neighbors),
-            direct=None,
-            on_host=on_host,
-            on_device=lambda call, buffers, out: call.neighbors(buffers[0], neighbors, places(out)),
-        )
+    request = Request(
+        collective="neighbor_exchange",
+        inputs=[one_bundle(tensor, codec, key)],
+        outputs=list(tensor_list) or [tensor.new_empty(0)],
+        given=dict.fromkeys(neighbors, (0, numel)),
+        taken={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(given)},
+        num_targets=len(neighbors),
+        async_op=async_op,
+        feedback=feedback,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=False,
+        has_direct=False,
     )
+    return submit(request, group)

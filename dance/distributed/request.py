@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from dataclasses import KW_ONLY, dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, field
 from itertools import chain
 from operator import index
-from typing import Any, TypeAlias
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -14,38 +14,37 @@ import torch.distributed as dist
 from dance.codecs import DTYPES, Codec, Lossless, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.device import DeviceCall
-from dance.distributed.group import GroupState
-from dance.distributed.wire_call import WireCall
-from dance.distributed.work import CallStats
-from dance.plan import plan
-from dance.policy import Auto, Outcome, Send
-from dance.policy.per_layer import for_tensor
+from dance.plan import Span
+
+if TYPE_CHECKING:
+    from dance.distributed.group import GroupState
+    from dance.distributed.policies import Choice
 
 # A string, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
 # feedback, with its warm-up, or int8 without feedback.
 CodecLike: TypeAlias = "str | Codec | Any | None"
 NONE = Uncompressed()
+MIN_BYTES = 65536
 _DEFAULT = to_codec("int8")
+_SUM, _AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
+_FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
+_NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and float8
 
 
 @dataclass
 class Bundle:
     """Tensors that are encoded as one vector, and the ``keys`` and ``shapes`` of their residuals.
 
-    ``codec`` is the caller's argument; in the bundles that `choose_codecs` returns it is a `Codec`. If a
-    ``policy`` chose it for ``send``, the policy learns the bundle's ``share`` of the call's cost. A tensor
-    may hold several arrays, back to back, each with a key and a shape.
+    ``codec`` is the caller's argument; in the bundles that `choose_codecs` returns it is a `Codec`, and
+    ``choice`` is set if a policy chose it. A tensor may hold several arrays, back to back, each with a key
+    and a shape.
     """
 
     codec: Any
     tensors: Sequence[torch.Tensor]
     keys: tuple[str | None, ...]
     shapes: tuple[torch.Size, ...]
-    policy: Any = None
-    send: Send | None = None
-    share: float = 1.0
+    choice: Choice | None = None
 
     @property
     def numel(self) -> int:
@@ -55,18 +54,6 @@ class Bundle:
     def uncompressed(self) -> bool:
         return isinstance(self.codec, Uncompressed)
 
-    def report(self, stats: CallStats) -> None:
-        """Reports the measured cost to the policy, unless the call ran in another way than it chose."""
-        if self.uncompressed == (stats.algorithm == "direct"):
-            outcome = Outcome(
-                seconds=self.share * stats.seconds,
-                encode_s=self.share * stats.encode_s,
-                decode_s=self.share * stats.decode_s,
-                wire_bytes=round(self.share * stats.bytes_received),
-                wire_s=None if stats.wire_s is None else self.share * stats.wire_s,
-            )
-            self.policy.observe(self.send, self.codec, outcome)
-
 
 def one_bundle(tensor: torch.Tensor, codec: CodecLike, key: str | None) -> Bundle:
     """Returns the bundle of a single tensor."""
@@ -75,7 +62,7 @@ def one_bundle(tensor: torch.Tensor, codec: CodecLike, key: str | None) -> Bundl
 
 def join(bundles: Sequence[Bundle], codec: CodecLike) -> Bundle:
     """Returns the tensors of all bundles in one."""
-    if len(bundles) == 1:  # keeps the tuples, by which `buffers` finds residuals again
+    if len(bundles) == 1:  # keeps the tuples, by which `residuals` finds residuals again
         return Bundle(codec, bundles[0].tensors, bundles[0].keys, bundles[0].shapes)
     return Bundle(
         codec,
@@ -85,47 +72,76 @@ def join(bundles: Sequence[Bundle], codec: CodecLike) -> Bundle:
     )
 
 
-@dataclass
+@dataclass(kw_only=True)
 class Request:
-    """One call of a collective: the caller's arguments, and three ways to execute it.
+    """One call of a collective, as data. `all_reduce` documents the options that users pass.
 
-    ``direct(group, x, out, async_op)`` is torch's own collective (None: there is none, so that uncompressed
-    data is sent in packets too); ``on_host`` sends packets over gloo, ``on_device`` payloads over NCCL.
-
-    ``outputs`` None: the result replaces the inputs. ``op`` None: nothing is reduced. ``source``: the root of
-    a broadcast. ``num_targets``: number of ranks that receive this rank's input, if the collective does not
-    determine it. ``two_hops``: see `AllReduce`. ``scattered``: an all-reduce of CPU tensors reads and writes
-    them in place, without a concatenated copy. In a two-level call ``between`` replaces the group's state,
-    and this rank sends ``shares[0]`` of ``shares[1]`` parts of the input.
+    Attributes:
+        collective: One of `dance.plan.COLLECTIVES`.
+        outputs: None if the result replaces the inputs.
+        op: None if nothing is reduced.
+        source: The group rank that broadcasts.
+        given: The span of the input for each rank, in a collective between pairs.
+        taken: The span of the output from each rank, likewise.
+        num_targets: How many ranks receive this rank's input, if the collective does not determine it.
+        has_direct: Whether torch's own collective may send uncompressed data. Otherwise packets do.
+        two_hops: Owners of shards add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and
+            encode the sum again, so that a rank's traffic does not grow with the world size.
+        window_nbytes: Bounds the memory of an all-reduce, which then sends windows of about this size one
+            after another. Windows change no bit of the result.
+        star: Rank 0 owns the only shard, for networks in which all traffic crosses its link anyway.
     """
 
-    group: dist.ProcessGroup | None
-    async_op: bool
-    feedback: ErrorFeedback | None
-    min_bytes: int
-    seed: int | None
-    nonfinite: str
-    _: KW_ONLY
     collective: str
     inputs: Sequence[Bundle]
-    direct: Callable[[dist.ProcessGroup, torch.Tensor, torch.Tensor, bool], Any] | None
-    on_host: Callable[[WireCall, Sequence[EncodeBuffer], torch.Tensor], None]
-    on_device: Callable[[DeviceCall, Sequence[EncodeBuffer], torch.Tensor], None]
     outputs: Sequence[torch.Tensor] | None = None
     op: Any = None
     source: int | None = None
+    given: Mapping[int, Span] = field(default_factory=dict)
+    taken: Mapping[int, Span] = field(default_factory=dict)
     num_targets: int | None = None
+    async_op: bool = False
+    feedback: ErrorFeedback | None = None
+    min_bytes: int = 0
+    seed: int | None = None
+    nonfinite: str = "raise"
+    hierarchical: bool = True
+    has_direct: bool = True
     two_hops: bool = False
-    scattered: bool = False
-    between: GroupState | None = None
-    shares: tuple[int, int] = (1, 1)
+    window_nbytes: int | None = None
+    star: bool = False
 
     def __post_init__(self) -> None:
+        op = self.op
         self.first = self.inputs[0].tensors[0]  # all tensors have its dtype and device
-        self.mean = bool(self.op == dist.ReduceOp.AVG)
-        self.divides = self.mean and self.between is None  # a two-level call divides by itself
+        self.mean = op is not None and op is not _SUM and bool(op == _AVG)
         # Sums, and collectives that only move data; other reductions cannot be compressed.
-        self.compressible = self.op is None or self.mean or bool(self.op == dist.ReduceOp.SUM)
+        self.compressible = op is None or op is _SUM or self.mean or bool(op == _SUM)
+
+    def results(self) -> Sequence[torch.Tensor]:
+        """Returns the tensors that the call writes."""
+        return [t for each in self.inputs for t in each.tensors] if self.outputs is None else self.outputs
+
+    def places(self, out: torch.Tensor, world: int) -> dict[int, torch.Tensor]:
+        """Returns the part of ``out`` that the data of each rank goes to, if nothing is reduced."""
+        if self.source is not None:
+            return {self.source: out}
+        if self.collective == "all_gather":
+            return dict(enumerate(out.view(world, len(out) // world)))
+        return {rank: out[start:stop] for rank, (start, stop) in self.taken.items()}
+
+    def may_have_levels(self) -> bool:
+        """Returns whether the call runs in two levels if its group has sites."""
+        dtype = self.first.dtype
+        if not (self.hierarchical and self.compressible):
+            return False
+        # A sum that gloo refuses has to fail in one level: within a site it would leave the site unusable.
+        if self.op is not None and (
+            dtype in _NOT_IN_GLOO or (dtype.itemsize == 1 and dtype.is_floating_point)
+        ):
+            return False
+        # Small tensors take one call of torch instead of three.
+        return sum([each.numel for each in self.inputs]) * dtype.itemsize >= self.min_bytes
 
     def check(self) -> None:
         """Raises ValueError for invalid arguments."""
@@ -148,8 +164,8 @@ class Request:
                 )
         if self.mean and not (first.is_floating_point() or first.is_complex()):
             raise ValueError(
-                f"{name}: AVG needs a floating-point dtype, got {dtype_text(first)}; cast first, or pass "
-                "op=ReduceOp.SUM"
+                f"{name}: AVG needs a floating-point dtype, got {dtype_text(first.dtype)}; cast first, or "
+                "pass op=ReduceOp.SUM"
             )
         if feedback is not None and not self.compressible:
             raise ValueError(f"{name}: feedback needs SUM or AVG, got {self.op}; pass feedback=None")
@@ -158,15 +174,15 @@ class Request:
         """Raises ValueError if ``codec`` cannot encode the tensors or cannot be used with the feedback."""
         if isinstance(codec, Uncompressed):
             return
-        dtype = dtype_text(self.first)
+        dtype = self.first.dtype
         if isinstance(codec, Lossless) and self.op is not None:
             raise ValueError(
                 f"{self.collective}: lossless is for broadcast and gathers; for exact sums pass 'none'"
             )
-        if dtype not in DTYPES and not (isinstance(codec, Lossless) and self.direct):
+        if dtype not in _FLOATS and not (isinstance(codec, Lossless) and self.has_direct):
             raise ValueError(
-                f"{self.collective}: {codec} takes float32, float16 or bfloat16, got {dtype}; "
-                "cast first or pass codec='none'"
+                f"{self.collective}: {codec} takes float32, float16 or bfloat16, got "
+                f"{dtype_text(dtype)}; cast first or pass codec='none'"
             )
         if self.feedback is not None and not codec.bounded:
             raise ValueError(
@@ -175,73 +191,43 @@ class Request:
             )
 
 
-def choose_codecs(request: Request, state: GroupState) -> tuple[list[Bundle], str]:
+def choose_codecs(request: Request, state: GroupState, num_shares: int) -> tuple[list[Bundle], str]:
     """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
 
     Also returns why the call goes uncompressed although a codec or a policy was given, or "". A policy is
-    only asked if it has a choice.
+    only asked if it has a choice, about one of ``num_shares`` parts of the input.
     """
-    first, name, feedback = request.inputs[0], request.collective, request.feedback
-    if len(request.inputs) == 1 and (first.uncompressed or first.codec == NONE.name):
-        return [join(request.inputs, NONE)], ""
+    name, feedback = request.collective, request.feedback
     named: dict[Codec, list[Bundle]] = {}
-    asked: dict[int, tuple[Any, list[Bundle]]] = {}
+    asked: list[Bundle] = []
     for bundle in request.inputs:
         given = bundle.codec
         if given is None:
             given = _DEFAULT if feedback is None else feedback.codec_of(bundle.keys[0])
-        elif hasattr(given, "choose"):
-            given, _ = for_tensor(given, bundle.keys[0] or "")
-        policy = policy_of(given, state, feedback=feedback is not None)
-        if policy is not None:
-            asked.setdefault(id(policy), (policy, []))[1].append(bundle)
+        if is_policy(given):
+            from dance.distributed import policies
+
+            given = policies.resolve(given, bundle.keys[0] or "", state, feedback=feedback is not None)
+        if hasattr(given, "choose"):
+            asked.append(join([bundle], given))
         else:
-            named.setdefault(given if isinstance(given, Codec) else to_codec(given), []).append(bundle)
+            named.setdefault(to_codec(given), []).append(bundle)
     compressed: list[Bundle] = []
     for codec, bundles in named.items():
-        request.check_codec(codec)
         if not isinstance(codec, Uncompressed):
+            request.check_codec(codec)
             compressed += bundles
-    wanted = [*compressed, *chain.from_iterable(bundles for _, bundles in asked.values())]
     reason = ""
-    if wanted and request.direct:
-        reason = _reason_uncompressed(request, wanted, state.world, named=bool(compressed))
+    if (compressed or asked) and request.has_direct:
+        reason = _reason_uncompressed(request, compressed + asked, state.world, named=bool(compressed))
     if compressed and not request.compressible and (not reason or name == "reduce_scatter"):
         raise ValueError(f"{name}: only SUM and AVG can be compressed, got {request.op}; pass codec='none'")
-    if reason:
-        for _, bundles in asked.values():
-            named.setdefault(NONE, []).extend(bundles)
-        asked = {}
+    if reason and asked:
+        named.setdefault(NONE, []).extend(asked)
     chosen = [join(bundles, codec) for codec, bundles in named.items()]
-    dtype, two_hops = dtype_text(request.first), request.two_hops
-    for policy, bundles in asked.values():
-        bundle = join(bundles, None)
-        bundle.policy = policy
-        bundle.send = Send(
-            kind=name,
-            target=bundle.keys[0] or "",
-            round=state.agreement(policy).begin(),
-            numel=-(-bundle.numel // request.shares[1]),
-            world=state.world,
-            dtype=dtype,
-            feedback=feedback is not None,
-            device=state.route(request.first.device)[0].type,
-            two_hops=two_hops,
-        )
-        bundle.codec = policy.choose(bundle.send)
-        request.check_codec(bundle.codec)
-        chosen.append(bundle)
-        if bundle.uncompressed and request.direct:
-            reason = "policy"  # for all bundles: if large ones gain nothing, a second message won't pay
-    if asked and len(chosen) > 1:
-        sizes = []
-        for bundle in chosen:
-            codec = NONE if reason else bundle.codec
-            cost = plan(name, codec, bundle.numel, state.world, dtype=dtype, two_hops=two_hops)
-            sizes.append(cost.bytes_sent)
-        for bundle, size in zip(chosen, sizes, strict=True):
-            bundle.share = size / max(1, sum(sizes))
-    return chosen, reason
+    return (
+        policies.ask(request, state, chosen, asked, num_shares) if asked and not reason else (chosen, reason)
+    )
 
 
 def _reason_uncompressed(request: Request, wanted: Sequence[Bundle], world: int, *, named: bool) -> str:
@@ -252,25 +238,17 @@ def _reason_uncompressed(request: Request, wanted: Sequence[Bundle], world: int,
         return "one rank"
     if not request.compressible and not named:
         return "op"
-    if dtype_text(request.first) not in DTYPES:
+    if request.first.dtype not in _FLOATS:
         return "dtype"
     num_bytes = sum(bundle.numel for bundle in wanted) * request.first.element_size()
     return "under min_bytes" if num_bytes < request.min_bytes else ""
 
 
-def policy_of(given: CodecLike, state: GroupState, *, feedback: bool) -> Any:
-    """Returns the policy that ``given`` names or is; None for a codec."""
-    if isinstance(given, str) and given.strip().partition(":")[0].lower() == "auto":
-        if given.strip() != "auto":
-            raise ValueError(
-                f"codec {given!r}: did you mean 'auto'? It takes no options as a text; with options pass a "
-                "policy such as codec=dance.policy.Auto(budget_s=0.05)"
-            )
-        policy = state.auto.get(feedback)
-        if policy is None:
-            policy = state.auto[feedback] = Auto()
-        return policy
-    return given if hasattr(given, "choose") else None
+def is_policy(given: CodecLike) -> bool:
+    """Returns whether ``given`` is a policy or names one."""
+    if isinstance(given, str):
+        return given.strip().partition(":")[0].lower() == "auto"
+    return hasattr(given, "choose")
 
 
 def check_tensors(caller: str, *tensors: Any) -> None:
@@ -311,6 +289,6 @@ def _is_count(value: Any) -> bool:
         return False
 
 
-def dtype_text(tensor: torch.Tensor) -> str:
+def dtype_text(dtype: torch.dtype) -> str:
     """Returns the dtype without "torch."."""
-    return str(tensor.dtype).removeprefix("torch.")
+    return str(dtype).removeprefix("torch.")

@@ -1,4 +1,4 @@
-"""Collectives in two levels: torch's own within each site, and the usual compressed ones along the lanes.
+"""`TwoLevel` wraps a transport: torch's own collectives within each site, and that transport along the lanes.
 
 A reduction adds up the tensors of a site. Each lane reduces one share of that sum between the sites, and its
 ranks broadcast the result within their sites. So every element crosses the slow link once.
@@ -11,63 +11,56 @@ grouped differently, goes into the sum of the site.
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
 from itertools import zip_longest
-from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.device import DeviceCall
-from dance.distributed.exchange.waiting import lost
-from dance.distributed.group import group_and_state
+from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Request
-from dance.distributed.wire_call import WireCall
-from dance.distributed.work import CallStats, Work, capture_exception
+from dance.distributed.timeouts import lost
+from dance.distributed.transport import PlainCall, Transport
+from dance.distributed.work import Work, capture_exception
 from dance.errors import NonFiniteError, PeerError
 from dance.plan import Span, shards
 
 Tensors = Sequence[torch.Tensor]
-_Collective = tuple[Callable[..., Any], torch.Tensor]  # a torch collective, and the tensor that it changes
 
 
-def in_two_levels(request: Request, levels: Hierarchy) -> Request:
-    """Returns the request that executes ``request`` between the sites of ``levels``."""
-    ways = replace(request, group=None)  # the group's thread must not hold the group
+class TwoLevel(Transport):
+    """Executes a call between the sites of ``levels``, with the transport ``inner`` along their lanes."""
 
-    def direct(_: Any, x: torch.Tensor, out: torch.Tensor, async_op: bool) -> Work:
-        work = Work(CallStats(collective=ways.collective, world=levels.world, numel=x.numel()), [out])
-        body = partial(TwoLevelCall(levels, ways, None, [x]).run, out)
-        if not (ways.async_op and x.is_cpu):
-            levels.state.worker.drain()  # calls within a site are matched by their order
-        if async_op and x.is_cpu:
-            levels.state.worker.submit(lambda: work.finish(capture_exception(body)))
-            return work
-        body()
-        work.finish(None)
+    def __init__(self, levels: Hierarchy, inner: Transport) -> None:
+        self.levels, self.inner = levels, inner
+        self.stats, self.encodes, self.watch = inner.stats, inner.encodes, inner.watch
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Work | None:
+        worker, vectors = self.levels.state.worker, [each.values for each in buffers]
+        if self.encodes:
+            if self.watch is not None:
+                worker.drain()  # a site runs one call at a time
+            TwoLevelCall(self.levels, request, self.inner, vectors, buffers).run(out)
+            return None
+        # The group's thread must not hold the whole group, which a direct transport does.
+        body = partial(
+            TwoLevelCall(self.levels, request, self.inner.over(self.levels.within), vectors).run, out
+        )
+        work = Work(self.stats, [out])
+        if not (request.async_op and out.is_cpu):
+            worker.drain()  # calls within a site are matched by their order
+        if out.is_cpu:
+            worker.submit(lambda: work.finish(capture_exception(body)))
+        else:
+            body()
+            work.finish(None)
         return work
 
-    def compressed(call: WireCall | DeviceCall, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
-        if isinstance(call, DeviceCall):
-            levels.state.worker.drain()  # a site runs one call at a time
-        TwoLevelCall(levels, ways, call, [each.values for each in buffers], buffers).run(out)
-
-    shares = len(levels.lanes), levels.num_lanes
-    if request.source is not None:  # only the lane of the source crosses between sites
-        shares = int(levels.place(request.source)[1] in levels.lanes), 1
-    return replace(
-        request,
-        direct=direct,
-        on_host=compressed,
-        on_device=compressed,
-        scattered=False,
-        between=levels.state,
-        shares=(shares[0], 1) if request.collective == "all_gather" else shares,
-    )
+    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        return self.inner.findings(buffers)
 
 
 @dataclass(kw_only=True)
@@ -83,18 +76,20 @@ class Share(EncodeBuffer):
 
 @dataclass
 class TwoLevelCall:
-    """One collective at one rank; along the lanes it is executed in one of the ways of ``request``.
-
-    ``call`` is None for a direct call. Otherwise ``buffers`` encode the input ``vectors``.
-    """
+    """One collective at one rank, on ``vectors``; ``buffers`` encode them, unless ``inner`` is direct."""
 
     levels: Hierarchy
     request: Request
-    call: WireCall | DeviceCall | None
+    inner: Transport
     vectors: Tensors
     buffers: Sequence[EncodeBuffer] = ()
     _errors: list[Exception] = field(default_factory=list)
     _nonfinite: bool = False
+
+    @property
+    def _reads_packets(self) -> bool:
+        """Whether the host sees the packets, and so knows at once if one is not finite."""
+        return self.inner.encodes and self.inner.watch is None
 
     def run(self, out: torch.Tensor) -> None:
         """Executes the call. Errors on any lane are raised at all ranks of the site."""
@@ -110,8 +105,8 @@ class TwoLevelCall:
             levels.in_call = False
             raise ended.args[0] from ended.args[0].__cause__
         levels.in_call = False
-        if isinstance(self.call, WireCall):
-            self.call.stats.nonfinite = self._nonfinite
+        if self._reads_packets:
+            self.inner.stats.nonfinite = self._nonfinite
             if self._nonfinite and self.request.nonfinite == "raise":
                 raise NonFiniteError(
                     f"{name}: the input of some rank is NaN or infinite; its blocks counted as zero for its "
@@ -186,12 +181,14 @@ class TwoLevelCall:
             out = taken[0] if out_numel is None else taken[0].new_empty(out_numel)
             if out_numel is not None and lane == self.levels.index:
                 results = [out]
-            shares = {k: _share(self.buffers[k], taken[k], spans[k][lane], lane) for k in filled if self.call}
+            shares = {
+                k: _share(self.buffers[k], taken[k], spans[k][lane], lane) for k in filled if self.buffers
+            }
             if filled:
-                self._cross(lane, taken[0], [*shares.values()], out)
+                self._cross(lane, taken[0], [self.buffers[k].sent_as(v) for k, v in shares.items()], out)
             for k, share in shares.items():
                 _put_back(share, spans[k][lane])
-        for buffer in self.buffers if isinstance(self.call, WireCall) and not self._errors else ():
+        for buffer in self.buffers if self._reads_packets and not self._errors else ():
             if buffer.residual is not None:
                 buffer.residual.drop_spike(buffer.codec)
         return results
@@ -215,26 +212,27 @@ class TwoLevelCall:
                 errors[part] = 0.0
         self._within([(dist.all_reduce, total)])
         # The mean of float16 values is finite where their sum is not.
-        return total if self.call and self.request.mean and x.dtype == torch.float16 else total.to(x.dtype)
+        return total if self.buffers and self.request.mean and x.dtype == torch.float16 else total.to(x.dtype)
 
-    def on_lane(self, lane: int, x: torch.Tensor, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
-        """Executes the collective between the ranks of one lane."""
-        group, call, request = self.levels.lanes[lane], self.call, self.request
-        if isinstance(call, WireCall):
-            before_s = call.stats.wire_s or 0.0
-            request.on_host(call.over(group_and_state(group)[1].wire), buffers, out)
-            call.stats.wire_s = before_s + (call.stats.wire_s or 0.0)
-            self._nonfinite |= bool(call.stats.nonfinite)
-        elif call is not None:
-            request.on_device(replace(call, group=group), buffers, out)
-        else:
-            assert request.direct is not None
-            request.direct(group, x, out, False)
+    def _cross(self, lane: int, x: torch.Tensor, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        """Executes the collective between the ranks of one lane, where a site is one rank.
 
-    def _cross(self, *arguments: Any) -> None:
-        """Calls `on_lane`; `settle` raises its error, so that other lanes and the site do not wait."""
+        `settle` raises its error, so that other lanes and the site do not wait.
+        """
+        request, levels = self.request, self.levels
+        request = replace(
+            request,
+            op=dist.ReduceOp.SUM if request.mean else request.op,
+            source=None if request.source is None else levels.place(request.source)[0],
+            nonfinite="zero",
+        )
         try:
-            self.on_lane(*arguments)
+            pending = self.inner.over(levels.lanes[lane]).run(
+                request, buffers or [EncodeBuffer(EXACT, x)], out
+            )
+            if pending is not None:
+                pending.wait()
+            self._nonfinite |= self._reads_packets and bool(self.inner.stats.nonfinite)
         except Exception as error:
             self._errors.append(error)
 
@@ -268,24 +266,18 @@ class TwoLevelCall:
             )
             raise _EndedTogetherError(self._errors.pop(0) if self._errors else PeerError(text))
 
-    def _most(self, values: list[int], beside: Sequence[_Collective]) -> list[int]:
+    def _most(self, values: list[int], beside: Sequence[PlainCall]) -> list[int]:
         """Returns the maxima over the site; over NCCL, where reading would block, just ``values``."""
         most = torch.tensor(values, dtype=torch.int64, device="cpu")
-        if self.vectors[0].is_cpu and not isinstance(self.call, DeviceCall):
+        if self.vectors[0].is_cpu and self.inner.watch is None:
             beside = [*beside, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), most)]
         self._within(beside)
         return most.tolist()
 
-    def _within(self, calls: Sequence[_Collective]) -> None:
+    def _within(self, calls: Sequence[PlainCall]) -> None:
         """Executes collectives of torch within the site."""
-        group = self.levels.within
         try:
-            if isinstance(self.call, DeviceCall):
-                for start, tensor in calls:
-                    self.call.move(partial(start, group=group), tensor)
-            else:
-                for work in [start(tensor, group=group, async_op=True) for start, tensor in calls]:
-                    work.wait()
+            self.inner.run_plain(self.levels.within, calls)
         except RuntimeError as error:
             raise PeerError(lost(f"{self.request.collective} within the site", error)) from error
 
@@ -304,8 +296,10 @@ def _take(vector: torch.Tensor, spans: Sequence[Span]) -> torch.Tensor:
 def _share(whole: EncodeBuffer, values: torch.Tensor, spans: Sequence[Span], lane: int) -> Share:
     residual = None if whole.residual is None else whole.residual.part(partial(_take, spans=spans))
     errors = whole.residual_of(spans[0]) if residual is None else residual.values
-    seeds = f"{whole.key} lane {lane}", whole.seed, whole.step, whole.rank
-    return Share(whole.codec, values, residual, *seeds, whole=whole, errors=errors)
+    key = f"{whole.key} lane {lane}"
+    return Share(
+        whole.codec, values, residual, key, whole.seed, whole.step, whole.rank, whole=whole, errors=errors
+    )
 
 
 def _put_back(share: Share, spans: Sequence[Span]) -> None:

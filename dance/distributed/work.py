@@ -12,8 +12,8 @@ from typing import Any
 
 import torch
 
-from dance.distributed.streams import Enqueued
-from dance.errors import DanceError, PeerError
+from dance.distributed.streams import Download, Enqueued, Stopwatch
+from dance.errors import DanceError, NonFiniteError, PeerError
 
 
 @dataclass(kw_only=True)
@@ -63,6 +63,32 @@ class CallStats:
         if self.mismatch:
             raise PeerError(self.mismatch)
         return bool(self.nonfinite)
+
+    def check_finite(self) -> None:
+        """Raises NonFiniteError if `found_nonfinite`."""
+        if self.found_nonfinite():
+            raise NonFiniteError(
+                f"{self.collective}: the input of some rank was NaN or infinite; its blocks counted as zero; "
+                "fix the input or pass nonfinite='zero'"
+            )
+
+    def complete(self, watch: Stopwatch, findings: Download | None) -> None:
+        """Fills in the timings and error flags of a call that a device has done.
+
+        Wire time is not reported: a rank cannot distinguish it from waiting for ranks that started later.
+        """
+        stages = watch.seconds()
+        self.seconds, self.enqueued = sum(stages), None
+        if len(stages) > 1:
+            self.encode_s, self.decode_s = stages[0], sum(stages[2::2])
+        if findings is not None:
+            self.nonfinite, differ = findings.wait().tolist()
+            if differ:
+                self.mismatch = (
+                    f"{self.collective}: the ranks differ in collective, operation, source, key, codec or "
+                    "seed; over NCCL pass the same at all ranks, which still draw different noise from "
+                    "one seed"
+                )
 
     def then(self, callback: Callable[[], None]) -> None:
         """Calls ``callback`` when the statistics of a call that has ended are complete."""
@@ -124,6 +150,32 @@ class Totals:
         with self._lock:
             by = {f"by_{name}": dict(calls) for name, calls in self._by.items()}
             return {**self._totals, "under_min_bytes": by["by_reason"].get("under min_bytes", 0), **by}
+
+
+class DirectCallTimer:
+    """Durations of overlapping direct collectives, without the time that they spent queued; thread-safe.
+
+    torch reports when a call ends, not when it leaves the queue, and gloo executes two at a time. So a call
+    begins when it is enqueued or when the one before it ends, whichever is later. If it was enqueued before
+    that end, the two share their time in proportion to their bytes: otherwise every second call would seem to
+    take no time.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._start_s = self._end_s = 0.0  # of the call that ended last, by the clock of time.monotonic
+        self._num_bytes = 0
+
+    def duration_s(self, enqueued_s: float, ended_s: float, num_bytes: int) -> float:
+        """Returns the duration of a call of ``num_bytes`` that has just ended."""
+        with self._lock:
+            seconds = ended_s - enqueued_s
+            if enqueued_s < self._end_s and num_bytes + self._num_bytes > 0:
+                both_s = ended_s - self._start_s
+                seconds = min(seconds, both_s * num_bytes / (num_bytes + self._num_bytes))
+            self._start_s = min(max(enqueued_s, self._end_s), ended_s)
+            self._end_s, self._num_bytes = max(ended_s, self._end_s), num_bytes
+            return seconds
 
 
 class NonFiniteCalls:

@@ -24,8 +24,7 @@ from dance.base.files import make_folder, writing
 from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, broadcast_bytes, rank_and_world, restored
 from dance.base.store import CheckpointStore, Part, all_parts, digest_of, read_verified
-from dance.distributed.group import group_and_state
-from dance.distributed.same import everyones, gather_over
+from dance.distributed.toolkit import gather_over, gather_settings, group_and_state
 from dance.elastic.shards import cut, has_pieces, join, like_those_of, retyped
 from dance.errors import DanceError
 
@@ -275,7 +274,7 @@ class Checkpoints:
         _, world = self._rank_and_world()
         if world == 1:
             return [dict(own)]
-        return everyones(own, gather_over(None, group_and_state(None)[1].device)) or [dict(own)] * world
+        return gather_settings(own, gather_over(None, group_and_state(None)[1].device)) or [dict(own)] * world
 
     def _fetch(
         self, folder: Path, step: int, files: Sequence[tuple[str, str]]

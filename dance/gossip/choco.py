@@ -17,7 +17,7 @@ from dance.codecs import codec as to_codec
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.same import check_same, everyones, gather_over
+from dance.distributed.toolkit import check_same, gather_over, gather_settings
 from dance.gossip.crew import Crew, found_members, guard
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import GossipOptions
@@ -120,7 +120,7 @@ class ChocoGossip(HasRankState):
         on_host.synchronize(on_host.frozen, on_host.buffers, group=group)
         # The public copies start from the weights if all nodes have the same ones, as usual, else from zero.
         digest = {"theta": blake2b(theta.numpy().data, digest_size=16).hexdigest()}
-        equal = everyones(digest, gather_over(group, theta.device)) is None
+        equal = gather_settings(digest, gather_over(group, theta.device)) is None
         reference = theta if equal else torch.zeros_like(theta)
         return GossipNode(theta, topology, self.exchange.nodes[0], options, reference=reference)
 

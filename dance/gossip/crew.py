@@ -19,18 +19,16 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-import torch.distributed.distributed_c10d as c10d
-from torch._C._distributed_c10d import PrefixStore, TCPStore
 
-from dance.base.site_names import is_invited
 from dance.codecs import Uncompressed
 from dance.codecs.coding import decode, encode, mix
 from dance.codecs.packet import Packet
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
-from dance.distributed.members import Members, OutlierError, outliers, size_of
-from dance.distributed.members.spares import Spares
+from dance.distributed.members import Members, OutlierError, SpareStores, outliers, size_of
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
+from dance.distributed.toolkit import NETWORK
+from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, store_of
 from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import AGREE_EVERY, GossipOptions
@@ -58,7 +56,7 @@ class Crew:
         topology: Topology,
         model: ModelTensors,
         settings: Mapping[str, Any],
-        spares: Spares | None = None,
+        spares: SpareStores | None = None,
     ) -> None:
         self.is_explicit = spares is None
         """Whether the user has given the members, so that nodes may return."""
@@ -275,7 +273,7 @@ def guard(node: GossipNode, exchange: ProcessGroupExchange) -> None:
         node.halve()
 
 
-def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[Members, Spares] | None:
+def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[Members, SpareStores] | None:
     """Returns members for the default process group, or None if it cannot survive the loss of a rank.
 
     That needs three or more independently started processes whose rendezvous is the TCPStore of rank 0.
@@ -283,16 +281,16 @@ def found_members(topology: Topology, group: dist.ProcessGroup | None) -> tuple[
     if not dist.is_initialized() or group not in (None, dist.group.WORLD) or dist.is_torchelastic_launched():
         return None
     rank, world = dist.get_rank(), dist.get_world_size()
-    if world < _LEAST or world != topology.num_nodes or is_invited():  # sites cannot reach spare stores
+    if world < _LEAST or world != topology.num_nodes or NETWORK.is_star:  # spare stores are out of reach
         return None
-    store = root = c10d._get_default_store()
+    store = root = store_of()
     while isinstance(root, PrefixStore):
         root = root.underlying_store
     if not isinstance(root, TCPStore):
         return None
-    number = _FOUND[c10d._get_default_group()] = _FOUND.get(c10d._get_default_group(), 0) + 1
+    number = _FOUND[default_group()] = _FOUND.get(default_group(), 0) + 1
     store = PrefixStore(f"gossip/{number}", store)
-    return Members(store, rank, range(world)), Spares(store, rank, range(world), host=0)
+    return Members(store, rank, range(world)), SpareStores(store, rank, range(world), host=0)
 
 
 @dataclass(frozen=True, kw_only=True)

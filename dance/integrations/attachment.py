@@ -22,7 +22,7 @@ from dance.base.snapshot import rank_and_world, restored
 from dance.ddp import CompressionState
 from dance.ddp.parameters import ddp_in
 from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.same import everyones, gather_over
+from dance.distributed.toolkit import gather_over, gather_settings
 from dance.local_sgd import LocalSGD
 from dance.local_sgd.averager import as_codec
 from dance.local_sgd.limits import Limits, check_arguments
@@ -152,7 +152,7 @@ class Attachment:
         """Loads a result of `_own_state` if every rank has its own; ``own`` is None if this one has not."""
         self._ahead = {}
         fits = own is not None and own["kind"] == self._kind() and len(own["states"]) == len(self.states)
-        given = everyones({"fits": fits}, gather_over(None, self._device))
+        given = gather_settings({"fits": fits}, gather_over(None, self._device))
         if own is None or not fits or given is not None:
             lacking = [str(rank) for rank, each in enumerate(given or ()) if not each["fits"]]
             warnings.warn(

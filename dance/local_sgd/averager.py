@@ -13,9 +13,8 @@ import torch
 from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.buffers import EXACT, EncodeBuffer, Residual
 from dance.distributed.model_tensors import digest
-from dance.distributed.streamed import Note, StreamedMean
+from dance.distributed.toolkit import EXACT, EncodeBuffer, Residual
 from dance.errors import NonFiniteError
 from dance.local_sgd.low_rank import Factors, matrices
 from dance.local_sgd.message import Message
@@ -25,6 +24,7 @@ from dance.local_sgd.placement import Placed
 from dance.local_sgd.realign import realign
 from dance.local_sgd.rule import decay_of, rate_of
 from dance.local_sgd.snapshot import renamed_residuals
+from dance.local_sgd.streamed import Note, StreamedMean
 from dance.local_sgd.update import Segment, Update
 from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, sample, whole
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops

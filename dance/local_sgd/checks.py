@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 import warnings
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 import torch
@@ -12,6 +11,7 @@ import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.model_tensors import digest
+from dance.distributed.torch_internals import all_ddp_modules as all_ddp_modules
 
 _JUMP = 0.5  # relative to the weights' norm: no optimizer moves that far in one step
 _UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
@@ -19,14 +19,6 @@ _UNSENT = 0.1  # share of the learned change that may stay in the residuals with
 
 def _warn(text: str) -> None:
     warnings.warn(f"local_sgd: {text}", stacklevel=5)
-
-
-def all_ddp_modules() -> Iterator[DistributedDataParallel]:
-    """Yields the DDP modules of this process, as a parameter has no reference to its wrapper."""
-    kinds: list[type] = [DistributedDataParallel]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    yield from (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
 
 
 def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:

@@ -15,9 +15,7 @@ from torch.nn.functional import one_hot
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.request import one_bundle
-from dance.distributed.staging import working_device
-from dance.distributed.verbs import all_reduce_bundles
+from dance.distributed.toolkit import Request, one_bundle, submit, working_device
 
 _RIDGE = 1e-3  # added to the eigenvalues of the correlations, whose mean is 1
 
@@ -42,8 +40,8 @@ def fit_classifier(
 
     def mean(rows: Tensor, chosen: str | Codec) -> Tensor:
         found = rows[0].clone()
-        options = group, False, None, 0, None, "raise"
-        all_reduce_bundles([one_bundle(found, chosen, None)], dist.ReduceOp.AVG, *options, two_hops=True)
+        inputs = [one_bundle(found, chosen, None)]
+        submit(Request(collective="all_reduce", inputs=inputs, op=dist.ReduceOp.AVG, two_hops=True), group)
         return found
 
     with torch.no_grad():

@@ -22,12 +22,10 @@ from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.speed import CodecSpeeds
-from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group, sites_of
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.same import codec_in_words, gather_nbytes
-from dance.distributed.streams import keep_pace
+from dance.distributed.toolkit import codec_in_words, gather_nbytes, group_and_state, keep_pace
 from dance.local_sgd import checks
 from dance.local_sgd.averager import as_codec
 from dance.local_sgd.choice import Choice, candidates

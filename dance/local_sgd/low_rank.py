@@ -13,9 +13,8 @@ from itertools import pairwise
 
 import torch
 
-from dance.distributed.buffers import EncodeBuffer, placeholder
-from dance.distributed.streamed import Derived
-from dance.distributed.streams import upload
+from dance.distributed.toolkit import EncodeBuffer, placeholder, upload
+from dance.local_sgd.streamed import Derived
 from dance.local_sgd.update import Segment
 from dance.local_sgd.vectors import Spans
 from dance.plan import CHUNK_NUMEL, Span

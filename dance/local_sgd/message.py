@@ -9,9 +9,9 @@ from typing import Any
 import torch
 
 import dance.distributed as dd
-from dance.distributed.streamed import NotesDifferError
-from dance.distributed.work import capture_exception
+from dance.distributed.toolkit import capture_exception
 from dance.errors import NonFiniteError
+from dance.local_sgd.streamed import NotesDifferError
 from dance.local_sgd.update import Update
 from dance.local_sgd.vectors import Spans, Vector, whole
 

@@ -11,10 +11,7 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-import torch.distributed.distributed_c10d as c10d
-from torch._C._distributed_c10d import PrefixStore
 
-from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import (
     GroupLike,
     Hierarchy,
@@ -24,7 +21,8 @@ from dance.distributed.hierarchy import (
     process_group,
     sites_of,
 )
-from dance.distributed.same import GroupGather, check_same, everyones
+from dance.distributed.toolkit import GroupGather, check_same, gather_settings, group_and_state
+from dance.distributed.torch_internals import PrefixStore, store_of
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 
@@ -52,7 +50,7 @@ class Placed:
         sites, ranks = None, dist.get_process_group_ranks(group_and_state(given)[0])
         gather = GroupGather(given, device)
         own = {**settings, "site": own_site(self._model) if hierarchical else None}
-        if len(ranks) > 1 and (everyone := everyones(own, gather)):
+        if len(ranks) > 1 and (everyone := gather_settings(own, gather)):
             self.bytes_sent += check_same("local_sgd", settings, given, device)
             sites, self._sharded = sites_of_models([each["site"] for each in everyone], ranks)
         self._has_ddp = sites is not None  # DDP within a site needs no warning
@@ -124,7 +122,7 @@ def all_take_part(sites: Sites) -> bool:
     A program may average at one rank of each site only, and copy the result within the site by itself.
     """
     _MADE[sites] += 1
-    store = PrefixStore(f"dance/local_sgd/{sites}/{_MADE[sites]}", c10d._get_default_store())
+    store = PrefixStore(f"dance/local_sgd/{sites}/{_MADE[sites]}", store_of())
     store.set(str(dist.get_rank()), "")
     keys, end_s = [str(rank) for rank in chain(*sites)], time.monotonic() + _PATIENCE_S
     while not (found := store.check(keys)) and not store.check(["all"]) and time.monotonic() < end_s:

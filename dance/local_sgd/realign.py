@@ -14,10 +14,8 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import DTYPES
-from dance.distributed.group import group_and_state
 from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
-from dance.distributed.pieces import Pieces
-from dance.distributed.same import GroupGather, by_value, everyones
+from dance.distributed.toolkit import GroupGather, Pieces, by_value, gather_settings, group_and_state
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 
 _REMEDIES = {
@@ -79,7 +77,7 @@ def realign(
     }
     device = group_and_state(group)[1].device  # the CPU, unless the group has no gloo
     gather = GroupGather(group, device)
-    given = everyones(own, gather) or [own]
+    given = gather_settings(own, gather) or [own]
     for name in position:
         if values := by_value(given, name, "rank"):
             raise ValueError(f"local_sgd: ranks differ in their {name}: {values}; {_REMEDIES[name]}")

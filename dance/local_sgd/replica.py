@@ -14,13 +14,12 @@ from collections.abc import Callable, Mapping
 from datetime import timedelta
 from typing import Any
 
-import torch
-
 from dance.base.snapshot import rank_and_world, restored
-from dance.distributed.group import group_and_state
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
+from dance.distributed.toolkit import group_and_state
+from dance.distributed.torch_internals import set_timeout
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd.learning import from_list
 from dance.local_sgd.message import Message
@@ -150,8 +149,7 @@ class LocalReplica:
         if self._limited != (self._local._group, self._limit_s):
             group, state = group_and_state(self._local._group)
             state.wire.timeout_s = self._limit_s
-            backend: Any = group._get_backend(torch.device("cpu"))
-            backend._set_default_timeout(timedelta(seconds=self._limit_s))
+            set_timeout(group, timedelta(seconds=self._limit_s))
             self._limited = self._local._group, self._limit_s
 
     def _reset_weights(self) -> None:

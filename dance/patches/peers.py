@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.distributed.same import GroupGather, everyones
+from dance.distributed.toolkit import GroupGather, gather_settings
 from dance.errors import PeerError
 from dance.patches.layout import Layout
 from dance.patches.stores import LARGEST_RECORD, Version, parse_index, parse_layout
@@ -27,7 +27,7 @@ def gather(value: Any, mesh: Any) -> list[Any]:
     """Returns the JSON values of all ranks of a device mesh, in the order of their ranks."""
     found = {str(dist.get_rank()): value}
     for dim in range(mesh.ndim):
-        rows = everyones(found, GroupGather(mesh.get_group(dim), torch.device(mesh.device_type)))
+        rows = gather_settings(found, GroupGather(mesh.get_group(dim), torch.device(mesh.device_type)))
         found = {rank: each for row in rows or [found] for rank, each in row.items()}
     return [found[rank] for rank in sorted(found, key=int)]
 

@@ -23,11 +23,16 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore
 
 from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named, sites_of
 from dance.base.write_text import digest
-from dance.distributed.members.interface import tcp_sockets
+from dance.distributed.toolkit import NETWORK, tcp_sockets
+from dance.distributed.torch_internals import (
+    PrefixStore,
+    gloo_options,
+    intercept_new_groups,
+    intercept_new_stores,
+)
 from dance.errors import DanceError
 
 _LOCK = threading.Lock()
@@ -41,18 +46,15 @@ def tunnel_gloo(network: int, own: int) -> None:
 
     @wraps(plain)
     def tunnelled(self: Any, store: Any, rank: int, size: int, timeout: Any = _TIMEOUT) -> None:
-        options = gloo._Options() if isinstance(timeout, timedelta) else timeout
-        if options is not timeout:
-            options._timeout = timeout
         with _LOCK:
             before = _listening(address)
-            options._devices = [gloo.create_device(hostname=address)]
+            options, timeout = gloo_options(timeout, address)
             (port,) = _listening(address) - before
         with socket.socket(socket.AF_UNIX) as tunnel:
             tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
             _tell(tunnel, [own, port])
             store.set(f"port/{rank}", f"{own} {port}")
-            store.wait(keys := [f"port/{other}" for other in range(size)], options._timeout)
+            store.wait(keys := [f"port/{other}" for other in range(size)], timeout)
             ports = [[*map(int, each.split())] for each in store.multi_get(keys)]
             # A default group that is made again has the same keys; it must not find this one's values.
             fresh = PrefixStore(digest(str(ports)), store)
@@ -71,12 +73,9 @@ def tunnel_gloo(network: int, own: int) -> None:
 
 def note_members() -> None:
     """Makes the ranks of each group known while it is formed; torch passes them to gloo only later."""
-    c10d: Any = dist.distributed_c10d
-    plain = c10d._new_process_group_helper
     world: list[int] = []  # the invited rank of each rank of the default group; none if they are unknown
 
-    @wraps(plain)
-    def noted(size: int, rank: int, members: Sequence[int], *more: Any, **named: Any) -> Any:
+    def noted(plain: Any, size: int, rank: int, members: Sequence[int], *more: Any, **named: Any) -> Any:
         if not dist.is_initialized():
             world[:] = FORMING.get(range(size) if str(size) == os.environ["WORLD_SIZE"] else ())
         before = FORMING.set([world[each] for each in members if world] if members else FORMING.get(world))
@@ -85,19 +84,18 @@ def note_members() -> None:
         finally:
             FORMING.reset(before)
 
-    c10d._new_process_group_helper = noted
+    intercept_new_groups(noted)
 
 
 def meet_at_hub() -> None:
     """Makes all ranks meet at the hub's store, even if the program specifies another address."""
-    rendezvous: Any = sys.modules["torch.distributed.rendezvous"]
-    plain, place = rendezvous._create_c10d_store, (os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"]))
+    place = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
 
-    def at_hub(host: str, port: int, rank: int, size: int, *more: Any, **named: Any) -> Any:
+    def at_hub(plain: Any, host: str, port: int, rank: int, size: int, *more: Any, **named: Any) -> Any:
         is_whole = str(size) == os.environ["WORLD_SIZE"]
         return plain(*(place if is_whole else (host, port)), rank, size, *more, **named)
 
-    rendezvous._create_c10d_store = at_hub
+    intercept_new_stores(at_hub)
 
 
 def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
@@ -147,6 +145,7 @@ def _name_sites(record: logging.LogRecord) -> bool:
 
 
 def main(network: str, program: Sequence[str]) -> None:
+    NETWORK.is_star = True
     tunnel_gloo(int(network), int(os.environ["RANK"]))
     note_members()
     meet_at_hub()

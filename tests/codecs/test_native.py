@@ -232,7 +232,7 @@ from concurrent.futures import ThreadPoolExecutor
 import numpy as np, torch
 import dance
 from dance import _native
-from dance.distributed.waiters import Worker
+from dance.distributed.threads import Worker
 
 x = np.zeros(_native.PARALLEL_NUMEL, np.float32)
 def count():

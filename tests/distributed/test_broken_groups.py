@@ -17,8 +17,8 @@ from torch.distributed.distributed_c10d import PrefixStore, _get_default_store
 
 import dance
 import dance.distributed as dd
+from dance.distributed import lifetime
 from dance.distributed.exchange import Expected, ProcessGroupExchange
-from dance.distributed.members import groups
 
 NUMEL = 10_000
 Call = Callable[[dist.ProcessGroup], object]
@@ -69,7 +69,7 @@ def _left(rank: int, world: int) -> dict[str, bool]:
     left = {}
     for name, call in CALLS.items():
         store, limit = PrefixStore(name, _get_default_store()), timedelta(minutes=10)
-        group = groups.make(store, name, range(world), rank, connect_s=600.0, timeout=limit)
+        group = lifetime.make(store, name, range(world), rank, connect_s=600.0, timeout=limit)
         kept = weakref.ref(group)
         dist.barrier()  # both have connected
         if rank == 0:
@@ -77,8 +77,8 @@ def _left(rank: int, world: int) -> dict[str, bool]:
                 call(group)
                 raise AssertionError(f"{name} did not fail")
         else:
-            groups.interrupt(group)
-        groups.destroy(group)
+            lifetime.interrupt(group)
+        lifetime.destroy(group)
         del group
         left[name] = kept() is not None
     return left

@@ -15,8 +15,8 @@ from test_distributed import RULES, _input, _small_rules, _tensor
 
 import dance
 import dance.distributed as dd
-from dance.distributed.device import DeviceCall
 from dance.distributed.group import group_and_state
+from dance.distributed.nccl import Nccl
 from dance.errors import NonFiniteError
 from dance.policy import Fixed, Outcome, Send
 
@@ -82,7 +82,7 @@ def _both_ways(rank: int, world: int) -> None:
     assert feedback.step("w") == 0
     if not torch.cuda.is_available():
         import_module("torch.testing._internal.distributed.fake_pg")  # a backend that is not gloo
-        with pytest.raises(ValueError, match=r"no GPU for another; call init_process_group\('gloo'\)"):
+        with pytest.raises(ValueError, match=r"no CUDA GPU for another; call init_process_group\('gloo'\)"):
             dd.all_reduce(torch.ones(NUMEL), group=dist.new_group(backend="fake"))
     x = torch.ones(NUMEL)
     if rank == 1:
@@ -165,13 +165,13 @@ def _looks(rank: int, world: int) -> None:
     _small_rules()
     group_and_state(None)[1].over_host = False
     looked_at = []
-    findings = DeviceCall.findings
+    findings = Nccl.findings
 
-    def spy(call: DeviceCall, *given: Any) -> torch.Tensor:
-        looked_at.append(len(call._packets))
+    def spy(call: Nccl, *given: Any) -> torch.Tensor:
+        looked_at.append(len(call._flags))
         return findings(call, *given)
 
-    DeviceCall.findings = spy  # type: ignore[method-assign]
+    Nccl.findings = spy  # type: ignore[method-assign]
     numel = 30000
     for at in (None, 0, numel // 2, numel - 1):  # the shards of all ranks, so of the own one
         x, wide, share = torch.ones(numel), torch.ones(world * numel), torch.empty(numel)

@@ -15,8 +15,7 @@ from processes import run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed.group import DirectCallTimer
-from dance.distributed.work import Work
+from dance.distributed.work import DirectCallTimer, Work
 from dance.policy import Decision, Fixed, Outcome, Schedule, Send
 
 

@@ -180,9 +180,9 @@ def policy(rank: int, layout: str) -> None:
         assert is_equal_everywhere(x)
         assert work.stats().world == len(sites)
         chosen.append(work.stats().codec)
-    everyones = [None] * WORLD
-    dist.all_gather_object(everyones, chosen)
-    assert everyones == [chosen] * WORLD
+    gather_settings = [None] * WORLD
+    dist.all_gather_object(gather_settings, chosen)
+    assert gather_settings == [chosen] * WORLD
     assert chosen[0] != "none"
 
 

@@ -22,7 +22,7 @@ import dance.distributed as dd
 from benchmarks.outside import peak_nbytes, tcp_bytes
 from dance.distributed.pieces import Pieces
 from dance.distributed.request import one_bundle
-from dance.distributed.verbs import all_reduce_bundles
+from dance.distributed.toolkit import Request, submit
 from dance.local_sgd import LocalSGD
 
 WAYS: dict[str, dict[str, Any]] = {
@@ -103,10 +103,16 @@ def windows(rank: int) -> list[bool]:
         for window_nbytes in (None, 1 << 16):
             x, feedback = change(rank, torch.empty(3_400_001)), dance.ErrorFeedback(codec)
             x[-1] = torch.nan if rank == 1 else 0.0
-            options = None, True, feedback, 0, 0, "zero"
-            work = all_reduce_bundles(
-                [one_bundle(x, codec, "x")], dist.ReduceOp.SUM, *options, window_nbytes=window_nbytes
+            request = Request(
+                collective="all_reduce",
+                inputs=[one_bundle(x, codec, "x")],
+                op=dist.ReduceOp.SUM,
+                async_op=True,
+                feedback=feedback,
+                nonfinite="zero",
+                window_nbytes=window_nbytes,
             )
+            work = submit(request)
             work.wait()
             same.append(work.stats().nonfinite)
             results.append(torch.cat([x, feedback.residual("x")]))

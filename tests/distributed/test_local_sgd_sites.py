@@ -86,8 +86,8 @@ def averages(rank: int, kind: str, options: str) -> None:
             saved = deepcopy(model.state_dict()), local.state_dict()
         expected += learn(kind, model, step)
         local.step()
-        everyones = of_all(vector(model))
-        assert kind.startswith("alone") or torch.equal(everyones[2], everyones[3])
+        gather_settings = of_all(vector(model))
+        assert kind.startswith("alone") or torch.equal(gather_settings[2], gather_settings[3])
     local.sync()
     assert is_equal_everywhere(vector(model))
     # Half a step of int8 for changes below 0.02; with low_memory, of bfloat16 for weights below 0.25.
@@ -182,10 +182,10 @@ def refusals(rank: int) -> None:
     from torch.distributed.fsdp import fully_shard
 
     _, local = made("fsdp")
-    everyones = local.full_state_dict()
-    local.load_state_dict(everyones)
+    gather_settings = local.full_state_dict()
+    local.load_state_dict(gather_settings)
     with pytest.raises(ValueError, match="local_sgd: the state is of"):
-        local.load_state_dict(everyones["ranks"][rank ^ 1])
+        local.load_state_dict(gather_settings["ranks"][rank ^ 1])
     mesh = DeviceMesh.from_group(groups()[1], "cpu")
     with pytest.raises(ValueError, match="sites of unequal size"):
         LocalSGD(fully_shard(torch.nn.Linear(6, 6), mesh=mesh), every=1)

@@ -34,16 +34,16 @@ def collectives(rank: int, world: int, device: str = "cpu", group: Any = None) -
     options: dict[str, Any] = {"codec": "lossless", "group": group}
     for dtype, share in ((torch.bfloat16, 0.68), (torch.float16, 0.87), (torch.float32, 0.84)):
         x = weights(rank, dtype).to(device)
-        everyones = torch.cat([weights(each, dtype) for each in range(world)])
-        out = torch.empty_like(everyones, device=device)
+        gather_settings = torch.cat([weights(each, dtype) for each in range(world)])
+        out = torch.empty_like(gather_settings, device=device)
         work = dd.all_gather_into_tensor(out, x, async_op=True, **options)
         work.wait()
-        assert same(out, everyones)
+        assert same(out, gather_settings)
         assert work.stats().bytes_sent < share * (world - 1) * x.nbytes
         dd.all_gather(outs := [torch.empty_like(x) for _ in range(world)], x, **options)
-        assert same(torch.cat(outs), everyones)
+        assert same(torch.cat(outs), gather_settings)
         dd.all_to_all_single(out.zero_(), x.repeat(world), **options)
-        assert same(out, everyones)
+        assert same(out, gather_settings)
         dd.neighbor_exchange(outs[:1], x, [(rank + 1) % world], sources=[(rank - 1) % world], **options)
         assert same(outs[0], weights((rank - 1) % world, dtype))
         dd.broadcast(x, 1, **options)

@@ -16,8 +16,10 @@ from test_distributed import _small_rules
 
 import dance.distributed as dd
 from dance import ErrorFeedback
-from dance.distributed.wire import COLLECTIVES, FLAGS, CallId, difference, is_same_call
+from dance.distributed.call_id import CallId, difference, is_same_call
+from dance.distributed.gloo.wire import FLAGS
 from dance.errors import PeerError
+from dance.plan import COLLECTIVES
 
 NUMEL = 20000
 SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG

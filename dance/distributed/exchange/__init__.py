@@ -2,9 +2,9 @@
 
 Gossip and the GAN algorithms send packets of several kinds to chosen peers, in phases that begin and end
 together, and run the same code on a simulated network. The collectives in `dance.distributed` have another
-transport (`wire_call.py`): there all ranks make one call, large tensors stream in chunks while they are
+transport (`gloo/`): there all ranks make one call, large tensors stream in chunks while they are
 encoded, and several calls run at once. Neither needs the other's features, so neither is built on the other;
-both count bytes and measure links in the same way (`traffic.py`, `waiting.py`).
+both count bytes and measure links in the same way (`traffic.py`).
 """
 
 from dance.errors import needed_by

@@ -11,7 +11,7 @@ from dance.codecs import Codec
 from dance.codecs.header import Header
 from dance.codecs.packet import Packet
 from dance.distributed.exchange.traffic import Meters, Traffic
-from dance.distributed.exchange.waiting import drains
+from dance.distributed.timeouts import drains
 from dance.errors import FrameError, PeerError
 
 CONTROL = "control"  # the kind of the bytes that `Exchange.any` sends

@@ -22,18 +22,18 @@ from weakref import WeakKeyDictionary, finalize
 
 import torch
 import torch.distributed as dist
-import torch.distributed.distributed_c10d as c10d
 
 from dance.base.snapshot import check_group
 from dance.codecs import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
+from dance.distributed import lifetime
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
-from dance.distributed.exchange.waiting import lost
-from dance.distributed.exchange.waiting import timeout_s as group_timeout_s
-from dance.distributed.members import Members, groups
-from dance.distributed.waiters import Waiters
+from dance.distributed.members import Members
+from dance.distributed.threads import Waiters
+from dance.distributed.timeouts import lost
+from dance.distributed.torch_internals import default_group, name_of, store_of, timeout_of
 from dance.errors import FrameError, PeerError
 
 _FIRST_TAG = 1 << 20  # above the small tags that other users of the group may use
@@ -99,7 +99,7 @@ class ProcessGroupExchange:
         self._use(
             group if "cpu:" in dist.get_backend_config(group) else _gloo_twin(group), range(world), world
         )
-        self._timeout_s = group_timeout_s(self.group) if timeout_s is None else timeout_s
+        self._timeout_s = timeout_of(self.group).total_seconds() if timeout_s is None else timeout_s
 
     def __reduce__(self) -> tuple[Any, ...]:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
@@ -128,7 +128,7 @@ class ProcessGroupExchange:
     @property
     def group(self) -> dist.ProcessGroup:
         """The process group in use; its ranks are the nodes that are not lost, in their order."""
-        return self._group or c10d._get_default_group()
+        return self._group or default_group()
 
     @property
     def links(self) -> Meters:
@@ -355,11 +355,11 @@ def _canonical_order(items: Sequence[Message] | Sequence[Expected]) -> list[int]
 
 def _gloo_twin(group: dist.ProcessGroup | None) -> dist.ProcessGroup:
     """Returns a gloo group of the same ranks. Unlike with `new_group`, other processes take no part."""
-    group = group or c10d._get_default_group()
+    group = group or default_group()
     if group not in _TWINS:
-        store, name = c10d._get_process_group_store(group), f"{c10d._world.pg_names[group]}/gloo"
+        store, name = store_of(group), f"{name_of(group)}/gloo"
         ranks, timeout = dist.get_process_group_ranks(group), dist.default_pg_timeout
-        _TWINS[group] = groups.make(
+        _TWINS[group] = lifetime.make(
             store, name, ranks, dist.get_rank(), connect_s=timeout.total_seconds(), timeout=timeout
         )
     return _TWINS[group]

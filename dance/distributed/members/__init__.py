@@ -1,20 +1,24 @@
 """Membership of a fault-tolerant run: detects lost nodes, and forms process groups of the live ones.
 
-members      `Members`: the public interface
-beats        heartbeats in the store, written and read by a thread
-arrivals     data received from a node whose heartbeats are late
-watch        idle connections that show at once when a process ends
-generation   the membership, decided by one compare_set in the store
-groups       process groups that are created and destroyed during a run
-connection   separate connections to the store
-interface    the network interface on which groups listen, and keepalive
-quiet        suppresses C++ stack traces of calls to a lost store
+members        `Members`: the public interface
+heartbeats     heartbeats in the store, written and read by a thread
+arrivals       data received from a node whose heartbeats are late
+watch          idle connections that show at once when a process ends
+generation     the membership, decided by one compare_set in the store
+connection     separate connections to the store
+spares         stores that replace a lost one
+store_logging  suppresses C++ stack traces of calls to a lost store
 """
 
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.distributed.members.connection import Meeting as Meeting
+    from dance.distributed.members.connection import Notes as Notes
+    from dance.distributed.members.connection import listens as listens
     from dance.distributed.members.members import Group, Members
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
+    from dance.distributed.members.spares import SpareStores as SpareStores
+    from dance.distributed.members.store_logging import without_store_logging as without_store_logging
 
 __all__ = ["Group", "Members", "OutlierError", "outliers", "size_of"]

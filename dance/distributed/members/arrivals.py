@@ -8,9 +8,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
-from torch._C._distributed_c10d import Store, TCPStore
-
-from dance.distributed.members.interface import address_towards, tcp_sockets
+from dance.distributed.sockets import address_towards, tcp_sockets
+from dance.distributed.torch_internals import Store, TCPStore
 
 # Offsets in Linux's struct tcp_info: ms since the last data and the last acknowledgement arrived; bytes that
 # the peer has acknowledged; packets received, and those of them with data.

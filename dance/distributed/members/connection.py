@@ -9,10 +9,9 @@ from contextlib import suppress
 from datetime import timedelta
 from typing import TypeVar
 
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
-
-from dance.distributed.members.interface import keep_alive
-from dance.distributed.members.quiet import quiet
+from dance.distributed.members.store_logging import without_store_logging
+from dance.distributed.sockets import keep_alive
+from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 
 _TOKEN = "dance/members"
 _OPEN = "open"  # a key that is missing in a restarted store
@@ -43,7 +42,7 @@ class Meeting:
 
         Raises RuntimeError if the store does not answer in time, or was restarted.
         """
-        with quiet():
+        with without_store_logging():
             store = PrefixStore(self._prefix, self._client(again))
             keep_alive()
             if again and not store.check([_OPEN]):
@@ -94,7 +93,7 @@ class Notes:
         return None if found is None else [each.decode() for each in found]
 
     def _ask(self, question: Callable[[Store], _T]) -> _T:
-        with quiet():
+        with without_store_logging():
             if (store := self._store) is not None:
                 with suppress(RuntimeError):
                     return question(store)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import asdict, dataclass, field
 
-from torch._C._distributed_c10d import Store
+from dance.distributed.torch_internals import Store
 
 KEY = "generation"
 

@@ -14,10 +14,9 @@ import sys
 import time
 from datetime import timedelta
 
-from torch._C._distributed_c10d import Store, TCPStore
-
 from dance.base.launch import SHORT_LOOKUPS
 from dance.distributed.members.connection import Meeting
+from dance.distributed.torch_internals import Store, TCPStore
 
 _CONNECT = timedelta(minutes=5)  # machines may start one after the other
 _LOOK_S = 5.0

@@ -15,16 +15,17 @@ from datetime import timedelta
 from typing import Any
 
 import torch.distributed as dist
-from torch._C._distributed_c10d import PrefixStore, Store
 
-from dance.base.site_names import FORMING, is_invited, withdrawn
-from dance.distributed.members import generation, groups
-from dance.distributed.members.beats import Beats, Process, read_ready, write_ready
+from dance.base.site_names import FORMING, withdrawn
+from dance.distributed import lifetime
+from dance.distributed.members import generation
 from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.interface import NO_ROUTE, choose_interface, keep_alive
-from dance.distributed.members.quiet import quiet
+from dance.distributed.members.heartbeats import Heartbeats, Process, read_ready, write_ready
+from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.members.watch import Watch
+from dance.distributed.sockets import NETWORK, NO_ROUTE, choose_interface, keep_alive
+from dance.distributed.torch_internals import PrefixStore, Store
 from dance.errors import DanceError, PeerError
 
 _LOG = logging.getLogger("dance.members")
@@ -118,9 +119,9 @@ class Members:
         self._watch: Watch | None = None
         self._store: Store | None = None  # the connection on which nodes regroup
         self._expelled: dict[str, Any] = {}
-        self._beats = Beats(self._meeting, node, timeout_s, self._changed)
+        self._heartbeats = Heartbeats(self._meeting, node, timeout_s, self._changed)
         atexit.register(self.close)  # threads must not wake up in an interpreter that is gone
-        self.joins = joins or self._beats.generation.number > 0
+        self.joins = joins or self._heartbeats.generation.number > 0
         """Whether this node lacks the model. Set it to False once the node has received it from a peer."""
 
     @classmethod
@@ -139,7 +140,7 @@ class Members:
 
     def alive(self) -> tuple[int, ...]:
         """Returns the live nodes, including this one and those that wait to join."""
-        return tuple(sorted(each.node for n, each in self._beats.processes.items() if not self._why(n)))
+        return tuple(sorted(each.node for n, each in self._heartbeats.processes.items() if not self._why(n)))
 
     def lost(self) -> dict[int, str]:
         """Returns the nodes that the current group has lost, and the reasons."""
@@ -148,7 +149,7 @@ class Members:
 
     def is_cut_off(self) -> bool:
         """Returns whether the store has long been silent: its host is lost, or this node is cut off."""
-        return self._beats.unanswered() is not None
+        return self._heartbeats.unanswered() is not None
 
     def is_called(self) -> bool:
         """Returns whether the current group has ended, or another node has left it for a new one."""
@@ -160,7 +161,7 @@ class Members:
 
     def waiting(self) -> tuple[int, ...]:
         """Returns the nodes that ask to join or to return; the next `regroup` admits them."""
-        return tuple(sorted(self._beats.processes[number].node for number in self._asking()))
+        return tuple(sorted(self._heartbeats.processes[number].node for number in self._asking()))
 
     def regroup(
         self,
@@ -196,7 +197,7 @@ class Members:
         if attempt.error is not None:
             raise attempt.error
         if attempt.group is None:
-            missing = self._beats.unanswered() or attempt.missing
+            missing = self._heartbeats.unanswered() or attempt.missing
             raise PeerError(f"members: no new group within {timeout_s:g} s: {missing}")
         return attempt.group
 
@@ -217,18 +218,18 @@ class Members:
         while True:
             if lost := self._losses():
                 return PeerError(lost)
-            now = self._beats.generation
+            now = self._heartbeats.generation
             if why := now.left_out.get(self.node):
                 return PeerError(f"the others went on without node {self.node}: {why}; regroup to return")
-            if self._beats.called > self._present.number and not self._doubted():
+            if self._heartbeats.called > self._present.number and not self._doubted():
                 return PeerError(
-                    self._beats.reason
+                    self._heartbeats.reason
                     or self._resets()
                     or "other nodes have left the group to form a new one"
                 )
             if why := self._resets():
                 return PeerError(why)
-            if why := self._beats.unanswered() or self._cut_off:
+            if why := self._heartbeats.unanswered() or self._cut_off:
                 return PeerError(f"node {self.node} is cut off, or the store's host is gone: {why}")
             if time.monotonic() > until_s:
                 reason = (str(error) or type(error).__name__).splitlines()[0]
@@ -241,22 +242,22 @@ class Members:
         Call it after each exchange with twice its duration: heartbeats wait behind messages on a slow
         link. Later calls lower it by half at most.
         """
-        self._beats.patience_s = max(seconds, 0.5 * self._beats.patience_s)
+        self._heartbeats.patience_s = max(seconds, 0.5 * self._heartbeats.patience_s)
 
     def tell_slow(self, seconds: float) -> None:
         """Tells the others how long this node's last messages took; 0 if no longer than usual."""
-        self._beats.slow_s = seconds
+        self._heartbeats.slow_s = seconds
 
     def slowest_s(self) -> float:
         """Returns the longest duration that a node of the current group has reported with `tell_slow`."""
-        return max([self._beats.slow_s, *(each.slow_s for each in self._peers())])
+        return max([self._heartbeats.slow_s, *(each.slow_s for each in self._peers())])
 
     def end_group(self) -> None:
         """Aborts all operations of the current group, at all of its nodes."""
         with self._lock:
             group, self._group = self._group, None
         if group is not None:
-            groups.destroy(group)
+            lifetime.destroy(group)
 
     def close(self) -> None:
         """Leaves the run: others learn that this node has left."""
@@ -264,7 +265,7 @@ class Members:
         with self._renewal:
             self._closed = True
         self.end_group()
-        self._beats.close()
+        self._heartbeats.close()
         if self._watch is not None:
             self._watch.close()
             self._watch = None
@@ -278,7 +279,7 @@ class Members:
         return "; ".join(f"node {node} is lost: {why}" for node, why in reasons.items())
 
     def _peers(self) -> list[Process]:
-        found = (self._beats.processes.get(number) for number in self._present.starts.values())
+        found = (self._heartbeats.processes.get(number) for number in self._present.starts.values())
         return [process for process in found if process is not None]
 
     def _doubted(self) -> bool:
@@ -291,10 +292,10 @@ class Members:
 
     def _why(self, number: int) -> str:
         """Returns why the process ``number`` is lost, "" if it is not."""
-        process = self._beats.processes.get(number)
-        if number in self._beats.replaced or (process is not None and process.has_ended):
+        process = self._heartbeats.processes.get(number)
+        if number in self._heartbeats.replaced or (process is not None and process.has_ended):
             return "its process has ended"  # "replaced": a newer process of the node has started
-        if process is None or number == self._beats.number:
+        if process is None or number == self._heartbeats.number:
             return ""
         if process.has_left:
             return "it has left"
@@ -303,25 +304,25 @@ class Members:
 
     def _asking(self) -> list[int]:
         """Returns the numbers of the processes that wait for a generation that would include them."""
-        now = max(self._beats.generation, self._present, key=lambda each: each.number)
+        now = max(self._heartbeats.generation, self._present, key=lambda each: each.number)
         return [
             number
-            for number, process in self._beats.processes.items()
+            for number, process in self._heartbeats.processes.items()
             if process.ready > now.number and now.starts.get(process.node) != number and not self._why(number)
         ]
 
     def _changed(self) -> None:
         """Interrupts the current group if it has become unusable. Called on background threads."""
-        beats, number = self._beats, self._present.number
+        heartbeats, number = self._heartbeats, self._present.number
         with self._lock:
             if self._group is None or self._is_over:
                 return
-            newer = max(beats.called, beats.generation.number) > number
-            silent = beats.unanswered()
+            newer = max(heartbeats.called, heartbeats.generation.number) > number
+            silent = heartbeats.unanswered()
             if newer or silent or self._resets() or any(map(self._blocks, self._present.starts.values())):
                 self._is_over = True
                 self._cut_off = silent or ""
-                groups.interrupt(self._group)
+                lifetime.interrupt(self._group)
 
     def _blocks(self, number: int) -> bool:
         """Returns whether others could wait forever for the lost process ``number``.
@@ -329,7 +330,7 @@ class Members:
         At the end of a run, processes exit while others still use the data that they have sent. A node that
         needs more from them gets an error from gloo.
         """
-        process = self._beats.processes.get(number)
+        process = self._heartbeats.processes.get(number)
         if process is not None and process.has_left:
             return False
         closed_s = math.inf if process is None else process.closed_s
@@ -337,7 +338,7 @@ class Members:
 
     # -------------------------------------------------------------------------------------------- regrouping
 
-    @quiet()
+    @without_store_logging()
     def _agree(self, attempt: _Attempt) -> None:
         """Takes part in the decision on the next generation until there is a group."""
         tried, failed = self._present.number, bool(self._present.number)
@@ -351,12 +352,12 @@ class Members:
                     if self._meeting.is_gone:
                         self._renew()
                         tried = 0
-                if self._beats.number in self._beats.replaced:
+                if self._heartbeats.number in self._heartbeats.replaced:
                     raise DanceError(f"members: another process has taken over node {self.node}; end one")
                 # Reused across groups: torch looks up the host name of each client, which can be slow.
                 store = self._store = self._store or self._meeting.connect(again=failed)
                 now = generation.read(store)
-                included = now.starts.get(self.node) == self._beats.number
+                included = now.starts.get(self.node) == self._heartbeats.number
                 if included and now.number > tried:
                     tried = now.number
                     attempt.group = self._connected(store, now, connect_s)
@@ -374,7 +375,7 @@ class Members:
             except Exception as error:
                 attempt.error = error
                 return
-            self._beats.hurry()
+            self._heartbeats.hurry()
             now_s = time.monotonic()  # polling must not overload a slow link or a hub with many sites
             waited_s = min((now_s - attempt.start_s) / 10.0, _ASKED_S)
             time.sleep(max(_POLL_S, min(now_s - asked_s, _FAILED_S), waited_s))
@@ -383,16 +384,16 @@ class Members:
         """Moves to the restarted store, and records there which nodes to expect."""
         if not self._meeting.can_renew:
             raise PeerError(f"members: {self._meeting} was started again; start node {self.node} again, too")
-        meeting, former = self._meeting.renewed(), self._beats
+        meeting, former = self._meeting.renewed(), self._heartbeats
         store = meeting.connect()
         generation.found(store)
         expected = Generation(
             number=max(1, self._present.number), expected=self._present.nodes or self._nodes
         )
         generation.decide(store, Generation(), expected)
-        beats = Beats(meeting, self.node, self._timeout_s, self._changed)
+        heartbeats = Heartbeats(meeting, self.node, self._timeout_s, self._changed)
         self._present = Generation()
-        self._meeting, self._beats, self._store = meeting, beats, store
+        self._meeting, self._heartbeats, self._store = meeting, heartbeats, store
         self._renewed, self._came_s = True, time.monotonic()
         former.close()
 
@@ -404,20 +405,20 @@ class Members:
             store.set("called", f"{now.number + 1} {self._losses() or self._resets()}")
         elif now.number > 0 and not (self._renewed and now.expected):
             self.joins = True  # the others have continued without it
-        write_ready(store, self._beats.number, now.number + 1, self.joins)
+        write_ready(store, self._heartbeats.number, now.number + 1, self.joins)
 
     def _propose(self, store: Store, now: Generation, attempt: _Attempt) -> str:
         """Proposes the generation after ``now`` if all its nodes are ready; returns the reason to wait."""
         if now.number == 0 and self.joins:
             return "there is no run to join yet"
-        alive = {n: each for n, each in self._beats.processes.items() if not self._why(n)}
+        alive = {n: each for n, each in self._heartbeats.processes.items() if not self._why(n)}
         read_ready(store, alive)
         sure = {n: each for n, each in alive.items() if each.closed_s == math.inf}
         ready = {each.node: n for n, each in sure.items() if each.ready == now.number + 1}
         needed = {node for node, number in now.starts.items() if not self._why(number)}
         if now.number == 0:
             needed = set(self._nodes) - {
-                each.node for n, each in self._beats.processes.items() if self._why(n)
+                each.node for n, each in self._heartbeats.processes.items() if self._why(n)
             }
         elif now.expected and time.monotonic() - self._came_s < _EXPECTED * self._timeout_s:
             needed = set(now.expected)
@@ -450,25 +451,27 @@ class Members:
 
     def _connected(self, store: Store, now: Generation, connect_s: float) -> Group | None:
         """Returns the group of generation ``now``, or None if one of its nodes did not come."""
-        watch, beats = None, self._beats
+        watch, heartbeats = None, self._heartbeats
         until_s = time.monotonic() + self._timeout_s
-        while {*now.starts.values()} - {*beats.processes} - beats.replaced and time.monotonic() < until_s:
-            beats.hurry()  # for their addresses
+        while {*now.starts.values()} - {
+            *heartbeats.processes
+        } - heartbeats.replaced and time.monotonic() < until_s:
+            heartbeats.hurry()  # for their addresses
             time.sleep(_POLL_S)
         for number in now.starts.values():
-            if (process := beats.processes.get(number)) is not None:
+            if (process := heartbeats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the new connection will show whether it is alive
-        choose_interface(each.address for each in beats.processes.values() if each.node in now.starts)
+        choose_interface(each.address for each in heartbeats.processes.values() if each.node in now.starts)
         FORMING.set(now.nodes)
         try:
             watch = Watch(
                 PrefixStore(f"watch/{now.number}", store),
                 now.nodes,
                 self.node,
-                lambda node: beats.hear_closed(now.starts[node]),
+                lambda node: heartbeats.hear_closed(now.starts[node]),
                 connect_s=connect_s,
             )
-            group = groups.make(
+            group = lifetime.make(
                 PrefixStore("group", store),
                 f"dance/members/{now.number}",
                 now.nodes,
@@ -482,7 +485,7 @@ class Members:
                 self.node,
                 ", ".join(str(node) for node in now.nodes if node != self.node),
                 str(error).partition("\n")[0].partition(", keys: ")[0],
-                "" if is_invited() else NO_ROUTE,
+                "" if NETWORK.is_star else NO_ROUTE,
             )
             if watch is not None:
                 watch.close()

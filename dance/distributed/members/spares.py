@@ -6,13 +6,12 @@ import socket
 from collections.abc import Collection
 from datetime import timedelta
 
-from torch._C._distributed_c10d import PrefixStore, Store, TCPStore
-
 from dance.distributed.members.arrivals import own_address
+from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 from dance.errors import PeerError
 
 
-class Spares:
+class SpareStores:
     """The stores of ``nodes`` in their order; the first is ``store``, which ``host`` runs in its process.
 
     All nodes create it together, and all surviving nodes must call `next`.

@@ -11,10 +11,10 @@ from typing import Any
 
 import torch
 import torch.distributed as dist
-from torch._C._distributed_c10d import Store
 
-from dance.distributed.members.groups import interrupt
-from dance.distributed.members.quiet import quiet
+from dance.distributed.lifetime import interrupt
+from dance.distributed.members.store_logging import without_store_logging
+from dance.distributed.torch_internals import Store
 
 _TAG = 1
 
@@ -52,7 +52,7 @@ class Watch:
 
     def close(self) -> None:
         self._closed = True
-        with suppress(RuntimeError), quiet():  # the store may be gone
+        with suppress(RuntimeError), without_store_logging():  # the store may be gone
             self._store.set(f"closed/{self._node}", "")
         interrupt(self._group)
         for thread in self._threads:
@@ -69,7 +69,7 @@ class Watch:
 
     def _announced(self, node: int) -> bool:
         try:
-            with quiet():
+            with without_store_logging():
                 return bool(self._store.check([f"closed/{node}"]))
         except RuntimeError:
             return False  # the store has ended with its host, or its connection was reset

@@ -11,8 +11,8 @@ from typing import Any, Protocol, TypeVar
 import torch
 
 from dance.distributed.members import Group, Members, OutlierError
-from dance.distributed.members.spares import Spares
-from dance.distributed.same import everyones, gather_over
+from dance.distributed.members.spares import SpareStores
+from dance.distributed.settings_check import gather_over, gather_settings
 from dance.errors import PeerError
 
 _LOG = logging.getLogger("dance.recovery")
@@ -92,7 +92,7 @@ class Recovery:
         least: int = 1,
         wait_s: float = 60.0,
         tries: int = 10,
-        spares: Spares | None = None,
+        spares: SpareStores | None = None,
         check: Callable[[], None] = lambda: None,
         report: Callable[[str], None] = _LOG.warning,
     ) -> None:
@@ -211,7 +211,7 @@ class Recovery:
     def _introduced(self, group: Group) -> Roster:
         status = None if self._replica is None else self._replica.status()
         own = {"status": status, "joins": status is None or self.members.joins, "settings": self._settings}
-        given = everyones(own, gather_over(group.process_group, torch.device("cpu")))
+        given = gather_settings(own, gather_over(group.process_group, torch.device("cpu")))
         told: dict[int, Any] = dict(zip(group.nodes, given or [own] * len(group.nodes), strict=True))
         return Roster(
             group=group,

@@ -16,7 +16,7 @@ from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.model_tensors import digest
-from dance.distributed.waiters import Waiters
+from dance.distributed.threads import Waiters
 from dance.errors import PeerError
 
 _TAG = 1

@@ -22,7 +22,7 @@ from dance.data.load import load_path
 from dance.data.partitions import partition
 from dance.data.sources import names
 from dance.data.value_range import BYTES, UnclearRangeError
-from dance.distributed.same import Gather
+from dance.distributed.toolkit import Gather
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal

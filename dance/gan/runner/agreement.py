@@ -16,7 +16,7 @@ import torch
 import dance
 from dance.data import ImageData
 from dance.data.sources import names
-from dance.distributed.same import Gather, by_value, everyones
+from dance.distributed.toolkit import Gather, by_value, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
@@ -45,7 +45,7 @@ def agreed(config: RunConfig, gather: Gather, *, auto: bool = False) -> tuple[Ru
     said = by_value([{"resume": "given" if each else None} for each in resumes], "resume", "node")
     if said is not None and not auto:
         raise DanceError(f"--resume differs between the nodes: {said}; start all with the same value")
-    given = everyones(settings_of(config), gather)
+    given = gather_settings(settings_of(config), gather)
     if given is None:
         return config, run
     check_equal(given)
@@ -63,7 +63,7 @@ def check_data(data: ImageData, gather: Gather, *, private: bool = False) -> Non
     own |= {"shape": list(data.shape), "classes": data.num_classes}
     if data.labels is not None and not private:
         own["labels"] = hashlib.sha256(data.labels.to(torch.int64).numpy().tobytes()).hexdigest()[:8]
-    given = everyones(own, gather)
+    given = gather_settings(own, gather)
     for name in own if given else ():
         said = by_value(given or [], name, "node")
         if said is not None:

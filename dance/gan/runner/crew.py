@@ -16,15 +16,13 @@ from datetime import timedelta
 
 import torch
 from torch import Tensor
-from torch._C._distributed_c10d import TCPStore
 
 from dance.base.site_names import withdrawn
 from dance.distributed.exchange import ProcessGroupExchange
-from dance.distributed.members import Members
-from dance.distributed.members.connection import listens
-from dance.distributed.members.quiet import quiet
+from dance.distributed.members import Members, listens, without_store_logging
 from dance.distributed.recovery import AbortError, Recovery, Roster
-from dance.distributed.same import gather_over
+from dance.distributed.toolkit import gather_over
+from dance.distributed.torch_internals import TCPStore
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.output.progress import say
@@ -63,7 +61,7 @@ class Crew:
         self._own_models = config.spec.own_models
         self._d_ids = {*range(self.num_nodes - config.d_nodes, self.num_nodes)}
         self._hosts = self.node == HUB and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True)
-        with self._said_late(), quiet():
+        with self._said_late(), without_store_logging():
             store = self._store()
         try:
             timeout = timedelta(seconds=config.timeout)

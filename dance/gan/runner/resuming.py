@@ -14,7 +14,7 @@ import torch
 
 from dance.base.store import all_parts
 from dance.data.sources import names
-from dance.distributed.same import Gather, everyones
+from dance.distributed.toolkit import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
 from dance.gan.config.named_settings import flat
@@ -130,7 +130,7 @@ def last_common(
             continue
         own.append({"step": number, "rank": node, "run": run})
     nodes = {*range(len(gather(torch.tensor([node]))))}
-    found = all_parts(own, lambda values: everyones(values, gather) or [values])
+    found = all_parts(own, lambda values: gather_settings(values, gather) or [values])
     holders: dict[int, set[int]] = {}
     for (number, _), parts in found.items():
         holders.setdefault(number, set()).update(parts)

@@ -22,7 +22,7 @@ from types import FrameType
 
 from dance.base.launch import INTERRUPTED, STOPPING, handle, orphaned
 from dance.base.site_names import withdrawn
-from dance.distributed.members.connection import Meeting, Notes
+from dance.distributed.members import Meeting, Notes
 from dance.gan.output.progress import mute
 
 # A second Ctrl-C this long after the first aborts at once; an earlier one counts as a forwarded duplicate.

@@ -15,35 +15,41 @@ import hashlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 
-from dance.base.site_names import is_invited
 from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.all_reduce import AllReduce
-from dance.distributed.buffers import EncodeBuffer, placeholder
-from dance.distributed.device import DeviceCall, torch_all_gather
-from dance.distributed.execution import Running
-from dance.distributed.group import group_and_state
+from dance.distributed import Work
 from dance.distributed.hierarchy import Hierarchy
-from dance.distributed.request import Bundle, CodecLike, Request, choose_codecs
-from dance.distributed.routine import Move
-from dance.distributed.staging import is_staged, lent_to_threads
-from dance.distributed.streams import Download, Stopwatch, upload
-from dance.distributed.two_level import Share, TwoLevelCall
-from dance.distributed.wire import CallId
-from dance.distributed.wire_call import WireCall
-from dance.distributed.work import Work
+from dance.distributed.toolkit import (
+    NETWORK,
+    Bundle,
+    CodecLike,
+    Download,
+    EncodeBuffer,
+    Execution,
+    GroupState,
+    Request,
+    Transport,
+    group_and_state,
+    lent_to_threads,
+    placeholder,
+    torch_all_gather,
+    upload,
+)
+from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
 from dance.errors import DanceError, NonFiniteError
+from dance.local_sgd.routine import Move, Routine
 from dance.plan import CHUNK_NUMEL, plan
 
 _NOT_READY, _NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
 _WINDOW_NBYTES = 1 << 22
 _HUB_PARTS, _HUB_NUMEL = 32, 1 << 15
 _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
+_ROUTINES: WeakKeyDictionary[GroupState, tuple[Routine, Routine]] = WeakKeyDictionary()  # models, shards
 
 
 class NotesDifferError(DanceError):
@@ -77,14 +83,6 @@ def _digest(value: object) -> int:
     return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
-class _Read(EncodeBuffer):
-    """A buffer whose ``values`` were read as a whole, with the residuals of the original."""
-
-    def __init__(self, of: EncodeBuffer, values: torch.Tensor) -> None:
-        super().__init__(of.codec, values, None, of.key, of.seed, of.step, of.rank)
-        self.residual_of, self.keep = of.residual_of, of.keep  # type: ignore[method-assign]
-
-
 class Derived(EncodeBuffer):
     """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
 
@@ -96,8 +94,28 @@ class Derived(EncodeBuffer):
         raise NotImplementedError
 
 
-class _Undivided(Share):
+class _Whole(Share):
+    """All elements of the source of the buffer ``whole``, read to be added up within a site."""
+
+    def sent_as(self, share: EncodeBuffer) -> EncodeBuffer:
+        return self.whole.over(share) if isinstance(self.whole, Derived) else share
+
+
+class _Undivided(_Whole):
     gathers = True
+
+
+class _Notes(Transport):
+    """Wraps a transport, so that its all-gather sends the note ``own`` in empty headers."""
+
+    def __init__(self, inner: Transport, own: int) -> None:
+        self._inner, self._own, self.stats = inner, own, inner.stats
+
+    def over(self, group: dist.ProcessGroup) -> _Notes:
+        return _Notes(self._inner.over(group), self._own)
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        out.copy_(out.new_tensor(self._inner.gather_number(self._own)))
 
 
 class StreamedMean:
@@ -108,7 +126,7 @@ class StreamedMean:
         sizes: Elements by key.
         codec: A codec or a policy, as for `dance.distributed.all_reduce`.
         feedback: Only checked against the codecs; buffers bring their own residuals.
-        two_hops: See `AllReduce`.
+        two_hops: See `Request`.
         levels: The sites of ``group``, if it has any.
         sharded: Whether the ranks of a site hold different shards, which only their own lanes average.
             ``sizes`` are those of all shards together.
@@ -134,32 +152,35 @@ class StreamedMean:
         """The sender of this rank's packets, for their seeds."""
         self._adds = levels is not None and not sharded  # whether the ranks of a site are added up first
         self._via, self.two_hops = device, two_hops
-        at_hub = is_invited() and state.world > 2
+        star = NETWORK.is_star and state.world > 2
         plain = isinstance(codec, Codec) or not sizes
         keyed = [(tuple(sizes), sum(sizes.values()))] if plain else [((k,), n) for k, n in sizes.items()]
         codec = codec if sizes and state.world > 1 else "none"
         inputs = [Bundle(codec, [placeholder(n, torch.float32, device)], keys, ()) for keys, n in keyed]
         self._request = Request(
-            *(None, True, feedback, 0, None, "zero"),
             collective="all_reduce",
             inputs=inputs,
             op=dist.ReduceOp.AVG,
-            direct=None,
-            on_host=lambda call, buffers, _: _reduce_on_host(call, buffers, two_hops=two_hops, at_hub=at_hub),
-            on_device=lambda call, buffers, _: _reduce_on_device(call, buffers),
+            feedback=feedback,
+            nonfinite="zero",
+            has_direct=False,
             two_hops=two_hops,
-            shares=(1, 1) if levels is None else (len(levels.lanes), levels.num_lanes),
+            window_nbytes=8 * _WINDOW_NBYTES if star else _WINDOW_NBYTES,  # each empties the pipeline
+            star=star,
         )
         with state.beside(device):
-            self._bundles, _ = choose_codecs(self._request, state)
-        self.codecs = [([key for key in each.keys if key is not None], each.codec) for each in self._bundles]
+            self._execution = execution = Execution(self._request, state, levels)
+        self._shares = (1, 1) if levels is None else levels.shares("all_reduce")
+        self.codecs = [
+            ([key for key in each.keys if key is not None], each.codec) for each in execution.bundles
+        ]
         """Each codec with its keys."""
-        self.device, self._over_wire = state.route(device, [each for _, each in self.codecs])
+        self.device, self._over_wire = execution.device, execution.over_wire
         """The device on which buffers are encoded and residuals are stored."""
-        lanes = self._request.shares[1] if self._adds else 1
+        lanes = self._shares[1] if self._adds else 1
         self.buffer_numel = lanes * CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL
         """The most elements that one buffer should have."""
-        if at_hub and self._over_wire:  # in many parts, so that sums go out while others still come in
+        if star and self._over_wire:  # in many parts, so that sums go out while others still come in
             self.buffer_numel = min(max(sum(sizes.values()) // _HUB_PARTS, _HUB_NUMEL), CHUNK_NUMEL)
 
     def start(self, buffers: Sequence[EncodeBuffer], note: Note, *, numel: int, wait: bool) -> Work:
@@ -168,121 +189,112 @@ class StreamedMean:
         They represent ``numel`` elements. The `Work` raises NonFiniteError if the input of any rank is not
         finite, and `NotesDifferError` if one is not ready or their notes differ.
         """
-        state = self._state
-        running = Running(self._request, state, self._bundles, "")
-        stats = running.stats
-        served, lanes = self._request.shares
-        running.is_typical = 2 * numel * (lanes if self._sharded else 1) > stats.numel
+        state, execution, group = self._state, self._execution, self._group
+        del self._group  # the group's thread must not hold the last reference to the group
+        stats, (served, lanes) = execution.stats, self._shares
+        execution.is_typical = 2 * numel * (lanes if self._sharded else 1) > stats.numel
         sent = numel * served // lanes if self._adds else numel
         stats.numel, stats.raw_bytes = numel, plan("all_reduce", "none", sent, state.world).bytes_sent
-        stats.codec = " + ".join(dict.fromkeys(str(each) for _, each in self.codecs))
-        stats.algorithm = "direct" if all(each.uncompressed for each in self._bundles) else "streamed"
-        state.calls += 1
-        call = CallId(state.calls, "all_reduce", not self._adds)
-        task = partial(running.execute, partial(self._on_host, running, call, buffers, note))
+        stats.algorithm = "direct" if all(each.uncompressed for each in execution.bundles) else "streamed"
+        self._request.async_op = not wait
+        # Without keys: ranks that differ in them find that out by their notes.
+        call = replace(state.next_call(self._request, ()), mean=not self._adds)
+        body = partial(self._on_host, buffers, note)
         if not self._over_wire:
-            running.work.check = stats.found_nonfinite  # completes the statistics
-            with state.beside(self.device):
-                running.enqueue(self.device, partial(self._on_device, running, buffers, note, wait), buffers)
-                running.share_figures(self._group)
-        elif wait or is_staged(self._via):
-            with lent_to_threads(self._via):
-                state.worker.run(task)
-            running.share_figures(self._group)
-        else:
-            running.share_figures(self._group)  # ahead of the payloads, which take longer
-            state.worker.submit(task)
-        # The group's thread must not hold the last reference to the group.
-        del self._group
-        return running.work
+            execution.work.check = stats.found_nonfinite  # completes the statistics
+            body = partial(self._on_device, group, buffers, note)
+        with state.beside(self.device), lent_to_threads(self._via):
+            execution.start(group, call, body, held=buffers)
+            execution.share_figures(group)
+        return execution.work
 
-    def _on_host(self, running: Running, call: CallId, buffers: Sequence[EncodeBuffer], note: Note) -> None:
-        state, levels, own = self._state, self._levels, note.number()
-        if state.world == 1:
-            self._check(running, [own])
+    def _on_host(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
+        own = note.number()
+        if self._state.world == 1:
+            self._check([own])
             for buffer in buffers:
                 span = 0, buffer.values.numel()
                 buffer.store(span, buffer.read(span))
             return
-        wire_call = partial(WireCall, state.wire, call, running.stats, "zero")
-        notes = torch.empty(state.world if levels is None else levels.world, dtype=torch.int64, device="cpu")
-        if levels is None:
-            _trade_notes(own, wire_call(), (), notes)
+        if isinstance(transport, TwoLevel):
+            notes = torch.empty(transport.levels.world, dtype=torch.int64, device="cpu")
+            gather = replace(self._request, collective="all_gather")
+            TwoLevelCall(transport.levels, gather, _Notes(transport.inner, own), [notes[:1]]).run(notes)
+            self._check(notes.tolist())
         else:
-            gather = replace(self._request, collective="all_gather", on_host=partial(_trade_notes, own))
-            TwoLevelCall(levels, gather, wire_call(), [notes[:1]]).run(notes)
-        self._check(running, notes.tolist())
-        self._average(wire_call(), buffers)
+            self._check(transport.gather_number(own))
+        self._average(transport, buffers)
 
     def _on_device(
-        self, running: Running, buffers: Sequence[EncodeBuffer], note: Note, wait: bool, watch: Stopwatch
+        self, group: dist.ProcessGroup, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport
     ) -> None:
-        group, routine, moves = self._group, self._state.routines[self._sharded], list[Move]()
-        call = DeviceCall(group, running.stats, self._via, watch, not self._adds, self.two_hops, moves)
+        routine = _ROUTINES.setdefault(self._state, (Routine(), Routine()))[self._sharded]
         kind = _digest((note.kind, self.two_hops))
-        if not wait and self.device.type == "cuda" and routine.expects(kind):
+        if self._request.async_op and self.device.type == "cuda" and routine.expects(kind):
             finite, undo = note.unchecked()
-            gathered = self._gather(call, note.number(checked=False), finite)
-            running.work.check = partial(self._check_late, running, gathered, undo)
+            gathered = self._gather(group, note.number(checked=False), finite)
+            self._execution.work.check = partial(self._check_late, gathered, undo)
             routine.advance()
-            return self._average(call, buffers)
-        notes, went = self._gather(call, note.number()).wait().T.tolist()
+            return self._average(transport, buffers)
+        notes, went = self._gather(group, note.number()).wait().T.tolist()
         ahead = any(went[rank] for each in self._peers(len(went)) if group.rank() in each for rank in each)
         expected = routine.advance() if ahead else ()
         try:
-            self._check(running, notes)
+            self._check(notes)
         except DanceError:
             for move in expected:
                 move.send_zeros()
             raise
-        self._average(call, buffers)
+        moves: list[Move] = []
+        inner = transport.inner if isinstance(transport, TwoLevel) else transport
+        inner.observer = lambda start, tensors: moves.append(Move(start, tensors))
+        self._average(transport, buffers)
         return None if ahead else routine.learn(kind, moves)
 
-    def _gather(self, call: DeviceCall, number: int, finite: torch.Tensor | None = None) -> Download:
+    def _gather(self, group: dist.ProcessGroup, number: int, finite: torch.Tensor | None = None) -> Download:
         """Returns each rank's note, and whether it sends without waiting, which ``finite`` implies."""
         own = torch.tensor([number, finite is not None], dtype=torch.int64, device="cpu")
         own = upload(own, self._via if self._via.type == "cuda" else self._state.device)
         if finite is not None:
             own[:1].masked_fill_(~finite, _NOT_FINITE)
-        torch_all_gather(rows := own.new_empty(2 * call.world), own, group=call.group, async_op=True).wait()
-        call.stats.bytes_sent += own.nbytes * (self._state.world - 1)
+        torch_all_gather(rows := own.new_empty(2 * group.size()), own, group=group, async_op=True).wait()
+        self._execution.stats.bytes_sent += own.nbytes * (self._state.world - 1)
         return Download(rows.view(-1, 2))
 
-    def _check_late(self, running: Running, gathered: Download, undo: Callable[[], None]) -> None:
-        running.stats.found_nonfinite()  # completes the statistics
+    def _check_late(self, gathered: Download, undo: Callable[[], None]) -> None:
+        self._execution.stats.found_nonfinite()  # completes the statistics
         try:
-            self._check(running, gathered.wait()[:, 0].tolist())
+            self._check(gathered.wait()[:, 0].tolist())
         except DanceError:
             undo()
             raise
 
-    def _average(self, call: WireCall | DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
-        levels, request = self._levels, self._request
+    def _average(self, transport: Transport, buffers: Sequence[EncodeBuffer]) -> None:
         if not buffers:
             return
-        if levels is None:
-            way: Any = request.on_host if isinstance(call, WireCall) else request.on_device
-            way(call, buffers, None)
-        elif self._sharded:
-            values = buffers[0].values
-            TwoLevelCall(levels, request, call, [values]).on_lane(levels.index, values, buffers, values)
-        else:
-            for some in _batches(buffers, self.buffer_numel):
-                read = [*map(_read_whole, some)]
-                _in_two_levels(
-                    TwoLevelCall(levels, request, call, [each.values for each in read], read), read
-                )
+        if not isinstance(transport, TwoLevel):
+            transport.run(self._request, buffers, buffers[0].values)
+            return
+        levels, inner = transport.levels, transport.inner
+        if self._sharded:
+            inner.over(levels.lanes[levels.index]).run(self._request, buffers, buffers[0].values)
+            return
+        for some in _batches(buffers, self.buffer_numel):
+            read = [*map(_read_whole, some)]
+            _in_two_levels(
+                TwoLevelCall(levels, self._request, inner, [each.values for each in read], read), read
+            )
 
     def _peers(self, world: int) -> list[Sequence[int]]:
         """Returns the sets of ranks that average with each other."""
         return [*zip(*self._levels.sites, strict=True)] if self._levels and self._sharded else [range(world)]
 
-    def _check(self, running: Running, notes: Sequence[int]) -> None:
+    def _check(self, notes: Sequence[int]) -> None:
         """Raises unless the notes of all ranks that average with each other are equal."""
         alike = all(len({notes[rank] for rank in each}) == 1 for each in self._peers(len(notes)))
         if alike and _NOT_READY not in notes and _NOT_FINITE not in notes:
             return
-        running.is_typical = False
+        self._execution.is_typical = False
         ranks = [str(rank) for rank, each in enumerate(notes) if each == _NOT_FINITE]
         if ranks:
             raise NonFiniteError(
@@ -290,32 +302,6 @@ class StreamedMean:
                 "this outer step; load a checkpoint, or set that parameter to finite values"
             )
         raise NotesDifferError(f"{self._caller}: the ranks were about to send different tensors")
-
-
-def _trade_notes(own: int, call: WireCall, _: object, notes: torch.Tensor) -> None:
-    with call.running(()):
-        call.start(lambda message: None, [], own)
-    notes.copy_(notes.new_tensor([call.notes.get(rank, own) for rank in range(call.world)]))
-
-
-def _reduce_on_host(call: WireCall, buffers: Sequence[EncodeBuffer], **options: Any) -> None:
-    window_nbytes = 8 * _WINDOW_NBYTES if options["at_hub"] else _WINDOW_NBYTES  # each empties the pipeline
-    AllReduce(call, [*map(_as_sent, buffers)], window_nbytes=window_nbytes, **options).run()
-
-
-def _reduce_on_device(of: DeviceCall, buffers: Sequence[EncodeBuffer]) -> None:
-    for buffer in map(_as_sent, buffers):
-        span = 0, buffer.values.numel()
-        values = buffer.read(span)
-        call = replace(of, _packets=[])  # frees those of the previous buffer
-        if buffer.gathers:
-            vectors = values.new_empty(call.world, len(values))
-            call.all_gather(_Read(buffer, values), vectors)
-            buffer.store_each(vectors.unbind())
-            continue
-        if call.world > 1:
-            call.all_reduce([_Read(buffer, values)])
-        buffer.store(span, values)
 
 
 def _source(buffer: EncodeBuffer) -> EncodeBuffer:
@@ -334,17 +320,11 @@ def _batches(buffers: Sequence[EncodeBuffer], most_numel: int) -> Iterator[list[
 
 
 def _read_whole(buffer: EncodeBuffer) -> Share:
-    source, kind = _source(buffer), _Undivided if buffer.gathers else Share
-    span, seeds = (0, len(source.values)), (source.key, source.seed, source.step, source.rank)
-    return kind(source.codec, source.read(span), None, *seeds, whole=buffer, errors=source.residual_of(span))
-
-
-def _as_sent(buffer: EncodeBuffer) -> EncodeBuffer:
-    """Returns the buffer in which a lane sends its share of `_read_whole`; any other as it is."""
-    if isinstance(buffer, Share) and isinstance(buffer.whole, Share):
-        original = buffer.whole.whole
-        return original.over(buffer) if isinstance(original, Derived) else buffer
-    return buffer
+    source, kind = _source(buffer), _Undivided if buffer.gathers else _Whole
+    span = 0, len(source.values)
+    read = kind(source.codec, source.read(span), whole=buffer, errors=source.residual_of(span))
+    read.key, read.seed, read.step, read.rank = source.key, source.seed, source.step, source.rank
+    return read
 
 
 def _in_two_levels(call: TwoLevelCall, read: Sequence[Share]) -> None:

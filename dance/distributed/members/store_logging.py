@@ -35,7 +35,7 @@ _blocks = 0
 
 
 @contextmanager
-def quiet() -> Iterator[None]:
+def without_store_logging() -> Iterator[None]:
     """Silences torch's C++ log, in all threads, while any thread is within this block."""
     _count(1)
     try:

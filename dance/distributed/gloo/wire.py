@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import time
 import weakref
-import zlib
 from collections import deque
 from collections.abc import Sequence
 from dataclasses import dataclass, field
@@ -23,20 +22,19 @@ from dance.codecs import DTYPES, HEADER_NBYTES, Codec
 from dance.codecs.arrays import CPU, kind_of
 from dance.codecs.header import Header
 from dance.codecs.packet import Packet
-from dance.distributed.exchange.traffic import Meters
-from dance.distributed.exchange.waiting import lost, timeout_s, why_lost
-from dance.distributed.waiters import Waiters
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.threads import Waiters
+from dance.distributed.timeouts import lost, why_lost
+from dance.distributed.torch_internals import timeout_of
 from dance.errors import PeerError
-from dance.plan import COLLECTIVES  # headers hold positions in it
+from dance.plan import (
+    Span,
+)
 
 NONFINITE = 1 << 31  # flag: the input of a rank held NaN or infinity; its blocks count as zeros
 REFUSED = 1 << 30  # flag: the sender refused a packet that this one depends on
 FLAGS = NONFINITE | REFUSED
 
-# Bits 0 to 9: number of the call; 10 to 12: collective; 13: average; 14 to 29: digest of source and keys.
-_COLLECTIVE, _MEAN, _DIGEST = 10, 13, 14
-# A prime, because tags repeat after a power of two of calls: two calls with equal tags differ in number.
-_NUMBERS = 1021
 # What gloo adds on the wire: a sender's offer and the preamble of the data; a receiver's request.
 SEND_FRAMING_NBYTES, RECEIVE_FRAMING_NBYTES = 96, 48
 _ALIGN = 8  # packets within a message start at multiples of it: kernels read words
@@ -46,56 +44,6 @@ _MAX_KEPT_CALLS = 16
 
 
 # ----------------------------------------------------------------------------------------------- messages
-
-
-@dataclass(frozen=True)
-class CallId:
-    """Identity of a call: its number in the group and the arguments that all ranks must share.
-
-    ``source`` is the root of a broadcast, ``keys`` name the residuals.
-    """
-
-    number: int
-    collective: str
-    mean: bool = False
-    source: int | None = None
-    keys: Sequence[str | None] = ()
-
-    def bits(self) -> int:
-        """Returns the identity as 30 bits."""
-        names = "\0".join([str(self.source), *[key or "" for key in self.keys]])
-        digest = zlib.crc32(names.encode()) & 0xFFFF
-        collective = COLLECTIVES.index(self.collective)
-        return self.number % _NUMBERS | collective << _COLLECTIVE | self.mean << _MEAN | digest << _DIGEST
-
-
-def is_same_call(mine: int, theirs: int) -> bool:
-    """Returns whether the bits of two calls have the same number; `difference` compares the rest."""
-    return (mine ^ theirs) & ((1 << _COLLECTIVE) - 1) == 0
-
-
-def difference(mine: int, theirs: int) -> str:
-    """Returns how the call of a sender (bits ``theirs``) differs from this rank's, "" if it does not."""
-    ours, other = mine >> _COLLECTIVE & 7, theirs >> _COLLECTIVE & 7
-    if ours != other:
-        name = COLLECTIVES[other] if other < len(COLLECTIVES) else "another collective"
-        return (
-            f"it calls {name}, this rank {COLLECTIVES[ours]}; do all ranks make the same calls in the same "
-            "order?"
-        )
-    if (mine ^ theirs) >> _MEAN & 1:
-        mean = mine >> _MEAN & 1
-        return (
-            f"it asks for {('AVG', 'SUM')[mean]}, this rank for {('SUM', 'AVG')[mean]}; "
-            "pass the same op at all ranks"
-        )
-    if (mine ^ theirs) >> _DIGEST & 0xFFFF:
-        what = "src or key" if COLLECTIVES[ours] == "broadcast" else "key"
-        return (
-            f"it passes another {what} than this rank, or another number of tensors; pass the same, in the "
-            "same order, at all ranks"
-        )
-    return ""
 
 
 class Arena:
@@ -133,6 +81,10 @@ class PacketSpec:
     codec: Codec
     numel: int
     dtype: int = 0
+
+    @classmethod
+    def of(cls, buffer: EncodeBuffer, span: Span) -> PacketSpec:
+        return cls(buffer.codec, span[1] - span[0], buffer.dtype)
 
     def check(self, header: Header) -> None:
         """Raises FrameError if ``header`` describes another packet."""
@@ -210,30 +162,21 @@ class Incoming:
 
 
 class Wire:
-    """Sends and receives for one rank of a group; keeps the group's timeout, buffers and link meters.
+    """Sends and receives for one rank of a group; keeps the group's timeout and buffers.
 
-    ``deliveries``: source, bytes and seconds of the payloads received since the meters were last read.
+    ``deliveries``: source, bytes and seconds of the payloads received since `stats.links` last took them.
     """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
         self.rank = group.rank()
         self.world = group.size()
         self._group = weakref.ref(group)
-        self.timeout_s = timeout_s(group)
+        self.timeout_s = timeout_of(group).total_seconds()
         self.broken: str | None = None  # why the group cannot be used any more
-        self._links = Meters()
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
         self.sending, self.receiving, self.scratch = Arena(), Arena(), Arena()
         self.waiters = Waiters(group)
         self._kept: dict[int, list[Any]] = {}  # by call: buffers that gloo may still read or write
-
-    @property
-    def links(self) -> Meters:
-        """Meters of the links to this rank. They are updated here, so that calls do not spend time on it."""
-        while self.deliveries:
-            source, num_bytes, seconds = self.deliveries.popleft()
-            self._links.observe(source, self.rank, num_bytes, seconds)
-        return self._links
 
     def send(self, buffer: torch.Tensor, target: int, tag: int) -> Any:
         return self._post("send", buffer, target, tag)

@@ -10,14 +10,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from torch._C._distributed_c10d import Store
-
-from dance.base.site_names import is_invited
 from dance.distributed.members import generation
 from dance.distributed.members.arrivals import Arrivals, own_address
 from dance.distributed.members.connection import Meeting
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.quiet import quiet
+from dance.distributed.members.store_logging import without_store_logging
+from dance.distributed.sockets import NETWORK
+from dance.distributed.torch_internals import Store
 
 _PER_TIMEOUT = 10  # heartbeats per timeout
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have dropped a node that is cut off
@@ -64,7 +63,7 @@ class Process:
         self.ready, self.joins = int(number), joins == b"1"
 
 
-class Beats:
+class Heartbeats:
     """Writes heartbeats of ``node`` and reads those of the others, ``timeout_s`` / 10 apart.
 
     ``number`` identifies this process in the run. ``changed`` is called on a background thread after each
@@ -72,7 +71,7 @@ class Beats:
     C++. Raises ValueError if another process of the node is alive.
     """
 
-    @quiet()
+    @without_store_logging()
     def __init__(self, meeting: Meeting, node: int, timeout_s: float, changed: Callable[[], None]) -> None:
         self._meeting = meeting
         self._interval_s = timeout_s / _PER_TIMEOUT
@@ -171,7 +170,7 @@ class Beats:
             if self._closed:
                 break
             try:
-                with quiet():
+                with without_store_logging():
                     store = store or self._meeting.connect(again=True)
                     self._count += 1
                     store.set(f"sign/{self.number}", self._heartbeat())
@@ -189,7 +188,7 @@ class Beats:
                 continue
             self._changed()
         if store is not None:
-            with suppress(RuntimeError), quiet():
+            with suppress(RuntimeError), without_store_logging():
                 store.set(f"sign/{self.number}", "left")
 
     def _heartbeat(self) -> str:
@@ -211,7 +210,7 @@ class Beats:
                 self._heartbeat_meanwhile()
             if self._silent_s <= self._interval_s:
                 next_s = self._timeout_s / _TRIES
-            elif self._silent_s >= next_s and not is_invited():
+            elif self._silent_s >= next_s and not NETWORK.is_star:
                 next_s += min(max(self._timeout_s / _TRIES, self._silent_s / 2.0), self._timeout_s)
                 self._talker = self._start(self._talk)
             if self.unanswered():
@@ -222,7 +221,7 @@ class Beats:
         try:
             if self._spare is not None and not self._closed:
                 self._count += 1
-                with quiet():
+                with without_store_logging():
                     self._spare.set(f"sign/{self.number}", self._heartbeat())
         except RuntimeError:
             self._spare = None

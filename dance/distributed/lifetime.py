@@ -11,8 +11,9 @@ from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
-import torch.distributed.distributed_c10d as c10d
-from torch._C._distributed_c10d import PrefixStore, Store
+
+from dance.distributed import torch_internals
+from dance.distributed.torch_internals import PrefixStore, Store
 
 _UNUSED_TAG = (1 << 31) - 1  # no message ever has it
 _AT_ONCE = timedelta(milliseconds=1)  # gloo reads 0 as no timeout
@@ -32,7 +33,7 @@ def make(
     own_store, connect = PrefixStore(name, store), timedelta(seconds=connect_s)
     if not dist.is_initialized():
         # Ranks find each other by this number, which counts failed tries, too.
-        c10d._world.group_count = 0
+        torch_internals.reset_group_count()
         try:
             dist.init_process_group("gloo", store=own_store, rank=rank, world_size=world, timeout=connect)
         except RuntimeError:
@@ -43,11 +44,9 @@ def make(
         assert group is not None
     else:
         # torch.distributed.new_group only accepts processes of the default group.
-        helper: Any = c10d._new_process_group_helper
-        group, _ = helper(world, rank, [], "gloo", own_store, group_name=name, timeout=connect)
-        c10d._world.pg_group_ranks[group] = _global_ranks(nodes, node, dist.get_rank())
-    backend: Any = group._get_backend(torch.device("cpu"))
-    backend._set_default_timeout(timeout)
+        ranks = _global_ranks(nodes, node, dist.get_rank())
+        group = torch_internals.new_group(name, ranks, backend="gloo", store=own_store, timeout=connect)
+    torch_internals.set_timeout(group, timeout)
     _MADE[group] = math.inf
     return group
 
@@ -76,7 +75,7 @@ def interrupt(group: Any) -> None:
 
     Any thread may call it. gloo closes all connections of a group after one timeout, so this causes one. Only
     operations whose message is partly sent or received continue, until their own timeout
-    (`dance.distributed.waiters`).
+    (`dance.distributed.threads`).
     """
     for peer in range(group.size()):
         if peer == group.rank():
@@ -93,5 +92,5 @@ def interrupt(group: Any) -> None:
 def destroy(group: dist.ProcessGroup) -> None:
     """Ends ``group`` and frees its connections; with the default group all others of the process end, too."""
     interrupt(group)
-    if group in c10d._world.pg_map:  # else the user has destroyed it
+    if torch_internals.is_registered(group):  # else the user has destroyed it
         dist.destroy_process_group(group)

@@ -9,10 +9,11 @@ from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
 
+import torch
 import torch.distributed as dist
 
 from dance.codecs import _native
-from dance.distributed.members.groups import LOOK_S, is_gone, may_end
+from dance.distributed.lifetime import LOOK_S, is_gone, may_end
 
 
 class Worker:
@@ -30,7 +31,9 @@ class Worker:
         self._thread: threading.Thread | None = None
 
     def submit(self, task: Callable[[], None]) -> None:
-        """Executes ``task`` after all tasks that were submitted before it."""
+        """Executes ``task`` after all tasks that were submitted before it, in the caller's inference mode."""
+        if torch.is_inference_mode_enabled():  # outside of it torch refuses to write to its tensors
+            task = torch.inference_mode()(task)
         if threading.current_thread() is threading.main_thread():
             _native.sync_threads_with_torch()  # slow in other threads
         with self._lock:

@@ -11,8 +11,8 @@ import torch
 from dance.codecs.coding import decode
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.wire import Incoming
-from dance.distributed.wire_call import WireCall
+from dance.distributed.gloo.call import WireCall
+from dance.distributed.gloo.wire import Incoming, PacketSpec
 from dance.plan import Span, chunks
 
 
@@ -25,7 +25,7 @@ class SendPlan:
 
 
 @dataclass(kw_only=True)
-class Spread:
+class Gather:
     """Sends ``plans`` and decodes the data from rank r into ``places[r]``; `run` executes it.
 
     ``own``: receives this rank's decoded copy of the first plan's data. ``encode_first``: encode everything
@@ -46,7 +46,7 @@ class Spread:
         with call.running([buffer]):
             for source, place in self.places.items():
                 for index, span in enumerate(chunks(buffer.codec, (0, place.numel()))):
-                    call.expect(source, 0, index, [buffer.spec(span)])
+                    call.expect(source, 0, index, [PacketSpec.of(buffer, span)])
             parts = [
                 (index, plan, span)
                 for plan in self.plans
@@ -62,7 +62,7 @@ class Spread:
     def _send(self, parts: Sequence[tuple[int, SendPlan, Span]]) -> None:
         call, messages = self.call, []
         for index, plan, span in parts:
-            message = call.outgoing([self.buffer.spec(span)])
+            message = call.outgoing([PacketSpec.of(self.buffer, span)])
             self.buffer.encode(span, message.packets[0])
             messages.append((index, plan, span, message))
         call.flag_nonfinite(self.buffer)

@@ -21,8 +21,9 @@ import torch
 from dance.codecs import coding
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.wire import Incoming, Outgoing, PacketSpec, layout
-from dance.distributed.wire_call import MAX_MESSAGES, WireCall
+from dance.distributed.gloo.call import MAX_MESSAGES, WireCall
+from dance.distributed.gloo.wire import Incoming, Outgoing, PacketSpec, layout
+from dance.distributed.request import Request
 from dance.plan import Span, adds_again, chunks, for_two_hops, shards, two_shot
 
 _MESSAGE_NBYTES = 1 << 17  # packets of several buffers share a message up to this size
@@ -37,7 +38,7 @@ class _Chunk:
     spans: Sequence[Span]
 
     def spec(self, rank: int) -> PacketSpec:
-        return self.buffer.spec(self.spans[rank])
+        return PacketSpec.of(self.buffer, self.spans[rank])
 
 
 @dataclass
@@ -52,10 +53,10 @@ class _Row:
         return [chunk for chunk in self.chunks if chunk.spans[rank][0] < chunk.spans[rank][1]]
 
 
-def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub: bool) -> list[_Row]:
-    """Splits buffers into rows, in the same way at all ranks; the options are those of `AllReduce`."""
+def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, star: bool) -> list[_Row]:
+    """Splits buffers into rows, in the same way at all ranks; the options are those of `Request`."""
     rows: list[_Row] = []
-    most_nbytes = _MESSAGE_NBYTES // 4 if at_hub else _MESSAGE_NBYTES  # the last one delays the hub's answer
+    most_nbytes = _MESSAGE_NBYTES // 4 if star else _MESSAGE_NBYTES  # the last one delays the owner's answer
     free_nbytes = 0  # in the messages of the last row
     for sharded in (True, False):
         for buffer in buffers:
@@ -68,7 +69,7 @@ def _rows_of(buffers: Sequence[EncodeBuffer], world: int, two_hops: bool, at_hub
             if sharded and adds_again(buffer.codec, world):
                 buffer.codec = for_two_hops(buffer.codec, world)
             parts = shards(numel, world) if sharded else [(0, numel)] * world
-            if sharded and at_hub:
+            if sharded and star:
                 parts = [(0, numel), *[(numel, numel)] * (world - 1)]
             for chunk in _chunks_of(buffer, parts):
                 num_bytes = buffer.codec.packet_nbytes(chunk.spans[0][1] - chunk.spans[0][0], dtype)
@@ -105,11 +106,6 @@ def _windows_of(rows: list[_Row], world: int, window_nbytes: int | None) -> list
 class AllReduce:
     """One all-reduce of ``buffers`` in place, at one rank; `run` executes it.
 
-    ``two_hops``: owners add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and encode the
-    sum again, so that a rank's traffic does not grow with the world size. ``window_nbytes``: size of a
-    window; None for a single one. Windows change no bit of the result. ``at_hub``: rank 0 owns the only
-    shard, for networks in which all traffic crosses its link anyway.
-
     With ``output`` it is a reduce-scatter of the only buffer: the sum of part r ends in the output of rank r,
     and residuals of its own part are added there.
     """
@@ -117,24 +113,21 @@ class AllReduce:
     def __init__(
         self,
         call: WireCall,
+        request: Request,
         buffers: Sequence[EncodeBuffer],
-        output: torch.Tensor | None = None,
-        *,
-        two_hops: bool = False,
-        window_nbytes: int | None = None,
-        at_hub: bool = False,
+        output: torch.Tensor | None,
     ) -> None:
         self._call = call
         self._buffers = buffers
         self._output = output
         self._rank, self._world = call.rank, call.world
-        self._peers, self._divisor = call.peers, call.world if call.mean else 1
+        self._peers, self._divisor = call.peers, call.world if request.mean else 1
         if output is None:
-            self._rows = _rows_of(buffers, self._world, two_hops, at_hub)
+            self._rows = _rows_of(buffers, self._world, request.two_hops, request.star)
         else:
             parts = [(rank * output.numel(), (rank + 1) * output.numel()) for rank in range(self._world)]
             self._rows = [_Row(True, [chunk]) for chunk in _chunks_of(buffers[0], parts)]
-        self._windows = _windows_of(self._rows, self._world, window_nbytes)
+        self._windows = _windows_of(self._rows, self._world, request.window_nbytes)
 
     def run(self) -> None:
         with self._call.running(self._buffers):
@@ -232,7 +225,7 @@ class AllReduce:
                 else:
                     offset = self._rank * self._output.numel()
                     out = self._output[start - offset : stop - offset]
-                    coding.reduce(packets, mean=self._call.mean, out=out)
+                    coding.reduce(packets, mean=self._divisor > 1, out=out)
         self._call.decode_s.append(time.perf_counter() - start_s)
 
     def _add_and_send(self, index: int, row: Sequence[_Chunk]) -> None:

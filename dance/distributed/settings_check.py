@@ -14,13 +14,13 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec
-from dance.distributed.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
+from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
 _CPU = torch.device("cpu")
 
 
-def everyones(own: Mapping[str, Any], gather: Gather) -> list[dict[str, Any]] | None:
+def gather_settings(own: Mapping[str, Any], gather: Gather) -> list[dict[str, Any]] | None:
     """Returns the settings of all ranks (JSON values) in order of rank, or None if they are equal.
 
     ``gather`` returns the int64 vectors of all ranks, one per row.
@@ -65,7 +65,7 @@ def has_nccl(group: dist.ProcessGroup | None) -> bool:
 
 
 class GroupGather:
-    """The gather function of `everyones` for ``group``; counts what it sends.
+    """The gather function of `gather_settings` for ``group``; counts what it sends.
 
     Without gloo it communicates on ``device``, or on the current GPU if that is the CPU.
     """
@@ -101,7 +101,7 @@ def check_same(
     if dist.get_world_size(group) == 1:
         return 0
     gather = gather_over(group, device)
-    given = everyones(own, gather) or []
+    given = gather_settings(own, gather) or []
     for name in own:
         if values := by_value(given, name, "rank"):
             raise ValueError(f"{caller}: ranks differ in {name}: {values}; pass the same at all ranks")
@@ -115,7 +115,7 @@ def common_seed(seed: int, group: dist.ProcessGroup | None, device: torch.device
     """
     if device.type != "cuda" or not has_nccl(group):
         return seed
-    given = everyones({"seed": int(seed)}, gather_over(group, device))
+    given = gather_settings({"seed": int(seed)}, gather_over(group, device))
     return seed if given is None else int(given[0]["seed"])
 
 

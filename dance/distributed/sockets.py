@@ -9,6 +9,7 @@ import socket
 import struct
 from collections.abc import Iterable, Iterator
 from contextlib import suppress
+from dataclasses import dataclass
 
 from dance.base.launch import loopback_interface
 
@@ -20,6 +21,20 @@ _VARIABLE = "GLOO_SOCKET_IFNAME"
 _GET_ADDRESS = 0x8915  # SIOCGIFADDR
 _PROBE_S, _PROBES = 3, 127  # the most that Linux allows: heartbeats decide whether a node is lost
 _chosen: str | None = None  # the value of the variable, unless the user has set it
+
+
+@dataclass
+class Network:
+    """What is known about the network of this process; a launcher sets it before any group is made.
+
+    ``is_star``: all traffic between machines is relayed by the machine of rank 0, so that others cannot reach
+    each other directly.
+    """
+
+    is_star: bool = False
+
+
+NETWORK = Network()
 
 
 def choose_interface(addresses: Iterable[str]) -> None:

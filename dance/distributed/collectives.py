@@ -1,34 +1,21 @@
-"""The public collectives of all ranks. Each checks its shapes, and passes one `Request` to `execution.run`.
-
-``options`` are the first fields of `Request`, in its order, which all collectives share.
-"""
+"""The public collectives of all ranks. Each checks its shapes, and passes a `Request` to `submit`."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.all_reduce import AllReduce
-from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.device import torch_all_gather, torch_reduce_scatter
-from dance.distributed.execution import run, sum_at_once
+from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
-from dance.distributed.hierarchy import GroupLike, Hierarchy, hierarchy_of, process_group
-from dance.distributed.request import Bundle, CodecLike, Request, check_op, check_tensors, one_bundle
-from dance.distributed.spread import SendPlan, Spread
-from dance.distributed.two_level import in_two_levels
-from dance.distributed.wire_call import WireCall
+from dance.distributed.hierarchy import GroupLike, process_group
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, check_op, check_tensors, one_bundle
 from dance.distributed.work import Work
 
 ReduceOp = dist.ReduceOp
-_SUM = ReduceOp.SUM
-MIN_BYTES = 65536
-Buffers = Sequence[EncodeBuffer]
 
 
 def all_reduce(
@@ -76,14 +63,20 @@ def all_reduce(
         >>> import dance.distributed as dd
         >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
-    usual = min_bytes is MIN_BYTES and seed is None and nonfinite == "raise" and feedback is None
-    if usual and codec == "none" and op is _SUM and not async_op and type(tensor) is torch.Tensor:
-        levels = _levels(group, [tensor], min_bytes, hierarchical)
-        if levels is None and sum_at_once(tensor, process_group(group)):
-            return None
     check_tensors("all_reduce", tensor)
-    options = group, async_op, feedback, min_bytes, seed, nonfinite
-    return all_reduce_bundles([one_bundle(tensor, codec, key)], op, *options, hierarchical=hierarchical)
+    check_op("all_reduce", op)
+    request = Request(
+        collective="all_reduce",
+        inputs=[one_bundle(tensor, codec, key)],
+        op=op,
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
+    )
+    return submit(request, group)
 
 
 def all_reduce_coalesced(
@@ -125,41 +118,19 @@ def all_reduce_coalesced(
     check_tensors("all_reduce_coalesced", *tensors)
     names = [None] * len(tensors) if keys is None else keys
     bundles = [one_bundle(*each) for each in zip(tensors, codecs, names, strict=True)]
-    options = group, async_op, feedback, min_bytes, seed, nonfinite
-    return all_reduce_bundles(bundles, op, *options, hierarchical=hierarchical)
-
-
-def all_reduce_bundles(
-    bundles: Sequence[Bundle],
-    op: Any,
-    group: GroupLike,
-    *options: Any,
-    hierarchical: bool = True,
-    two_hops: bool = False,
-    window_nbytes: int | None = None,
-) -> Work | None:
-    """Reduces the tensors of ``bundles`` in place; for ``two_hops`` see `AllReduce`.
-
-    With ``window_nbytes`` the call takes little memory: see `AllReduce` and `Request.scattered`.
-    """
-    algorithm = partial(AllReduce, two_hops=two_hops, window_nbytes=window_nbytes)
     check_op("all_reduce", op)
-    plain = ReduceOp.SUM if op == ReduceOp.AVG else op  # gloo has no AVG
-    return _run(
-        _levels(group, [tensor for each in bundles for tensor in each.tensors], options[2], hierarchical),
-        Request(
-            process_group(group),
-            *options,
-            collective="all_reduce",
-            inputs=bundles,
-            op=op,
-            direct=lambda own, x, out, async_op: dist.all_reduce(x, plain, group=own, async_op=async_op),
-            two_hops=two_hops,
-            scattered=window_nbytes is not None,
-            on_host=lambda call, buffers, out: algorithm(call, buffers).run(),
-            on_device=lambda call, buffers, out: call.all_reduce(buffers),
-        ),
+    request = Request(
+        collective="all_reduce",
+        inputs=bundles,
+        op=op,
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
+    return submit(request, group)
 
 
 def reduce_scatter_tensor(
@@ -194,20 +165,19 @@ def reduce_scatter_tensor(
             f"reduce_scatter_tensor: expected {world} times {output.numel()} elements to reduce, "
             f"got {input.numel()}"
         )
-    plain = ReduceOp.SUM if op == ReduceOp.AVG else op
-    return _run(
-        _levels(group, [input], min_bytes, hierarchical),
-        Request(
-            *(process_group(group), async_op, feedback, min_bytes, seed, nonfinite),
-            collective="reduce_scatter",
-            inputs=[one_bundle(input, codec, key)],
-            outputs=[output],
-            op=op,
-            direct=lambda own, x, out, later: torch_reduce_scatter(out, x, plain, group=own, async_op=later),
-            on_host=lambda call, buffers, out: AllReduce(call, buffers, out).run(),
-            on_device=lambda call, buffers, out: call.reduce_scatter(buffers[0], out),
-        ),
+    request = Request(
+        collective="reduce_scatter",
+        inputs=[one_bundle(input, codec, key)],
+        outputs=[output],
+        op=op,
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
+    return submit(request, group)
 
 
 def all_gather_into_tensor(
@@ -244,9 +214,18 @@ def all_gather_into_tensor(
         raise ValueError(
             f"{name}: expected an output of {world} times {input.numel()} elements, got {output.numel()}"
         )
-    options = process_group(group), async_op, feedback, min_bytes, seed, nonfinite
-    request = _all_gather([output], one_bundle(input, codec, key), *options)
-    return _run(_levels(group, [input], min_bytes, hierarchical), request)
+    request = Request(
+        collective="all_gather",
+        inputs=[one_bundle(input, codec, key)],
+        outputs=[output],
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
+    )
+    return submit(request, group)
 
 
 def _either(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
@@ -288,31 +267,18 @@ def all_gather(
             f"all_gather: expected {world} tensors of {tensor.numel()} elements for the results, "
             f"got {len(sizes)} of {sizes}"
         )
-    options = process_group(group), async_op, feedback, min_bytes, seed, nonfinite
-    request = _all_gather(tensor_list, one_bundle(tensor, codec, key), *options)
-    return _run(_levels(group, [tensor], min_bytes, hierarchical), request)
-
-
-def _all_gather(outputs: Sequence[torch.Tensor], bundle: Bundle, *options: Any) -> Request:
-    numel = bundle.numel
-
-    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
-        places = [out[rank * numel : (rank + 1) * numel] for rank in range(call.world)]
-        peers = {rank: places[rank] for rank in call.peers}
-        plan = SendPlan(span=(0, numel), targets=call.peers)
-        Spread(call=call, buffer=buffers[0], plans=[plan], places=peers, own=places[call.rank]).run()
-
-    return Request(
-        *options,
+    request = Request(
         collective="all_gather",
-        inputs=[bundle],
-        outputs=outputs,
-        direct=lambda own, x, out, later: torch_all_gather(
-            _sendable(out), _sendable(x), group=own, async_op=later
-        ),
-        on_host=on_host,
-        on_device=lambda call, buffers, out: call.all_gather(buffers[0], out),
+        inputs=[one_bundle(tensor, codec, key)],
+        outputs=tensor_list,
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
+    return submit(request, group)
 
 
 def broadcast(
@@ -349,58 +315,17 @@ def broadcast(
         name, given, ranks = "src", src, dist.get_process_group_ranks(of)
     if given not in ranks:
         raise ValueError(f"broadcast: expected as {name} one of the ranks {ranks}, got {given!r}")
-    source, levels = ranks.index(given), _levels(group, [tensor], min_bytes, hierarchical)
-    root = source if levels is None else levels.place(source)[0]  # between sites it is the source's site
-
-    def on_host(call: WireCall, buffers: Buffers, out: torch.Tensor) -> None:
-        if call.rank != root:
-            Spread(call=call, buffer=buffers[0], plans=[], places={root: out}).run()
-            return
-        plan = SendPlan(span=(0, out.numel()), targets=call.peers)
-        Spread(call=call, buffer=buffers[0], plans=[plan], places={}, own=out).run()
-
-    return _run(
-        levels,
-        Request(
-            *(of, async_op, feedback, min_bytes, seed, nonfinite),
-            collective="broadcast",
-            inputs=[one_bundle(tensor, codec, key)],
-            source=source,
-            num_targets=None if state.rank == source else 0,
-            direct=lambda own, x, out, later: dist.broadcast(
-                _sendable(x), group=own, group_src=root, async_op=later
-            ),
-            on_host=on_host,
-            on_device=lambda call, buffers, out: call.broadcast(buffers[0], root),
-        ),
+    source = ranks.index(given)
+    request = Request(
+        collective="broadcast",
+        inputs=[one_bundle(tensor, codec, key)],
+        source=source,
+        num_targets=None if state.rank == source else 0,
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
-
-
-def _levels(
-    group: GroupLike, inputs: Sequence[torch.Tensor], min_bytes: Any, hierarchical: bool
-) -> Hierarchy | None:
-    """Returns the hierarchy of a call, or None. Small tensors take one call of torch instead of three."""
-    num_bytes = sum(each.numel() for each in inputs) * inputs[0].element_size()
-    if not hierarchical or (isinstance(min_bytes, int) and num_bytes < min_bytes):
-        return None
-    return hierarchy_of(group, inputs[0].device)
-
-
-def _run(levels: Hierarchy | None, request: Request) -> Work | None:
-    # A sum that gloo refuses has to fail in one level: within a site it would leave the site unusable.
-    is_refused = request.op is not None and _is_exotic(request.first.dtype)
-    return run(
-        in_two_levels(request, levels) if levels and request.compressible and not is_refused else request
-    )
-
-
-def _is_exotic(dtype: torch.dtype) -> bool:
-    """Returns whether gloo lacks ``dtype``: float8, int16, and unsigned integers of more than a byte."""
-    if dtype.itemsize == 1:
-        return dtype.is_floating_point
-    return dtype in (torch.int16, torch.uint16, torch.uint32, torch.uint64)
-
-
-def _sendable(x: torch.Tensor) -> torch.Tensor:
-    """Returns float8 as bytes, which gloo can send; other tensors as they are."""
-    return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x
+    return submit(request, group)

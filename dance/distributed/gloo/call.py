@@ -11,7 +11,7 @@ time that a sender spends computing first is not counted.
 
 Tags follow from the number of the call, so that stray messages of a faulty peer are never received by a later
 call. The first message of a phase has the same tag in every collective, and its header says which call it
-belongs to (`wire.CallId`). A rank that has no data for a peer sends it an empty header instead. So of any
+belongs to (`CallId`). A rank that has no data for a peer sends it an empty header instead. So of any
 two ranks that make different calls both notice it at once.
 """
 
@@ -31,23 +31,21 @@ from dance.codecs import HEADER_NBYTES, Uncompressed
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.exchange.waiting import drains
-from dance.distributed.members.groups import LOOK_S
-from dance.distributed.wire import (
+from dance.distributed.call_id import CallId, difference, is_same_call
+from dance.distributed.gloo.wire import (
     FLAGS,
     NONFINITE,
     RECEIVE_FRAMING_NBYTES,
     REFUSED,
     SEND_FRAMING_NBYTES,
-    CallId,
     Incoming,
     Outgoing,
     PacketSpec,
     Wire,
-    difference,
-    is_same_call,
     layout,
 )
+from dance.distributed.lifetime import LOOK_S
+from dance.distributed.timeouts import drains
 from dance.distributed.work import CallStats
 from dance.errors import FrameError, NonFiniteError, PeerError
 
@@ -65,16 +63,15 @@ class WireCall:
 
     The collective encodes and sends on the calling thread. A thread for each source receives, so that a slow
     peer delays no other; it calls ``accept(message)`` as soon as a message has arrived and was checked, with
-    the packets in order and None for a refused one. ``mean``: divide sums by the number of ranks.
+    the packets in order and None for a refused one.
     """
 
     def __init__(self, wire: Wire, call: CallId, stats: CallStats, nonfinite: str) -> None:
         self._wire = wire
-        self._stats = self.stats = stats
+        self._stats = stats
         self._call = call
         self._raises_nonfinite = nonfinite == "raise"
         self._name = call.collective
-        self.mean = call.mean
         self.rank, self.world = wire.rank, wire.world
         self.peers = [rank for rank in range(wire.world) if rank != wire.rank]
         if wire.broken is not None:
@@ -98,19 +95,13 @@ class WireCall:
         self._deliveries: list[tuple[int, int, float]] = []  # for the meters: source, bytes, seconds
         self._announced_s: dict[int, float] = {}  # by target: when this rank announced its own payload
         self._bytes_sent = 0
-        self.notes: dict[int, int] = {}  # by source: the note in its empty header
+        self.numbers: dict[int, int] = {}  # by source: the number in its empty header
         self._finalize_s = 0.0  # time for checksums and headers of sent packets
         # Several threads append to these.
         self._bytes_received: list[int] = []
         self.decode_s: list[float] = []
         self._check_s: list[float] = []  # checks of received packets
         self._begin_window()
-
-    def over(self, wire: Wire) -> WireCall:
-        """Returns the same call over another wire, with the same statistics; it raises no NonFiniteError."""
-        call = WireCall(wire, self._call, self.stats, "zero")
-        call.mean = self.mean
-        return call
 
     def _begin_window(self) -> None:
         self._wire.receiving.reset()
@@ -154,7 +145,7 @@ class WireCall:
             stats.encode_s += sum(buffer.encode_s for buffer in buffers) + self._finalize_s
             stats.decode_s += sum(self.decode_s) + sum(self._check_s)
             stats.check_s += self._finalize_s + sum(self._check_s)
-            stats.wire_s = _union_s(self._intervals)
+            stats.wire_s = (stats.wire_s or 0.0) + _union_s(self._intervals)
             stats.nonfinite = bool(self._flags & NONFINITE)
             self._wire.deliveries += self._deliveries
         if stats.nonfinite and self._raises_nonfinite:
@@ -183,12 +174,14 @@ class WireCall:
         announced = first or not specs[0].codec.fixed_size
         messages.append(Incoming(source, phase, index, specs, self._tag_at(phase, index, first), announced))
 
-    def start(self, accept: Callable[[Incoming], None], targets: Sequence[int] | None, note: int = 0) -> None:
+    def start(
+        self, accept: Callable[[Incoming], None], targets: Sequence[int] | None, number: int = 0
+    ) -> None:
         """Starts to receive.
 
         ``targets`` are the ranks that this one sends a message in phase 0. All others are sent an empty
         header, and one is expected from every rank that sends no message in phase 0. None: this collective
-        uses no empty headers. They carry the 64 bits of ``note``, which receivers find in `notes`.
+        uses no empty headers. They carry the 64 bits of ``number``, which receivers find in `numbers`.
         """
         self._under_way = True
         if targets is not None:
@@ -212,7 +205,7 @@ class WireCall:
         others = [] if targets is None else [rank for rank in self.peers if rank not in targets]
         if others:
             empty = self.outgoing([_EMPTY])
-            empty.packets[0].seed = note
+            empty.packets[0].seed = number
             header = empty.finalize(self.rank, self._call_bits | self._flags)
             for target in others:
                 self._announced.add((0, target))
@@ -345,7 +338,7 @@ class WireCall:
                     if message.empty:
                         if head is not None:
                             self._note_flags(head)
-                            self.notes[source] = head.seed
+                            self.numbers[source] = head.seed
                         self._post(messages[1:])
                         self._release(source)
                         continue

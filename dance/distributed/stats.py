@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import TYPE_CHECKING, Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 
-from dance.bandwidth import LinkMeter
+from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, hierarchies, process_group
 from dance.distributed.pairwise import neighbor_exchange
-from dance.distributed.request import policy_of
-from dance.policy import Policy
+
+if TYPE_CHECKING:
+    from dance.bandwidth import LinkMeter
+    from dance.policy import Policy
 
 _PROBES = 3  # of each size
 _PROBE_NUMELS = (1 << 14, 1 << 18)  # 64 KiB and 1 MiB: two sizes separate latency from rate
+_METERS: WeakKeyDictionary[Wire, dict[int, LinkMeter]] = WeakKeyDictionary()
 
 
 def stats(group: GroupLike = None) -> dict[str, Any]:
@@ -34,7 +38,9 @@ def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
     Its `explain` says which codec it would choose for a `Send` and why; its log has past choices. To resume,
     call `state_dict` and `load_state_dict` at all ranks.
     """
-    found: Policy = policy_of("auto", group_and_state(process_group(group))[1], feedback=feedback)
+    from dance.distributed.policies import resolve
+
+    found: Policy = resolve("auto", "", group_and_state(process_group(group))[1], feedback=feedback)
     return found
 
 
@@ -47,10 +53,22 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     of, _ = group_and_state(process_group(group))
     meters = {}
     for each in (of, *(lane for levels in hierarchies(of) for lane in levels.lanes.values())):
-        for (source, target), meter in dict(group_and_state(each)[1].wire.links).items():
-            if target == each.rank():
-                meters[dist.get_group_rank(of, dist.get_global_rank(each, source))] = meter
+        for source, meter in _meters(group_and_state(each)[1].wire).items():
+            meters[dist.get_group_rank(of, dist.get_global_rank(each, source))] = meter
     return dict(sorted(meters.items()))
+
+
+def _meters(wire: Wire) -> dict[int, LinkMeter]:
+    """Returns the meters of ``wire`` by sender. They are updated here, so that calls spend no time on it."""
+    from dance.bandwidth import LinkMeter
+
+    meters = _METERS.setdefault(wire, {})
+    while wire.deliveries:
+        source, num_bytes, seconds = wire.deliveries.popleft()
+        if source not in meters:
+            meters[source] = LinkMeter()
+        meters[source].observe(num_bytes, seconds)
+    return meters
 
 
 def probe(group: GroupLike = None) -> None:
@@ -69,12 +87,12 @@ def probe(group: GroupLike = None) -> None:
         for numel in _PROBE_NUMELS:
             received, sent = (torch.zeros(numel, dtype=torch.float32, device="cpu") for _ in range(2))
             neighbor_exchange([received], sent, [following], sources=[previous], codec="none", group=of)
-    estimate = state.wire.links[previous, state.rank].estimate()
+    estimate = _meters(state.wire)[previous].estimate()
     link = (0.0, 0.0) if estimate is None else (1.0 / estimate.rate_mbps, estimate.latency_s)
     slowest = torch.tensor(link, dtype=torch.float64, device="cpu")  # seconds per 10^6 bits, and latency
     dist.all_reduce(slowest, dist.ReduceOp.MAX, group=of)
     seconds, latency_s = slowest.tolist()
     for feedback in (False, True):
-        auto = policy_of("auto", state, feedback=feedback)
+        auto: Any = policy(of, feedback=feedback)
         if seconds > 0.0 and auto.link_estimate() is None:
             auto.believe(rate_mbps=1.0 / seconds, latency_s=latency_s)

@@ -1,16 +1,6 @@
-"""Timeouts of groups, errors of gloo operations, and the limit for draining rejected payloads."""
-
-import torch
-import torch.distributed as dist
+"""Messages for operations that timed out or lost their peer, and the limit for draining rejected payloads."""
 
 _DRAIN_SLACK = 1 << 16  # bytes; see `drains`
-
-
-def timeout_s(group: dist.ProcessGroup) -> float:
-    """Returns the timeout of the group's operations on the CPU."""
-    options = getattr(group._get_backend(torch.device("cpu")), "options", None)
-    timeout = getattr(options, "_timeout", None) or dist.default_pg_timeout
-    return float(timeout.total_seconds())
 
 
 def lost(what: str, error: BaseException) -> str:
@@ -31,6 +21,12 @@ def why_lost(error: BaseException) -> str:
         "a rank may have ended or be late, or ranks may differ in codec, min_bytes, or the size of a tensor: "
         "a rank that compresses and one that does not wait for each other"
     )
+
+
+def add_reason(error: BaseException | None) -> None:
+    """Adds the likely reason of a lost peer to torch's error, as a note (Python 3.11 or later)."""
+    if error is not None and (why := why_lost(error)) and hasattr(error, "add_note"):
+        error.add_note(f"dance.distributed: {why}")
 
 
 def drains(payload_nbytes: int, numel: int) -> bool:

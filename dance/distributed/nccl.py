@@ -1,4 +1,4 @@
-"""Collectives on the device: payloads that stay on the GPU, moved by torch's own collectives of raw bytes.
+"""The NCCL transport: payloads that stay on the GPU, moved by torch's own collectives of raw bytes.
 
 Everything is enqueued in the current stream, on the caller's thread and without waiting. There are no headers
 and no checksums: all ranks know the sizes beforehand, and the kernels check indices. Receivers derive a
@@ -8,8 +8,9 @@ Only for ``lossless`` does the host wait: its sizes are sent first.
 
 from __future__ import annotations
 
+import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from copy import copy
 from functools import partial
 from typing import Any
 
@@ -19,53 +20,91 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.codecs.arrays import kind_of
 from dance.codecs.coding import decode, reduce
+from dance.codecs.dense import Eden
 from dance.codecs.packet import Packet
+from dance.codecs.sparse import RandK, Sparse
 from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.routine import Move
+from dance.distributed.call_id import CallId
+from dance.distributed.direct import torch_all_gather
+from dance.distributed.request import Request
 from dance.distributed.streams import Stopwatch, upload
+from dance.distributed.transport import PlainCall, Transport
 from dance.distributed.work import CallStats
 from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
-
-# By the names that the installed version of torch prefers: it warns about the older ones.
-torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
-torch_all_gather: Any = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
 
 _ALIGN = 32  # payloads start at multiples of a GPU's memory sector, which suits the widest loads
 _FINITE = 2**63 - 1  # the flag of a kernel that found only finite elements
 
 
-@dataclass
-class DeviceCall:
-    """One collective on the device, executed by one of its methods.
+class _InMemory(EncodeBuffer):
+    """All elements of a buffer that streams, with its residuals."""
+
+    def __init__(self, of: EncodeBuffer) -> None:
+        super().__init__(of.codec, of.read((0, len(of.values))), None, of.key, of.seed, of.step, of.rank)
+        self.residual_of, self.keep = of.residual_of, of.keep  # type: ignore[method-assign]
+
+
+class Nccl(Transport):
+    """Enqueues a call on the device.
 
     ``via`` is the device on which the group communicates. ``watch`` times coding and communication in turn.
-    ``two_hops``: see `dance.distributed.all_reduce.AllReduce`. ``moves`` records each message.
     """
 
-    group: dist.ProcessGroup
-    stats: CallStats
-    via: torch.device
     watch: Stopwatch
-    mean: bool = False
-    two_hops: bool = False
-    moves: list[Move] | None = None
-    rank: int = field(init=False)
-    world: int = field(init=False)
-    _packets: list[Packet] = field(default_factory=list)  # encoded here, each with a non-finite flag
 
-    def __post_init__(self) -> None:
-        self.rank, self.world = self.group.rank(), self.group.size()
+    def __init__(
+        self, group: dist.ProcessGroup, call: CallId, stats: CallStats, via: torch.device, watch: Stopwatch
+    ) -> None:
+        self.group, self.rank, self.world = group, group.rank(), group.size()
+        self._call, self.stats, self.via, self.watch = call, stats, via, watch
+        self._flags: list[torch.Tensor | None] = []  # of each packet encoded here: where it is not finite
 
-    def all_reduce(self, buffers: Sequence[EncodeBuffer]) -> None:
-        for buffer in buffers:
-            self._all_reduce(buffer)
+    def over(self, group: dist.ProcessGroup) -> Nccl:
+        other = copy(self)
+        other.group, other.rank, other.world = group, group.rank(), group.size()
+        return other
 
-    def _all_reduce(self, buffer: EncodeBuffer) -> None:
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        match request.collective:
+            case "all_reduce":
+                for buffer in buffers:
+                    self._reduce_any(buffer, request)
+            case "reduce_scatter":
+                self._reduce_scatter(buffers[0], out, request.mean)
+            case "all_gather":
+                self._gather_into(buffers[0], out)
+            case "broadcast":
+                assert request.source is not None
+                self._broadcast(buffers[0], request.source)
+            case "all_to_all":
+                places = request.places(out, self.world)
+                self._all_to_all(buffers[0], [*request.given.values()], places)
+                places[self.rank].copy_(buffers[0].values[slice(*request.given[self.rank])])
+            case "neighbor_exchange":
+                self._neighbors(buffers[0], [*request.given], request.places(out, self.world))
+
+    def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
+        for start, tensor in calls:
+            self._move(partial(start, group=group), tensor)
+
+    def _reduce_any(self, buffer: EncodeBuffer, request: Request) -> None:
+        """All-reduces a buffer of any kind; one that streams is read and stored as a whole."""
+        whole = _InMemory(buffer) if buffer.streams else buffer
+        if buffer.gathers:
+            vectors = whole.values.new_empty(self.world, len(whole.values))
+            self._gather_into(whole, vectors)
+            buffer.store_each(vectors.unbind())
+            return
+        if self.world > 1:
+            self._all_reduce(whole, request.mean, request.two_hops)
+        buffer.store((0, len(whole.values)), whole.values)
+
+    def _all_reduce(self, buffer: EncodeBuffer, mean: bool, two_hops: bool) -> None:
         numel = buffer.values.numel()
         dtype = str(buffer.values.dtype).removeprefix("torch.")
         buffer.begin()
-        if not numel or not two_shot(buffer.codec, numel, self.world, dtype, two_hops=self.two_hops):
-            reduce(self._gather(buffer, (0, numel)), mean=self.mean, out=buffer.values)
+        if not numel or not two_shot(buffer.codec, numel, self.world, dtype, two_hops=two_hops):
+            reduce(self._gather(buffer, (0, numel)), mean=mean, out=buffer.values)
             return
         if adds_again(buffer.codec, self.world):
             buffer.codec = for_two_hops(buffer.codec, self.world)
@@ -75,8 +114,8 @@ class DeviceCall:
         if stop > start:
             packets = self._collect(buffer, spans, feedback=False)
             total = self._packet(buffer, buffer.codec, stop - start, room)
-            self._packets.append(total)
             buffer.encode_sum(packets, (start, stop), total, buffer.packet_seed("sum", self.rank))
+            self._flags.append(total._flags)
         else:
             self._trade(buffer, spans, [0] * self.world)
         gathered = self._all_gather(room)
@@ -84,24 +123,24 @@ class DeviceCall:
             if last > first:
                 packet = self._packet(buffer, buffer.codec, last - first, gathered[rank])
                 packet.seed = buffer.packet_seed("sum", rank, rank=rank)
-                weight = 1.0 / self.world if self.mean else 1.0
+                weight = 1.0 / self.world if mean else 1.0
                 decode(packet, out=buffer.values[first:last], weight=weight)
 
-    def reduce_scatter(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
+    def _reduce_scatter(self, buffer: EncodeBuffer, output: torch.Tensor, mean: bool) -> None:
         buffer.begin()
         share = output.numel()
         spans = [(rank * share, (rank + 1) * share) for rank in range(self.world)]
         packets = self._collect(buffer, spans, feedback=True)
         if share:
-            reduce(packets, mean=self.mean, out=output)
+            reduce(packets, mean=mean, out=output)
 
-    def all_gather(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
+    def _gather_into(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
         buffer.begin()
         packets = self._gather(buffer, (0, buffer.values.numel()))
         for packet, place in zip(packets, output.view(self.world, -1), strict=True):
             decode(packet, out=place)
 
-    def broadcast(self, buffer: EncodeBuffer, root: int) -> None:
+    def _broadcast(self, buffer: EncodeBuffer, root: int) -> None:
         numel = buffer.values.numel()
         room = self._room(buffer, (0, numel))
         packet = self._packet(buffer, buffer.codec, numel, room)
@@ -115,11 +154,11 @@ class DeviceCall:
             self._count((self.world - 1) * room.numel(), 0)
         else:
             self._count(0, room.numel())
-        self.move(partial(dist.broadcast, group=self.group, group_src=root), room)
+        self._move(partial(dist.broadcast, group=self.group, group_src=root), room)
         packet.seed = buffer.packet_seed("to all", 0, rank=root)
         decode(packet, out=buffer.values)
 
-    def all_to_all(
+    def _all_to_all(
         self, buffer: EncodeBuffer, given: Sequence[Span], places: dict[int, torch.Tensor]
     ) -> None:
         """Sends span r of the buffer to rank r; decodes the data from that rank into ``places[r]``."""
@@ -128,7 +167,7 @@ class DeviceCall:
         for rank, packet in self._trade(buffer, given, taken).items():
             decode(packet, out=places[rank])
 
-    def neighbors(
+    def _neighbors(
         self, buffer: EncodeBuffer, targets: Sequence[int], places: dict[int, torch.Tensor]
     ) -> None:
         """Sends the buffer to ``targets``; decodes the data from rank r into ``places[r]``."""
@@ -141,24 +180,28 @@ class DeviceCall:
             packet.seed = buffer.packet_seed("to all", 0, rank=rank)
             decode(packet, out=places[rank])
 
-    def findings(self, buffers: Sequence[EncodeBuffer], call: int) -> torch.Tensor:
-        """Returns two flags: whether any rank's input was non-finite, and whether their ``call`` differs."""
+    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor:
+        for buffer in buffers:
+            if buffer.residual is not None:
+                buffer.residual.drop_spike(buffer.codec)
+        seeds = [(int(each.seed), each.step) for each in buffers if _decodes_by_seed(each.codec)]
+        call = zlib.crc32(repr((self._call.bits(), self.stats.codec, seeds)).encode())
         found = any(buffer.nonfinite_at >= 0 for buffer in buffers)  # known at once on the CPU
         most = upload(
             torch.tensor([found, call, -call], dtype=torch.int64, device="cpu"), buffers[0].values.device
         )
-        flags = [packet._flags[:1] for packet in self._packets if packet._flags is not None]
+        flags = [each[:1] for each in self._flags if each is not None]
         if flags:
             most[:1] |= (torch.cat(flags) != _FINITE).any()
-        self.move(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), most)
+        self._move(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), most)
         return torch.stack([most[0], most[1] + most[2]]) != 0
 
-    def move(self, start: partial[Any], out: torch.Tensor, *given: torch.Tensor) -> None:
+    def _move(self, start: partial[Any], out: torch.Tensor, *given: torch.Tensor) -> None:
         """Calls ``start(out, *given)``, one of torch's collectives, with tensors on `via`."""
         self.watch.lap()
         there = [each.to(self.via) for each in (out, *given)]
-        if self.moves is not None:
-            self.moves.append(Move(start, there))
+        if self.observer is not None:
+            self.observer(start, there)
         start(*there, async_op=True).wait()  # with NCCL the stream waits, not the host
         if there[0] is not out:
             out.copy_(there[0])
@@ -197,7 +240,7 @@ class DeviceCall:
         start, stop = spans[self.rank]
         own = self._packet(buffer, EXACT, stop - start)
         buffer.encode_own((start, stop), own, feedback=feedback)
-        self._packets.append(own)
+        self._flags.append(own._flags)
         packets = self._trade(buffer, spans, [stop - start] * self.world) | {self.rank: own}
         return [packets[rank] for rank in sorted(packets)]
 
@@ -212,7 +255,7 @@ class DeviceCall:
         sends = torch.cat([none, *(room for room in rooms if room is not None)])
         received = none.new_empty(sum(of))
         sizes: dict[str, Any] = {"output_split_sizes": of, "input_split_sizes": to}
-        self.move(partial(dist.all_to_all_single, **sizes, group=self.group), received, sends)
+        self._move(partial(dist.all_to_all_single, **sizes, group=self.group), received, sends)
         self._count(sends.numel(), received.numel())
         packets = {}
         for rank, payload in enumerate(torch.split(received, of)):
@@ -222,7 +265,7 @@ class DeviceCall:
 
     def _encode(self, buffer: EncodeBuffer, span: Span, packet: Packet, phase: str, at: int = 0) -> None:
         buffer.encode(span, packet, seed=buffer.packet_seed(phase, at))
-        self._packets.append(packet)
+        self._flags.append(packet._flags)
 
     def _filled(self, buffer: EncodeBuffer, span: Span, phase: str, at: int = 0) -> torch.Tensor:
         """Returns the bytes to send for ``span``."""
@@ -234,14 +277,14 @@ class DeviceCall:
     def _sizes(self, to: Sequence[int]) -> list[int]:
         """Sends the size ``to[r]`` to rank r; waits for and returns the sizes that the ranks sent here."""
         told = torch.tensor(to, dtype=torch.int64, device=self.via)
-        self.move(partial(dist.all_to_all_single, group=self.group), sizes := torch.empty_like(told), told)
+        self._move(partial(dist.all_to_all_single, group=self.group), sizes := torch.empty_like(told), told)
         self._count(8 * (self.world - 1), 8 * (self.world - 1))
         return sizes.tolist()
 
     def _all_gather(self, room: torch.Tensor) -> list[torch.Tensor]:
         gathered = room.new_empty(self.world * room.numel())
         sent = (self.world - 1) * room.numel()
-        self.move(partial(torch_all_gather, group=self.group), gathered, room)
+        self._move(partial(torch_all_gather, group=self.group), gathered, room)
         self._count(sent, sent)
         return list(torch.split(gathered, [room.numel()] * self.world))
 
@@ -271,3 +314,7 @@ class DeviceCall:
         packet = Packet(codec, (numel,), spec, kind_of(payload, "payload"), memory, numel)
         packet._dtype = buffer.dtype
         return packet
+
+
+def _decodes_by_seed(codec: Codec) -> bool:
+    return isinstance(codec, RandK) or isinstance(codec.dense if isinstance(codec, Sparse) else codec, Eden)

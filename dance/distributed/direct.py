@@ -1,0 +1,83 @@
+"""The direct transport: torch's own collectives, uncompressed."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from copy import copy
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.request import Request
+from dance.distributed.settings_check import has_nccl
+from dance.distributed.streams import Stopwatch
+from dance.distributed.transport import Transport
+from dance.distributed.work import CallStats
+from dance.plan import broadcast_sends, direct_nbytes
+
+# By the names that the installed version of torch prefers: it warns about the older ones.
+torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
+torch_all_gather: Any = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
+
+
+class Direct(Transport):
+    """Starts torch's collective on the only buffer, and returns torch's handle. AVG is left as a sum."""
+
+    encodes = False
+
+    def __init__(self, group: dist.ProcessGroup, stats: CallStats, device: torch.device) -> None:
+        self._group, self.stats = group, stats
+        if device.type == "cuda":
+            self.watch = Stopwatch(device)
+
+    def over(self, group: dist.ProcessGroup) -> Direct:
+        other = copy(self)
+        other._group = group
+        return other
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Any:
+        pending = self._start(request, buffers[0].values, out)
+        sent, received = self._nbytes(request, buffers[0].values)  # while the messages are in flight
+        self.stats.bytes_sent += sent
+        self.stats.raw_bytes += sent
+        self.stats.bytes_received += received
+        return pending
+
+    def _start(self, request: Request, x: torch.Tensor, out: torch.Tensor) -> Any:
+        group = self._group
+        op = dist.ReduceOp.SUM if request.mean else request.op  # gloo has no AVG
+        match request.collective:
+            case "all_reduce":
+                return dist.all_reduce(x, op, group=group, async_op=True)
+            case "reduce_scatter":
+                return torch_reduce_scatter(out, x, op, group=group, async_op=True)
+            case "all_gather":
+                return torch_all_gather(_sendable(out), _sendable(x), group=group, async_op=True)
+            case "broadcast":
+                return dist.broadcast(_sendable(x), group=group, group_src=request.source, async_op=True)
+        to, of = ([stop - start for start, stop in each.values()] for each in (request.taken, request.given))
+        return dist.all_to_all_single(out, x, to, of, group=group, async_op=True)
+
+    def _nbytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:
+        """Returns the bytes that this rank sends and receives, which torch does not report."""
+        name, rank, world = request.collective, self._group.rank(), self._group.size()
+        if request.source is not None:
+            place = (rank - request.source) % world
+            return broadcast_sends(place, world) * x.nbytes, x.nbytes if place else 0
+        if name == "all_to_all":
+            sent, received = (
+                sum(stop - start for peer, (start, stop) in spans.items() if peer != rank) * x.itemsize
+                for spans in (request.given, request.taken)
+            )
+            return sent, received
+        if name == "reduce_scatter" and (x.is_cpu or not has_nccl(self._group)):
+            name = "all_reduce"  # gloo reduces the whole tensor at all ranks, and then takes a shard
+        each_way = direct_nbytes(name, x.nbytes, world)
+        return each_way, each_way
+
+
+def _sendable(x: torch.Tensor) -> torch.Tensor:
+    """Returns float8 as bytes, which gloo can send; other tensors as they are."""
+    return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x

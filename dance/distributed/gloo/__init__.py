@@ -1,0 +1,8 @@
+"""The gloo transport: packets with headers and checksums, sent point to point from host memory.
+
+transport    `Gloo` turns a request into one of the two algorithms
+all_reduce   the algorithm of the reductions: which rank receives and sums which part
+gather       the algorithm of the collectives that add nothing up
+call         the messages of one call: registers, checks, sends and awaits them
+wire         the memory layout of messages; sends and receives of a group
+"""

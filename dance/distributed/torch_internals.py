@@ -1,0 +1,126 @@
+"""Every use of the private parts of torch.distributed (c10d) and of the garbage collector.
+
+torch has no public way to do these things. After an upgrade of torch, check this file first.
+"""
+
+from __future__ import annotations
+
+import gc
+import sys
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from datetime import timedelta
+from functools import wraps
+from typing import Any
+
+import torch
+import torch.distributed as dist
+import torch.distributed.distributed_c10d as c10d
+from torch._C._distributed_c10d import PrefixStore as PrefixStore
+from torch._C._distributed_c10d import Store as Store
+from torch._C._distributed_c10d import TCPStore as TCPStore
+from torch.nn.parallel import DistributedDataParallel
+
+
+def default_group() -> dist.ProcessGroup:
+    """Returns the default group; ValueError if there is none."""
+    return c10d._get_default_group()
+
+
+def store_of(group: dist.ProcessGroup | None = None) -> Store:
+    """Returns the store of ``group``; None is the default group."""
+    return c10d._get_default_store() if group is None else c10d._get_process_group_store(group)
+
+
+def name_of(group: dist.ProcessGroup) -> str:
+    return c10d._world.pg_names[group]
+
+
+def is_registered(group: dist.ProcessGroup) -> bool:
+    """Returns False once ``group`` was destroyed."""
+    return group in c10d._world.pg_map
+
+
+def reset_group_count() -> None:
+    """Makes torch name the next group as if it were the first of this process."""
+    c10d._world.group_count = 0
+
+
+def timeout_of(group: dist.ProcessGroup) -> timedelta:
+    """Returns the timeout of the group's operations on the CPU, or else of those on a GPU."""
+    for kind in ("cpu", "cuda"):
+        with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
+            timeout: timedelta = group._get_backend(torch.device(kind)).options._timeout
+            return timeout or dist.default_pg_timeout
+    return dist.default_pg_timeout
+
+
+def set_timeout(group: dist.ProcessGroup, timeout: timedelta) -> None:
+    """Sets the timeout of the group's operations on the CPU."""
+    backend: Any = group._get_backend(torch.device("cpu"))
+    backend._set_default_timeout(timeout)
+
+
+def new_group(
+    name: str,
+    ranks: Mapping[int, int],
+    *,
+    backend: str,
+    store: Store,
+    timeout: timedelta,
+    members: Sequence[int] = (),
+) -> dist.ProcessGroup:
+    """Returns a new group, registered with torch. Unlike with torch's `new_group` only its ranks call this.
+
+    ``ranks`` maps global ranks to group ranks. ``members`` are the global ranks if all belong to the default
+    group, and otherwise empty.
+    """
+    helper: Any = c10d._new_process_group_helper
+    world = default_group()
+    # With a bound device NCCL would split the default communicator, which needs all processes.
+    bound, world.bound_device_id = world.bound_device_id, None
+    try:
+        rank = ranks[world.rank()]
+        group, _ = helper(len(ranks), rank, [*members], backend, store, group_name=name, timeout=timeout)
+    finally:
+        world.bound_device_id = bound
+    c10d._world.pg_group_ranks[group] = dict(ranks)
+    assert isinstance(group, dist.ProcessGroup)
+    return group
+
+
+def gloo_options(timeout: Any, hostname: str) -> tuple[Any, timedelta]:
+    """Returns the options of a gloo group that listens on ``hostname``, and their timeout.
+
+    ``timeout`` is the last argument of the group's constructor: a timeout, or options, which are changed.
+    """
+    gloo: Any = dist.ProcessGroupGloo
+    options = timeout
+    if isinstance(timeout, timedelta):
+        options = gloo._Options()
+        options._timeout = timeout
+    options._devices = [gloo.create_device(hostname=hostname)]
+    return options, options._timeout
+
+
+def intercept_new_groups(around: Callable[..., Any]) -> None:
+    """Makes torch create every process group by ``around(create, size, rank, members, ...)``."""
+    _intercept(c10d, "_new_process_group_helper", around)
+
+
+def intercept_new_stores(around: Callable[..., Any]) -> None:
+    """Makes every rendezvous create its store by ``around(create, host, port, rank, size, ...)``."""
+    _intercept(sys.modules["torch.distributed.rendezvous"], "_create_c10d_store", around)
+
+
+def _intercept(module: object, name: str, around: Callable[..., Any]) -> None:
+    plain = getattr(module, name)
+    setattr(module, name, wraps(plain)(lambda *given, **named: around(plain, *given, **named)))
+
+
+def all_ddp_modules() -> Iterator[DistributedDataParallel]:
+    """Yields the DDP modules of this process: neither a parameter nor a hook has a reference to its own."""
+    kinds: list[type] = [DistributedDataParallel]
+    for kind in kinds:
+        kinds += kind.__subclasses__()
+    yield from (each for each in gc.get_referrers(*kinds) if type(each) in kinds)

@@ -1,0 +1,62 @@
+"""`Transport`: the interface of everything that moves the data of a collective between ranks."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from functools import partial
+from typing import Any, TypeAlias
+
+import torch
+import torch.distributed as dist
+
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.request import Request
+from dance.distributed.streams import Stopwatch
+from dance.distributed.work import CallStats
+
+# One of torch's own collectives, and the tensor that it changes.
+PlainCall: TypeAlias = "tuple[Callable[..., Any], torch.Tensor]"
+
+
+class Transport:
+    """Executes one call among the ranks of a group. `execution` selects the subclass.
+
+    Attributes:
+        stats: The statistics of the call, to which the transport adds its bytes and times.
+        encodes: Whether buffers are encoded. Otherwise their values are sent as they are.
+        watch: None if the call waits for its messages. Otherwise the call is only enqueued on a device, so
+            that the host cannot read its results, and this times its stages.
+        observer: Is told each of torch's collectives that an enqueued call makes, with its tensors.
+    """
+
+    stats: CallStats
+    encodes = True
+    watch: Stopwatch | None = None
+    observer: Callable[[partial[Any], Sequence[torch.Tensor]], None] | None = None
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Any:
+        """Executes ``request`` on ``buffers``, which hold its inputs.
+
+        An all-reduce leaves its results in the buffers, other collectives in the vector ``out``. Returns
+        None, or a handle whose ``wait`` completes the call.
+        """
+        raise NotImplementedError
+
+    def over(self, group: dist.ProcessGroup) -> Transport:
+        """Returns the transport of the same call, with the same statistics, in another group."""
+        raise NotImplementedError
+
+    def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
+        """Executes torch's own collectives in ``group`` as a part of this call."""
+        for work in [start(tensor, group=group, async_op=True) for start, tensor in calls]:
+            work.wait()
+
+    def gather_number(self, own: int) -> list[int]:
+        """Returns a number below 2^63 from each rank, in order; only for transports without a ``watch``."""
+        raise NotImplementedError
+
+    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        """Ends an enqueued call. Returns two flags on the device: whether the input of any rank was not
+        finite, and whether the ranks made different calls. None if the transport does not check.
+        """
+        return None
