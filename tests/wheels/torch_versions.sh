@@ -1,8 +1,8 @@
 #!/usr/bin/env bash
-# Runs the README's snippet and the examples, as their first lines say, with the oldest and the newest supported torch.
+# Runs the README's snippet and the examples, as their first lines say, with the oldest supported torch and the newest of the index.
 #   torch_versions.sh [NAME...]   only these: readme, tests (of what uses torch's private names), or examples without .py
-# VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if micromamba finds one, else that of pip's index
-# (PyTorch's CPU index in PIP_EXTRA_INDEX_URL saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
+# VERSIONS names others. Each is installed once into build/: conda-forge's CPU build if micromamba finds one, else that of the index, by uv
+# (UV_TORCH_BACKEND=cpu saves gigabytes). All other packages, dance among them, come from the environment of PYTHON.
 set -uo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD python=$(realpath -s "${PYTHON:-.venv/bin/python}") failed=0
@@ -12,14 +12,17 @@ install() {  # version, folder
   local own
   own=$("$python" -c 'import sysconfig; print(sysconfig.get_python_version())')
   if ! micromamba create --quiet --yes --prefix "$2" --channel conda-forge "pytorch-cpu=$1" "python=$own" 2>/dev/null; then
-    echo "torch $1: no build of conda-forge for Python $own, or no micromamba; installing with pip"
-    "$python" -m venv --clear "$2" && "$2/bin/python" -m pip install --quiet "torch==$1.*" || return
+    echo "torch $1: no build of conda-forge for Python $own, or no micromamba; installing with uv"
+    uv venv --quiet --clear --no-project --python "$python" "$2" && uv pip install --quiet --python "$2" "torch==$1.*" || return
   fi
   local where='import sysconfig; print(sysconfig.get_path("purelib"))'
   echo "import site; site.addsitedir('$("$python" -c "$where")')" >"$("$2/bin/python" -c "$where")/rest.pth" && touch "$2/installed"
 }
 
-for version in ${VERSIONS:-2.6 2.14}; do
+for version in ${VERSIONS:-2.6 newest}; do
+  if [ "$version" = newest ]; then
+    version=$(echo torch | uv pip compile --quiet --no-deps --python "$python" - | grep -oP '^torch==\K\d+\.\d+') || exit
+  fi
   home=$root/build/torch-$version
   [ -e "$home/installed" ] || install "$version" "$home" || exit
   "$home/bin/python" -c 'import sys, torch; print("torch", torch.__version__); sys.exit(not torch.__version__.startswith(sys.argv[1] + "."))' \

@@ -6,6 +6,7 @@ Run by run.sh as ``trial.py ON|OFF [ARCHITECTURES]`` in an environment that hold
 from __future__ import annotations
 
 import json
+import platform
 import sys
 import time
 from concurrent.futures import ThreadPoolExecutor
@@ -63,7 +64,8 @@ def main(cuda: str, architectures: str = "") -> None:
     assert info["cuda_built"] == (cuda == "ON"), info
     assert info["cuda_least_driver"] == (525 if cuda == "ON" else None), info
     if cuda == "ON" and architectures == "all":
-        assert info["cuda_architectures"] == [75, 80, 90, 100, 120], info
+        orin = [87] if platform.machine() == "aarch64" else []
+        assert info["cuda_architectures"] == [75, 80, *orin, 90, 100, 120], info
     count = try_packets()
     try_threads()
     free = getattr(sys, "_is_gil_enabled", lambda: True)() is False
