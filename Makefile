@@ -8,6 +8,8 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check -c const
 CUDA = $(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[2-9]|[2-9][0-9])'),ON,OFF)
 # Instead of a newer nvcc, whose kernels need driver 580, that of the wheels if it can be had: the tests then run the code that is released.
 NVCC = $(if $(CUDACXX),,$(if $(shell nvcc --version 2>/dev/null | grep -E 'release (1[3-9]|[2-9][0-9])'),CUDACXX=$$(cmake/nvcc.sh || command -v nvcc)))
+# Without a GPU the tests interpret the PTX of compute capability 9.0.
+GPUS = $(if $(shell nvidia-smi -L 2>/dev/null | grep ^GPU),native,90)
 NATIVE := $(shell find csrc cuda cmake -type f 2>/dev/null) CMakeLists.txt pyproject.toml constraints.txt
 define BUILD_TOOLS
 @test -x $(BIN)/python || $(PYTHON) -m venv .venv
@@ -30,7 +32,8 @@ help:  ## list the commands
 .venv/installed: $(NATIVE) .venv/modules
 	$(BUILD_TOOLS)
 	@echo "building dance: a few minutes"
-	$(NVCC) $(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA)
+	$(NVCC) $(PIP) --no-build-isolation -e '.[gan,dev]' --config-settings cmake.define.DANCE_CUDA=$(CUDA) \
+	  --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES=$(GPUS)
 	@touch $@
 
 # What the demo needs, and no more: no CUDA kernels and no tools.
@@ -70,7 +73,7 @@ test-ptx: .venv/installed  ## every case of the CUDA kernels on an interpreted G
 test-least: .venv/installed  ## a few tests with the least versions that pyproject.toml allows, but for torch
 	$(TOOLS) tests/least/run.sh
 
-test-torch: .venv/installed  ## the README's snippet, the examples and a few tests with torch 2.6 and 2.14
+test-torch: .venv/installed  ## the README's snippet, the examples and a few tests with torch 2.6 and the newest
 	$(TOOLS) tests/wheels/torch_versions.sh
 
 test-sanitized: .venv/installed  ## the tests of the core under AddressSanitizer and UndefinedBehaviorSanitizer

@@ -1,8 +1,9 @@
 #!/usr/bin/env bash
 # Everything that needs a GPU, the most valuable results first. Each stage has a time limit, and none stops the next.
 #   benchmarks/gpu_check.sh prepare      with a network: fetches what the stages need into wheels/, for PYTHON_VERSION (3.12)
+#                                        and MACHINE (this one's: x86_64 or aarch64)
 #   benchmarks/gpu_check.sh [STAGE...]   on a machine with nvcc, torch and a GPU, with or without a network. Stages:
-#     build test two bench memcheck   the default: 12 minutes at most. two: overlap and two levels over NCCL, if there are two GPUs
+#     build test two bench memcheck   the default: 10 minutes and the build at most. two: overlap and two levels over NCCL, if there are two GPUs
 #     race sync full                  other tools of compute-sanitizer; every codec at three sizes
 #     ncu init                        counters of the main kernels; reads of memory that nobody has written
 # PYTHON (python3) is the interpreter; DANCE_CUDA=OFF builds without kernels, to try this file. What a stage prints goes to OUT, by default
@@ -18,10 +19,12 @@ needs=(scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-readme pytest hyp
 "$python" -c 'import numpy' 2>/dev/null || needs+=(numpy)
 
 if [ "${1:-}" = prepare ]; then
+  platforms=()
+  for tag in manylinux_2_28 manylinux_2_17 manylinux2014 manylinux_2_12 manylinux2010 manylinux1; do
+    platforms+=(--platform "${tag}_${MACHINE:-$(uname -m)}")
+  done
   "$python" -m pip download --quiet --only-binary=:all: --implementation cp --python-version "${PYTHON_VERSION:-3.12}" \
-    --platform manylinux_2_28_x86_64 --platform manylinux_2_17_x86_64 --platform manylinux2014_x86_64 \
-    --platform manylinux_2_12_x86_64 --platform manylinux2010_x86_64 --platform manylinux1_x86_64 \
-    --dest wheels "${needs[@]}" || exit
+    "${platforms[@]}" --dest wheels "${needs[@]}" || exit
   echo "gpu-check: wheels/ holds $(ls wheels/*.whl | wc -l) wheels, $(du -sh wheels | cut -f1)"
   exit
 fi
@@ -69,9 +72,10 @@ build() {
   if [ ${#from[@]} -gt 0 ] || ! "$python" -c 'import scikit_build_core, pybind11, hatch_fancy_pypi_readme, pytest, hypothesis, tyro, rich' 2>/dev/null; then
     stage tools 100 "$python" -m pip install --quiet --upgrade "${from[@]}" --target "$work/tools" "${needs[@]}"
   fi
-  local architecture=(${capability:+--config-settings "cmake.define.DANCE_CUDA_ARCHITECTURES=$capability-real"})
-  stage build 180 env CUDAFLAGS=-lineinfo "$python" -m pip install --quiet --no-index --no-deps --no-build-isolation --upgrade \
-    --target "$work/dance" "$root" --config-settings build-dir="$work/native" --config-settings cmake.define.DANCE_CUDA="$cuda" "${architecture[@]}"
+  # Three times the estimate of CMakeLists.txt: 550 s of one core, of which the longest file takes 180. Two cores may be one core's threads.
+  local seconds=$((550 / $(env -u OMP_NUM_THREADS nproc)))
+  stage build $((3 * (seconds > 180 ? seconds : 180))) env CUDAFLAGS=-lineinfo "$python" -m pip install --quiet --no-index --no-deps --no-build-isolation --upgrade \
+    --target "$work/dance" "$root" --config-settings build-dir="$work/native" --config-settings cmake.define.DANCE_CUDA="$cuda"
   stage info 30 "$python" -m dance info
   if ! (cd "$work" && "$python" -c 'import dance, sys; sys.exit(not dance.__file__.startswith(sys.argv[1]))' "$work/dance"); then
     echo "gpu-check: dance was not built; $out/build.txt says why" >&2
@@ -101,7 +105,7 @@ if [ -z "$capability" ]; then
   exit "$worst"
 fi
 [[ " $* " != *" build "* ]] || build
-if ! (cd "$work" && "$python" -c 'import dance, sys; sys.exit(not dance.info()["cuda_available"])'); then
+if ! (cd "$work" && "$python" -c 'import dance, sys; sys.exit(not dance.info(launch=True)["cuda_available"])'); then
   echo "gpu-check: there is a GPU, but dance cannot use it:" >&2  # all tests would skip
   (cd "$work" && "$python" -m dance info) >&2
   exit 1

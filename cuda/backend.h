@@ -12,6 +12,8 @@ namespace dance::cuda {
 bool built();
 // Why no device can be used, and what helps; empty where one can. Never throws.
 std::string problem();
+// The same after launching a kernel on the current device, which gets a context.
+std::string launch_problem();
 // The architectures this build has code for, e.g. {90}; the newest also as PTX.
 std::vector<int> architectures();
 

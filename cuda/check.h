@@ -28,7 +28,7 @@ inline void check(cudaError_t error, const char* call) {
     throw UnavailableError(
         text +
         "; this build has no code for this GPU, rebuild with --config-settings cmake.define.DANCE_CUDA_ARCHITECTURES="
-        "<its compute capability without the dot, such as 90>");
+        "<its compute capability without the dot, such as 90; below 75 that takes CUDA 12>");
   }
   throw DeviceError(text);
 }

@@ -34,4 +34,16 @@ void mix(void* x, const void* neighbour_sum, const void* reference, Dtype dtype,
          step_size, numel);
 }
 
+// With no elements the kernel touches no memory.
+std::string launch_problem() {
+  try {
+    Device device{};
+    check(cudaGetDevice(&device.ordinal), "cudaGetDevice");
+    cuda::mix(nullptr, nullptr, nullptr, Dtype::float32, 0.0f, 0, device);
+  } catch (const std::exception& error) {
+    return error.what();
+  }
+  return "";
+}
+
 }  // namespace dance::cuda

@@ -15,6 +15,7 @@ constexpr const char* kProblem =
 
 bool built() { return false; }
 std::string problem() { return kProblem; }
+std::string launch_problem() { return kProblem; }
 std::vector<int> architectures() { return {}; }
 void encode(const EncodeRequest&) { absent(); }
 void decode(const DecodeRequest&) { absent(); }

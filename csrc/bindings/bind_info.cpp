@@ -21,6 +21,7 @@ void bind_info(py::module_& module) {
   module.def("num_begun_together", cpu::num_begun_together);
   module.def("cuda_built", cuda::built);
   module.def("cuda_problem", cuda::problem);
+  module.def("cuda_launch_problem", cuda::launch_problem);
   module.def("cuda_architectures", cuda::architectures);
   module.attr("cuda_version") = DANCE_CUDA_VERSION;  // of nvcc; empty without one
 }

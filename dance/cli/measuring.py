@@ -21,11 +21,11 @@ class InfoConfig:
 
 
 def info(arguments: list[str]) -> int:
-    description = "Show the version, the CPU targets built and in use, threads, and CUDA support."
+    description = "Show the version, the CPU targets, threads, and whether a CUDA kernel runs."
     config = parse(InfoConfig, "dance info", description, arguments)
     import dance
 
-    values = dance.info()
+    values = dance.info(launch=True)
     if config.json:
         print(json.dumps(values))
         return 0
@@ -56,6 +56,9 @@ columns (medians over rounds):
                most elements. min..max is its range over rounds
   B/elem.      bytes per element on the wire, header included
   error        ||decoded - x|| / ||x|| on Gaussian data
+
+On a GPU the calls cycle through arrays of four times its L2 cache, and the output names the GPU, its driver
+and its clocks (docs/gpu_benchmarks.md).
 
 Below 64Ki elements, Python's call overhead takes most of the time.
 

@@ -9,10 +9,12 @@ import ctypes
 import statistics
 import sys
 import time
+import warnings
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, TypeAlias
 
 import numpy as np
@@ -27,15 +29,37 @@ _PARTS = 5
 _THREAD_NBYTES = 1 << 20  # the minimum work per thread, as in the codecs
 _FILLER = 0x3C003C00  # a normal number in every dtype
 _WARM_UP_S = 0.5  # an idle GPU runs at a fraction of its clock
-_GRAPH_CALLS = 100  # at most in one graph
+_REWARM_S = 0.02  # after the pause in which a case was prepared
+_GRAPH_CALLS = 100  # at most in one graph, unless one call has more turns
 
 
 @dataclass(frozen=True, kw_only=True)
 class TimedCall:
-    """A call to time, and what runs before every call without being timed."""
+    """A call to time, and what runs before every call without being timed.
+
+    ``turns`` is the number of operations in one call; times are those of one operation.
+    """
 
     call: Callable[[], object]
     before: Callable[[], object] | None = None
+    turns: int = 1
+
+    @staticmethod
+    def in_turn(works: Sequence[TimedCall]) -> TimedCall:
+        """Returns one call of all ``works``. All their `before` steps come first, so none warms a cache."""
+        if len(works) == 1:
+            return works[0]
+        befores = [each.before for each in works if each.before is not None]
+        return TimedCall(
+            call=partial(_call_all, [each.call for each in works]),
+            before=partial(_call_all, befores) if befores else None,
+            turns=len(works),
+        )
+
+
+def _call_all(calls: Sequence[Callable[[], object]]) -> None:
+    for call in calls:
+        call()
 
 
 class CpuMachine:
@@ -65,6 +89,10 @@ class CpuMachine:
         array[:] = values
         return array
 
+    def zeros(self, numel: int) -> Any:
+        """Returns a new array of float32 whose memory has been touched."""
+        return self.array(np.zeros(numel, np.float32))
+
     def host(self, values: Any) -> Any:
         """Returns the values as a float32 NumPy array."""
         if isinstance(values, np.ndarray):
@@ -93,7 +121,7 @@ class CpuMachine:
             for _ in range(each):
                 call()
             found.append((time.perf_counter() - start) / each)
-        return statistics.median(found)
+        return statistics.median(found) / work.turns
 
     def bare_pass(self, read: Sequence[Any], written: Any, *, update: bool) -> Callable[[], object]:
         """Returns a call that reads the arrays ``read`` once, and overwrites or updates ``written`` once."""
@@ -117,15 +145,19 @@ class CudaMachine:
     """
 
     def __init__(self) -> None:
-        self._torch = torch_with_gpu("bench")
-        self._side = self._torch.cuda.Stream()
-        self._pool = self._torch.cuda.graph_pool_handle()  # of all graphs, which run one after another
-        device = self._torch.cuda.get_device_properties(self._torch.cuda.current_device())
+        self.torch = torch_with_gpu("bench")
+        self._side = self.torch.cuda.Stream()
+        self._warm_up_s = _WARM_UP_S
+        device = self.torch.cuda.get_device_properties(self.torch.cuda.current_device())
         clock_khz, bits = (getattr(device, name, 0) for name in ("memory_clock_rate", "memory_bus_width"))
         self.peak_gb_s = 2e-6 * clock_khz * bits / 8 or None  # of its memory: two transfers a cycle
+        self.l2_nbytes: int = device.L2_cache_size
 
     def array(self, values: Any, dtype: str = "float32") -> Any:
-        return self._torch.from_numpy(values).cuda().to(getattr(self._torch, dtype), copy=True)
+        return self.torch.from_numpy(values).cuda().to(getattr(self.torch, dtype), copy=True)
+
+    def zeros(self, numel: int) -> Any:
+        return self.torch.zeros(numel, dtype=self.torch.float32, device="cuda")
 
     def host(self, values: Any) -> Any:
         return values.float().cpu().numpy()
@@ -134,7 +166,7 @@ class CudaMachine:
         return lambda: target.copy_(source)
 
     def seconds(self, work: TimedCall, calls: int) -> float:
-        event = self._torch.cuda.Event
+        event = self.torch.cuda.Event
         if calls > 1:
             if work.before is not None:
                 work.before()
@@ -150,14 +182,15 @@ class CudaMachine:
                 work.call()
             end.record()
         pairs[-1][1].synchronize()
-        return float(sum(start.elapsed_time(end) for start, end in pairs)) / 1e3 / calls
+        return float(sum(start.elapsed_time(end) for start, end in pairs)) / 1e3 / (calls * work.turns)
 
     def warm_up(self) -> None:
-        """Keeps the GPU busy until its clock is up."""
-        x, end_s = self._torch.ones(1 << 24, device="cuda"), time.monotonic() + _WARM_UP_S
+        """Keeps the GPU busy until its clock is up; after the first time that takes less long."""
+        x, end_s = self.torch.ones(1 << 22, device="cuda"), time.monotonic() + self._warm_up_s
+        self._warm_up_s = _REWARM_S
         while time.monotonic() < end_s:
             x.neg_()
-            self._torch.cuda.synchronize()
+            self.torch.cuda.synchronize()
 
     def recorded(self, work: TimedCall, calls: int) -> Callable[[], float] | None:
         """Returns a function that replays up to ``calls`` calls from a CUDA graph: the seconds per call.
@@ -165,9 +198,10 @@ class CudaMachine:
         The `before` step is also replayed alone, and subtracted. None if the work cannot be captured because
         it synchronizes with the GPU.
         """
-        calls = min(calls, _GRAPH_CALLS)
+        calls = max(1, min(calls, _GRAPH_CALLS // work.turns))
         steps = [work.call] if work.before is None else [work.before, work.call]
         try:
+            self._run_without_waiting(steps)
             graphs = [self._record(steps * calls)]
             if work.before is not None:
                 graphs.append(self._record([work.before] * calls))
@@ -176,27 +210,38 @@ class CudaMachine:
 
         def seconds() -> float:
             whole, *before = map(self._replay_s, graphs)
-            rest = whole - sum(before)
-            return (rest if rest > 0.0 else whole) / calls  # after noise, `whole` is an upper bound
+            rest = whole - sum(before)  # if noise makes it negative, `whole` is an upper bound
+            return (rest if rest > 0.0 else whole) / (calls * work.turns)
 
         return seconds
 
+    def _run_without_waiting(self, steps: Sequence[Callable[[], object]]) -> None:
+        """Raises if torch waits for the GPU in ``steps``; a capture that fails can damage its allocator."""
+        with warnings.catch_warnings():
+            warnings.filterwarnings("ignore", "Synchronization debug mode")
+            mode = self.torch.cuda.get_sync_debug_mode()
+            self.torch.cuda.set_sync_debug_mode("error")
+            try:
+                _call_all(steps)
+            finally:
+                self.torch.cuda.set_sync_debug_mode(mode)
+
     def _record(self, steps: Sequence[Callable[[], object]]) -> Any:
-        graph = self._torch.cuda.CUDAGraph()
+        graph = self.torch.cuda.CUDAGraph()
         cupy = sys.modules.get("cupy")
         on_side = nullcontext() if cupy is None else cupy.cuda.ExternalStream(self._side.cuda_stream)
-        self._side.wait_stream(self._torch.cuda.current_stream())
-        with on_side, self._torch.cuda.stream(self._side):  # a failed capture would not restore the stream
+        self._side.wait_stream(self.torch.cuda.current_stream())
+        with on_side, self.torch.cuda.stream(self._side):  # a failed capture would not restore the stream
             for step in dict.fromkeys(steps):  # warm-up: libraries initialise on a stream's first call
                 step()
-            with self._torch.cuda.graph(graph, pool=self._pool, stream=self._side):
+            with self.torch.cuda.graph(graph, stream=self._side):
                 for step in steps:
                     step()
         graph.replay()
         return graph
 
     def _replay_s(self, graph: Any) -> float:
-        start, end = (self._torch.cuda.Event(enable_timing=True) for _ in range(2))
+        start, end = (self.torch.cuda.Event(enable_timing=True) for _ in range(2))
         start.record()
         graph.replay()
         end.record()
@@ -205,7 +250,7 @@ class CudaMachine:
 
     def bare_pass(self, read: Sequence[Any], written: Any, *, update: bool) -> Callable[[], object]:
         arrays = [_words(array) for array in (written, *read)]
-        return lambda: _touch(self._torch, arrays, update)
+        return lambda: _touch(self.torch, arrays, update)
 
     def close(self) -> None:
         pass
@@ -216,14 +261,9 @@ Machine: TypeAlias = CpuMachine | CudaMachine
 
 def torch_with_gpu(command: str) -> Any:
     """Returns torch if it and this build can use a GPU; else raises UnavailableError naming ``command``."""
-    info = dance.info()
-    if not info["cuda_available"]:
-        reason = info.get("cuda_problem") or (
-            "no GPU or driver was found; run on a machine with a GPU"
-            if info["cuda_built"]
-            else "this build of dance has no CUDA code; build with nvcc and "
-            "--config-settings cmake.define.DANCE_CUDA=ON"
-        )
+    with suppress(ImportError):
+        import torch  # first, because the reason depends on its build
+    if reason := dance.info(launch=True)["cuda_problem"]:
         raise UnavailableError(f"{command}: --device cuda: {reason}, or use --device cpu")
     try:
         import torch

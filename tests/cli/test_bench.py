@@ -300,7 +300,7 @@ def test_help_explains_the_baseline(capsys: pytest.CaptureFixture[str]) -> None:
 
 def test_peers_need_the_source_tree(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr(bench, "__file__", str(tmp_path / "dance" / "cli" / "bench.py"))
+    monkeypatch.setattr(bench.timing, "__file__", str(tmp_path / "dance" / "cli" / "bench" / "timing.py"))
     bench.load_peers.cache_clear()
     with pytest.raises(UnavailableError, match="run from the source tree"):
         bench.load_peers()

@@ -179,6 +179,10 @@ def test_bench_json(capsys: pytest.CaptureFixture[str]) -> None:
         "bytes_per_element",
         "relative_error",
         "eager_s",
+        "timing",
+        "cycled_nbytes",
+        "may_be_cached",
+        "clocks",
     }
 
 

@@ -326,6 +326,7 @@ namespace emulated {
 struct Devices {
   int count = 1, current = 0, driver = CUDART_VERSION;
   cudaError_t error = cudaSuccess;  // of counting them
+  cudaError_t launch_error = cudaSuccess;
   bool has_context[2] = {false, false};
 };
 inline Devices devices;
@@ -355,6 +356,7 @@ inline cudaError_t cudaMemsetAsync(void* address, int value, std::size_t num_byt
 template <class... Parameters, class... Arguments>
 cudaError_t cudaLaunchKernelEx(const cudaLaunchConfig_t* config, void (*kernel)(Parameters...),
                                Arguments... arguments) {
+  if (emulated::devices.launch_error != cudaSuccess) return emulated::devices.launch_error;
   emulated::run_grid(config->gridDim.x, config->blockDim.x, config->dynamicSmemBytes, [&] { kernel(arguments...); });
   return cudaSuccess;
 }

@@ -3,6 +3,7 @@
 #include <string>
 
 #include "cuda/check.h"
+#include "cuda/mix.cu"
 
 #include <cuda_runtime.h>
 
@@ -39,6 +40,11 @@ int main() {
   cudaSetDevice(0);
   use(1);
   expect(devices.current == 0, "a device that has a context is the current one again");
+
+  expect(dance::cuda::launch_problem().empty(), "a kernel without elements runs");
+  devices.launch_error = cudaErrorNoKernelImageForDevice;
+  expect(dance::cuda::find_problem().empty(), "counting devices does not show that code is missing");
+  expect(holds(dance::cuda::launch_problem(), "no code for this GPU"), "a launch shows it");
 
   devices.count = 0;
   devices.error = cudaErrorInsufficientDriver;

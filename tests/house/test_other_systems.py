@@ -51,7 +51,7 @@ old, new = {"x": x.clone()}, {"x": x + 1}
 dance.patches.apply(old, dance.patches.diff(old, new).to_bytes())
 assert torch.equal(old["x"], x + 1)
 assert main(["info"]) == main(["bench", "--codec", "int8", "--numel", "4096"]) == 0
-assert main("train --algorithm gossip-gan --d-nodes 2 --rounds 2 --out run".split()) == 0
+assert main("train --algorithm gossip-gan --data gaussians --d-nodes 2 --rounds 2 --out run".split()) == 0
 assert main("join hub.invitation -m train".split()) != 0
 torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
 dance.distributed.all_reduce(x, codec="int8")

@@ -1,0 +1,103 @@
+"""The flags of `dance bench`, and the cases that they name."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Literal
+
+import dance
+from dance.cli.roofline import element_nbytes
+from dance.codecs import CODECS, Codec
+
+OPERATIONS = ("encode", "encode_feedback", "encode_difference", "decode", "decode_add", "reduce", "mix")
+_UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30}
+# Codecs that have no default for an option: on Gaussian data this sends about 1 % of the elements.
+_EXAMPLES = {"threshold": "threshold:value=2.5758"}
+
+
+@dataclass(frozen=True, kw_only=True)
+class BenchConfig:
+    """The flags of `dance bench`."""
+
+    codec: tuple[str, ...] = ()
+    """Codecs, for example int8 sign:block=64 topk:ratio=0.01; none given: every codec with its defaults."""
+    operation: tuple[str, ...] = OPERATIONS
+    """Operations: encode, encode_feedback, encode_difference, decode, decode_add, reduce (4 packets into one
+    of the same codec; GB/s are those of one array), and mix (of no codec)."""
+    numel: tuple[str, ...] = ("64Ki", "1Mi", "16Mi")
+    """Sizes in elements; 64Ki, 1Mi and plain numbers are understood."""
+    threads: int = 1
+    """CPU threads."""
+    device: Literal["cpu", "cuda"] = "cpu"
+    """Where to measure; cuda needs a GPU and torch."""
+    dtype: Literal["float32", "float16", "bfloat16"] = "float32"
+    """Type of the input; residuals and references are always float32."""
+    repetitions: int = 9
+    """Rounds over all cases; the median of a case counts."""
+    peers: bool = False
+    """Also measure other installed libraries, in the same rounds (needs the source tree)."""
+    json: bool = False
+    """Print JSON instead of a table."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Case:
+    """A codec (as text; "-" for mix), an operation and a number of elements."""
+
+    codec: str
+    operation: str
+    numel: int
+
+
+def cases(config: BenchConfig) -> list[Case]:
+    """Returns the cases of a config in order; raises ValueError for unknown names and wrong numbers."""
+    for operation in config.operation:
+        if operation not in OPERATIONS:
+            raise ValueError(
+                f"bench: --operation: unknown operation {operation!r}; choose from {', '.join(OPERATIONS)}"
+            )
+    for name in ("threads", "repetitions"):
+        if getattr(config, name) < 1:
+            raise ValueError(f"bench: --{name}: expected at least 1, got {getattr(config, name)}")
+    element_nbytes(config.dtype)
+    codecs = [str(codec_of(text)) for text in config.codec or default_codecs()]
+    found = []
+    for numel in (elements(text) for text in config.numel):
+        for codec in codecs:
+            found += [Case(codec=codec, operation=o, numel=numel) for o in config.operation if o != "mix"]
+        if "mix" in config.operation:
+            found.append(Case(codec="-", operation="mix", numel=numel))
+    if not found:
+        raise ValueError("bench: nothing to measure; name at least one size, operation and codec")
+    return found
+
+
+def default_codecs() -> tuple[str, ...]:
+    """Returns every codec with its defaults, as text."""
+    return tuple(_EXAMPLES.get(kind.name, kind.name) for kind in CODECS)
+
+
+def codec_of(text: str, command: str = "bench") -> Codec:
+    """Returns the codec that --codec of ``command`` names."""
+    try:
+        return dance.codec(text)
+    except ValueError as error:
+        raise ValueError(f"{command}: --codec: {error}") from None
+
+
+def elements(text: str, command: str = "bench") -> int:
+    """Returns a number of elements from --numel of ``command``: "4096", "64Ki", "16Mi"."""
+    digits, factor = (text[:-2], _UNITS[text[-2:]]) if text[-2:] in _UNITS else (text, 1)
+    if not digits.isdecimal() or not 0 < int(digits) * factor <= 1 << 30:
+        raise ValueError(
+            f"{command}: --numel: expected 1 to 1Gi elements, for example 4096, 64Ki or 16Mi, got {text!r}"
+        )
+    return int(digits) * factor
+
+
+def sized(numel: int) -> str:
+    """Returns a number of elements as text, 16777216 as "16Mi"."""
+    for unit, size in reversed(_UNITS.items()):
+        if numel % size == 0:
+            return f"{numel // size}{unit}"
+    return str(numel)

@@ -1,0 +1,109 @@
+"""What `dance bench` has measured."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Sequence
+from dataclasses import asdict, dataclass, field
+from typing import Any
+
+from dance.cli.bench.config import Case
+from dance.cli.bench.gpu import Clocks
+
+
+@dataclass(kw_only=True)
+class Measurement:
+    """Times of a case, or of another library (a peer) on it, in every round; results are medians over rounds.
+
+    bytes_moved: bytes per element that the bare pass reads and writes; bytes_per_element counts the packet's
+    header; relative_error is that of Gaussian data, None for all operations but encode.
+    """
+
+    case: Case
+    input_nbytes: int
+    bytes_moved: float
+    peer: str | None = None
+    bytes_per_element: float | None = None
+    relative_error: float | None = None
+    rounds_s: list[float] = field(default_factory=list)
+    bare_s: list[float] = field(default_factory=list)  # the bare pass, just before each of rounds_s
+    copies_s: list[float] = field(default_factory=list)  # memcpy of the input, likewise
+    # The rest is for GPUs.
+    eager_s: list[float] = field(default_factory=list)  # with each call launched by the host
+    timing: str | None = None  # of rounds_s: "graph", or "eager" if no CUDA graph can hold the call
+    cycled_nbytes: int | None = None  # the memory that the calls touch before they return to an array
+    may_be_cached: bool = False  # whether that is less than four times the L2 cache
+    clocks: Clocks | None = None  # while the case ran
+
+    @property
+    def median_s(self) -> float:
+        return statistics.median(self.rounds_s)
+
+    @property
+    def gb_s(self) -> float:
+        """1e9 bytes of input per second."""
+        return 1e-9 * self.input_nbytes / self.median_s
+
+    @property
+    def eager_gb_s(self) -> float:
+        """As `gb_s`, when the host launches each call on a GPU."""
+        return 1e-9 * self.input_nbytes / statistics.median(self.eager_s)
+
+    def ratios(self, other_s: Sequence[float]) -> list[float]:
+        """Returns the speed relative to something that took ``other_s``, in each round, sorted."""
+        return sorted(other / own for other, own in zip(other_s, self.rounds_s, strict=True))
+
+    @property
+    def memcpy_ratios(self) -> list[float]:
+        return self.ratios(self.copies_s)
+
+    @property
+    def roof_share(self) -> float:
+        """The speed relative to the bare pass."""
+        return statistics.median(self.ratios(self.bare_s))
+
+    def entry(self) -> dict[str, Any]:
+        """Returns the measurement as a JSON object."""
+        ratios = self.memcpy_ratios
+        return {
+            **asdict(self.case),
+            "peer": self.peer,
+            "median_s": self.median_s,
+            "min_s": min(self.rounds_s),
+            "max_s": max(self.rounds_s),
+            "gb_s": self.gb_s,
+            "memcpy_ratio": statistics.median(ratios),
+            "memcpy_ratio_min": ratios[0],
+            "memcpy_ratio_max": ratios[-1],
+            "roof_share": self.roof_share,
+            "bytes_moved": self.bytes_moved,
+            "bytes_per_element": self.bytes_per_element,
+            "relative_error": self.relative_error,
+            "eager_s": statistics.median(self.eager_s) if self.eager_s else None,
+            "timing": self.timing,
+            "cycled_nbytes": self.cycled_nbytes,
+            "may_be_cached": self.may_be_cached,
+            "clocks": self.clocks and asdict(self.clocks),
+        }
+
+
+@dataclass(frozen=True, kw_only=True)
+class Measurements:
+    """Results of one call of `measure`, with the reasons of cases that are not built."""
+
+    results: list[Measurement] = field(default_factory=list)
+    peak_gb_s: float | None = None  # of a GPU's memory by its data sheet
+    not_built: list[tuple[Case, str]] = field(default_factory=list)
+    gpu: dict[str, Any] | None = None  # its name and sizes, and the versions of its software
+
+    @property
+    def roofs(self) -> dict[int, float]:
+        """The highest memory traffic of a bare pass at each size, in GB/s; uncached if there is one."""
+        found: dict[int, float] = {}
+        uncached = {each.case.numel for each in self.results if not each.may_be_cached}
+        for each in self.results:
+            if each.may_be_cached and each.case.numel in uncached:
+                continue
+            gb_s = 1e-9 * each.bytes_moved * each.case.numel / statistics.median(each.bare_s)
+            found[each.case.numel] = max(gb_s, found.get(each.case.numel, 0.0))
+        return found

@@ -1,0 +1,232 @@
+"""`dance bench --device cuda`, `dance info` and the notebook, on a simulated GPU with a mock nvidia-smi."""
+
+from __future__ import annotations
+
+import io
+import json
+import os
+import sys
+import tarfile
+import zipfile
+from contextlib import redirect_stderr, redirect_stdout
+from functools import cache
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from unittest import mock
+
+import pytest
+import simulated_gpu
+import torch
+from processes import run_ranks
+
+import dance
+from benchmarks import gpu_report
+from dance import cli
+from dance.cli import bench
+from dance.codecs import _native
+
+pytestmark = pytest.mark.processes
+ROOT = simulated_gpu.ROOT
+NUMEL = 4096
+BENCH = f"bench --device cuda --repetitions 1 --numel {NUMEL}"
+# What nvidia-smi answers to a query of clocks, and the clocks that are expected in the report.
+BUSY = {"sm_mhz": 1590, "max_sm_mhz": 1590, "memory_mhz": 5000, "max_memory_mhz": 5001, "throttled": []}
+DRIVERS = {
+    "idle bit": ("echo 1590, 1590, 5000, 5001, 0x0000000000000001", BUSY),
+    "hot": (
+        "echo 585, 1590, 5000, 5001, 0x0000000000000024",
+        BUSY | {"sm_mhz": 585, "throttled": ["power limit", "temperature"]},
+    ),
+    "old": ('case "$2" in *event*) exit 2 ;; esac; echo 1590, 1590, 5000, 5001, 0x0', BUSY),
+    "virtual": ("echo '[N/A], [N/A], [N/A], [N/A], [N/A]'", dict.fromkeys(BUSY)),
+    "broken": ("echo 'Failed to initialize NVML'; exit 18", None),
+    "absent": (None, None),
+}
+
+
+def command(path, text):
+    path.write_text(f"#!/bin/sh\n{text}\n")
+    path.chmod(0o755)
+
+
+def nvidia_smi(folder, clocks):
+    text = f"""[ $# -gt 0 ] || exit 0
+[ "$1" = --id=GPU-0000-0 ] || exit 6
+case "$2" in *driver_version) echo 550.54.15; exit ;; esac
+{clocks}"""
+    command(folder / "nvidia-smi", text)
+
+
+def dance_command(text):
+    with redirect_stdout(io.StringIO()) as out, redirect_stderr(out):
+        return cli.main(text.split()), out.getvalue()
+
+
+def cycles():
+    """Returns for each operation the events of its first timing: resets, and the arrays of each call."""
+    found = {}
+
+    def record(self, work, calls, plain=bench.CudaMachine.seconds):
+        events.clear()
+        seconds = plain(self, work, calls)
+        if any(each != "reset" for each in events):
+            found.setdefault(operation, [*events])
+        return seconds
+
+    def noted(*arguments, **options):
+        given = [*arguments[0]] if operation == "reduce" else [*arguments]
+        arrays = [getattr(each, "payload", each) for each in (*given, options.get("out"))]
+        events.append([(each.data_ptr(), each.nbytes) for each in arrays if isinstance(each, torch.Tensor)])
+        return function(*arguments, **options)
+
+    for operation in bench.OPERATIONS:
+        name, events = operation.removesuffix("_add"), []
+        function = getattr(dance, name)
+        with (
+            mock.patch.object(dance, name, noted),
+            mock.patch.object(bench.CudaMachine, "seconds", record),
+            mock.patch.object(bench.Bed, "reset", lambda _, events=events: events.append("reset")),
+        ):
+            dance_command(f"{BENCH} --codec sign --operation {operation}")
+    return found
+
+
+def observe(rank):
+    simulated_gpu.start(simulated_gpu.build())
+    dance.cli.roofline._WARM_UP_S = 0.0
+    found = {}
+    with TemporaryDirectory() as folder, mock.patch.dict(os.environ, PATH=folder, COLUMNS="200"):
+        for name, (answer, _) in DRIVERS.items():
+            Path(folder, "nvidia-smi").unlink(missing_ok=True)
+            if answer:
+                nvidia_smi(Path(folder), answer)
+            words = f"{BENCH} --codec int8 --operation encode"
+            found[name] = json.loads(dance_command(f"{words} --json")[1]), dance_command(words)[1]
+        words = f"{BENCH} --codec int8 lossless threshold:value=2 --operation encode --peers"
+        found["waits"] = json.loads(dance_command(f"{words} --json")[1]), dance_command(words)[1]
+        found["failed captures"] = simulated_gpu.CAPTURES.failed
+        words = f"{BENCH} --codec int8 topk:ratio=0.001 --operation decode_add"
+        found["cached"] = json.loads(dance_command(f"{words} --json")[1]), dance_command(words)[1]
+        found["cycles"] = cycles()
+
+        def spoilt(packet, decode=dance.decode, **options):
+            out = decode(packet, **options)
+            return out.add_(1.0) if out.is_cuda and packet.codec.name == "fp16" and not options else out
+
+        with mock.patch.object(dance, "decode", spoilt):
+            found["spoilt"] = gpu_report.differences([100])[1]
+    found["info"] = dance_command("info")
+    _native._core.cuda_launch_problem = lambda: "this build has no code for this GPU"
+    found["no code"] = [*map(dance_command, ("info", "info --json", BENCH))], dance.info()
+    return found
+
+
+@cache
+def observed():
+    simulated_gpu.require()
+    return run_ranks(observe, 1)[0]
+
+
+@pytest.mark.parametrize("driver", DRIVERS)
+def test_results_name_the_gpu_its_driver_and_its_clocks(driver):
+    (report, table), clocks = observed()[driver], DRIVERS[driver][1]
+    gpu, [row] = report["gpu"], report["results"]
+    assert (gpu["name"], gpu["capability"], gpu["l2_nbytes"]) == ("simulated", "9.0", simulated_gpu.L2_NBYTES)
+    assert (gpu["torch"], gpu["dance"]) == (torch.__version__, dance.__version__)
+    assert gpu["driver"] == (None if driver == "absent" else "550.54.15")
+    assert row["clocks"] == clocks
+    assert f"driver {gpu['driver'] or 'unknown'}" in table
+    assert ("throttled" in table) == ("585 of 1590 MHz" in table) == (driver == "hot")
+    assert ("nvidia-smi did not answer" in table) == (clocks is None)
+
+
+def test_calls_that_wait_are_marked_eager_and_never_captured():
+    report, table = observed()["waits"]
+    timing = {(row["codec"].partition(":")[0], row["peer"]): row["timing"] for row in report["results"]}
+    assert timing["int8", None] == timing["int8", "torch, in place"] == "graph"
+    assert timing["lossless", None] == timing["threshold", "torch mask and nonzero"] == "eager"
+    marked = [line for line in table.splitlines() if line.rstrip().endswith(" eager")]
+    assert len(marked) == [*timing.values()].count("eager")
+    assert observed()["failed captures"] == 0
+
+
+@pytest.mark.parametrize("operation", bench.OPERATIONS)
+def test_calls_cycle_through_four_times_the_l2_cache(operation):
+    events = observed()["cycles"][operation]
+    calls = [each for each in events if each != "reset"]
+    arrays = [array for each in calls for array in each]
+    assert len(arrays) == len({*arrays})
+    assert sum(nbytes for _, nbytes in arrays) >= 0.85 * 4 * simulated_gpu.L2_NBYTES  # without the headers
+    assert operation == "reduce" or len(calls) * 4 * NUMEL == 4 * simulated_gpu.L2_NBYTES
+    resets = len(calls) * operation.startswith("encode_")
+    assert events == ["reset"] * resets + calls  # a reset just before a call would warm its residual
+
+
+def test_a_row_that_touches_too_little_memory_is_marked():
+    report, table = observed()["cached"]
+    assert [row["may_be_cached"] for row in report["results"]] == [False, True]
+    assert report["results"][0]["cycled_nbytes"] == 4 * simulated_gpu.L2_NBYTES
+    assert "cached: the calls touch less" in table
+
+
+def test_info_and_bench_launch_a_kernel_first():
+    assert "CUDA available       yes" in observed()["info"][1]
+    (table, as_json, measured), without_launch = observed()["no code"]
+    assert "CUDA available       no: this build has no code" in table[1]
+    assert not json.loads(as_json[1])["cuda_available"]
+    assert measured[0] != 0
+    assert "no code for this GPU" in measured[1]
+    assert without_launch["cuda_available"]  # in a user's program it must create no context
+
+
+def test_the_report_finds_wrong_bits():
+    assert [each.partition(" of ")[0] for each in observed()["spoilt"]] == ["decode, `fp16`"] * 3
+
+
+# Stands in for Python in the notebook's commands: pip only takes notes, and the rest has the simulated GPU.
+PYTHON = f"""#!{sys.executable}
+import runpy, sys
+sys.argv = sys.argv[2:]
+if sys.argv[0] == "pip":
+    sys.exit(print(*sys.argv))
+sys.path[:0] = [".", "{ROOT}/tests/support"]
+import numpy, simulated_gpu
+simulated_gpu.start(simulated_gpu.build())
+simulated_gpu.shutil.which = lambda *_, **__: None  # torch.compile has no GPU to compile for
+runpy.run_module(sys.argv[0], run_name="__main__")
+"""
+
+
+@pytest.mark.slow
+def test_the_notebook_writes_a_page(tmp_path, monkeypatch, capsys):
+    simulated_gpu.require()
+    with tarfile.open(tmp_path / "dance.tar.gz", "w:gz") as archive:
+        for path in (ROOT / "pyproject.toml", *(ROOT / "benchmarks").rglob("*.py")):
+            archive.add(path, "dance-main" / path.relative_to(ROOT))
+    nvidia_smi(tmp_path, DRIVERS["hot"][0])
+    (tmp_path / "python").write_text(PYTHON)
+    (tmp_path / "python").chmod(0o755)
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
+    monkeypatch.setattr(sys, "executable", str(tmp_path / "python"))
+    monkeypatch.setattr(torch.version, "cuda", "12.8")
+    files = mock.Mock(upload=lambda: {"dance.tar.gz": b""})
+    monkeypatch.setitem(sys.modules, "google.colab", mock.Mock())
+    monkeypatch.setitem(sys.modules, "google.colab.files", files)
+
+    cells, names = json.loads((ROOT / "docs" / "gpu_benchmarks.ipynb").read_text())["cells"], {}
+    for cell in (cell for cell in cells if cell["cell_type"] == "code"):
+        exec("".join(cell["source"]), names)
+        names["OPTIONS"] = ["--numel", str(NUMEL), "--codec", "int8", "sign", "--repetitions", "1"]
+
+    printed = capsys.readouterr().out
+    assert f"pip install -v -e {tmp_path}/dance-source/dance-main[torch]" in printed
+    assert "CUDA available       yes" in printed
+    with zipfile.ZipFile(files.download.call_args.args[0]) as sent:
+        page, figures = sent.read("gpu_simulated.md").decode(), json.loads(sent.read("gpu_simulated.json"))
+    assert page in printed
+    assert str(tmp_path) not in page
+    assert figures["different"] == []
+    assert figures["compared"] == 2 * 3 * 6 * sum(len(kind.examples) for kind in dance.codecs.CODECS)
+    for words in ("equal those of the CPU", "driver 550.54.15", "throttled", "**dance**", "torch, in place"):
+        assert words in page
