@@ -156,13 +156,18 @@ def test_what_a_step_may_be_does_not_follow_the_spectral_gap() -> None:
 
 
 @pytest.mark.parametrize("text", COMPRESS)
-def test_the_recursion_preserves_the_mean(text: str) -> None:
+def test_nodes_preserve_the_mean_at_any_step_size_and_approach_it_like_the_recursion(text: str) -> None:
+    """A round rounds each weight once, by at most 2^-24 of it, and the sum of its edges' updates as much."""
+    rounds, x = 30, start()
     for graph in GRAPHS[:3]:
         for step_size in (0.01, default_step_size(text, graph)):
-            x = start()
-            *_, (state, _) = islice(recursion(x, graph.weights(), COMPRESS[text], step_size), 100)
-            drift = np.linalg.norm(state.mean(axis=0) - x.mean(axis=0)) / np.linalg.norm(x.mean(axis=0))
-            assert drift <= 1e-10
+            run = Kernels(x, graph, codec=text, step_size=step_size, guard=False)
+            for _ in range(rounds):
+                run.round()
+            assert run.drift(x) <= rounds * 2.0**-23
+            *_, (state, _) = islice(recursion(x, graph.weights(), COMPRESS[text], step_size), rounds)
+            gain, expected = (disagreement(x) - disagreement(each) for each in (run.x, state))
+            assert gain == pytest.approx(expected, rel=1 / 127)  # a level of int8, which rounds at random
 
 
 @pytest.mark.parametrize(
