@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import email
+import os
 import re
 import subprocess
 import sys
+from importlib.util import find_spec
 from pathlib import Path
+from typing import Any
 
 import pytest
-from processes import HANGS_S
+from processes import HANGS_S, run_ranks
 
 ROOT = Path(__file__).parents[2]
 
@@ -55,6 +58,47 @@ def test_a_package_index_shows_no_dead_links(tmp_path: Path, monkeypatch: pytest
     assert "docs/collectives.md" in metadata.get_payload()
     assert metadata.get_all("Project-URL")
     assert sum("Python :: 3." in each for each in metadata.get_all("Classifier", [])) == 4
+
+
+def _trainer(rank: int, lines: str, folder: str) -> tuple[Any, ...]:
+    """Runs ``lines`` for 25 steps; returns the weights, the first and last loss, and what dance counted."""
+    os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
+    os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")  # unused: the process group exists
+    import torch
+    import transformers
+
+    import dance
+
+    config = transformers.GPT2Config(vocab_size=16, n_positions=8, n_embd=64, n_layer=1, n_head=2)
+    model = transformers.GPT2LMHeadModel(config)
+    rows = (torch.arange(64)[:, None] + torch.arange(8)) % 16  # the task is to count
+    data = [{"input_ids": row, "labels": row} for row in rows]
+    options = {"use_cpu": True, "ddp_backend": "gloo", "report_to": [], "save_strategy": "no"}
+    args = transformers.TrainingArguments(folder, max_steps=25, learning_rate=3e-3, **options)
+
+    def loss() -> float:
+        return model.eval()(input_ids=rows, labels=rows).loss.item()
+
+    names = {"transformers": transformers, "dance": dance, "model": model, "args": args, "data": data}
+    before = loss()
+    exec(lines, names)
+    (local,) = names["trainer"]._dance_attachment.states
+    weights = torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
+    return weights, before, loss(), local.round, local.raw_bytes / local.bytes_sent
+
+
+def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) -> None:
+    if find_spec("transformers") is None:
+        pytest.skip("transformers is not installed")
+    blocks = re.findall(r"```diff\n(.*?)```", (ROOT / "README.md").read_text(), re.DOTALL)
+    (diff,) = (each for each in blocks if "transformers.Trainer(" in each)
+    lines = "\n".join(line[2:] for line in diff.splitlines() if not line.startswith("-"))
+    first, second = run_ranks(_trainer, 2, lines, str(tmp_path))
+    assert first[0] == second[0]
+    _, before, after, rounds, saving = second
+    assert after < 0.75 * before
+    assert rounds == 2  # one of 20 steps, and the end of training
+    assert saving > 8  # 2 bits in place of 32, and headers
 
 
 def test_collectives_under_torchrun(tmp_path: Path) -> None:
