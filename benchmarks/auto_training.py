@@ -30,10 +30,10 @@ from benchmarks.markdown import heading, table, write_page
 from dance.bandwidth import Trace, parse_trace, read_trace
 from dance.codecs.speed import Speed
 from dance.local_sgd.choice import CANDIDATES, Choice
-from dance.local_sgd.learning import Learning, sketch
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
-from dance.local_sgd.rule import decay_of, rate_of
+from dance.local_sgd.outer import decay_of, rate_of
+from dance.local_sgd.tuner import Tuner, sketch
 from dance.plan import adds_again, for_two_hops
 from dance.race import TASKS, Link, Network, Point, Strategy, Workers, train
 
@@ -127,7 +127,7 @@ class Local(Strategy):
         assert isinstance(link, Replayed)
         self.common = workers.weights[0].detach().clone()
         self.residual = torch.zeros_like(workers.weights)
-        self.learning: Learning | None = None
+        self.tuner: Tuner | None = None
         self.flying: tuple[slice, Tensor, Any, int, tuple[Tensor, int] | None] | None = None
         self.since = 0
         if self.choice is None:
@@ -135,11 +135,11 @@ class Local(Strategy):
             sizes = [numel * (k + 1) // 16 - numel * k // 16 for k in range(16)]
             codecs = tuple(map(dance.codec, CANDIDATES))
             copied_s = link.traces[0].finish_s(0.0, 8 * numel)  # a tree of depth 2; before the run begins
-            self.learning = Learning(
+            self.tuner = Tuner(
                 *(sizes, link.workers, codecs, None, Limits(), lambda: link.clocks[0], copied_s),
                 speed_of=lambda codec: Speed(encode_s=0.0, decode_s=0.0),
             )
-            self.follow(self.learning.choice, link)
+            self.follow(self.tuner.choice, link)
         else:
             self.follow(self.choice, link)
 
@@ -153,8 +153,8 @@ class Local(Strategy):
         self.parts = max(1, choice.every // choice.delay) if choice.delay else 1
 
     def after_step(self, weights: Tensor, link: Link) -> None:
-        if self.learning is not None:
-            self.learning.entered()
+        if self.tuner is not None:
+            self.tuner.entered()
         if self.flying is not None and link.steps >= self.flying[3]:
             self.land(weights, link)
         choice, self.since = self.choice, self.since + 1
@@ -168,8 +168,8 @@ class Local(Strategy):
                 self.since = 0
             if not choice.delay:
                 self.land(weights, link)
-        if self.learning is not None:
-            self.learning.left()
+        if self.tuner is not None:
+            self.tuner.left()
 
     def send(self, weights: Tensor, link: Link, part: int) -> None:
         assert self.choice is not None
@@ -177,8 +177,8 @@ class Local(Strategy):
         where = slice(numel * part // self.parts, numel * (part + 1) // self.parts)
         sent = weights[:, where].clone()
         change, owed, rows = self.common[where] - sent, self.residual[:, where], None
-        if self.learning is not None and self.learning.wants_row():
-            own = self.learning.row([change[0]])
+        if self.tuner is not None and self.tuner.wants_row():
+            own = self.tuner.row([change[0]])
             rows = own.repeat(len(change), 1)
             rows[:, -len(sketch([])) :] = torch.stack([sketch([each]) for each in change])
         codec = str(self.choice.codec)
@@ -198,13 +198,13 @@ class Local(Strategy):
         self.common[where] -= rate_of(codec, decay, hops) * arrival.wait()
         self.residual[:, where] *= decay
         weights[:, where] += self.common[where] - sent
-        if self.learning is not None:
+        if self.tuner is not None:
             if rows is not None:
-                self.learning.learn(*rows)
-            self.learning.arrived(self.choice.codec, sent.shape[1], link.latest)
+                self.tuner.learn(*rows)
+            self.tuner.arrived(self.choice.codec, sent.shape[1], link.latest)
             sent_parts = self.since * self.parts // self.choice.every if self.choice.delay else 0
-            if not sent_parts or 4 * self.learning.choice.every <= self.choice.every:
-                self.follow(self.learning.choice, link)
+            if not sent_parts or 4 * self.tuner.choice.every <= self.choice.every:
+                self.follow(self.tuner.choice, link)
 
     def result(self, weights: Tensor) -> Tensor:
         return self.common

@@ -53,7 +53,7 @@ def gossip(address: str, port: int, node: int, nodes: Sequence[int], say: Say, e
         if gossip.round == said:
             continue
         said = gossip.round
-        say(said, gossip._crew.nodes if gossip._crew else nodes)
+        say(said, gossip._replica.nodes if gossip._replica else nodes)
 
 
 def gan(

@@ -10,7 +10,7 @@ from dance.local_sgd import LocalSGD
 
 
 class ElasticLocalSGD(LocalSGD):
-    """``LocalSGD(parameters, members=members, ...)`` with limits on waiting for lost nodes.
+    """``LocalSGD(parameters, members=members, ...)`` under its earlier name.
 
     Args:
         parameters: The model, or its parameters.
@@ -40,5 +40,5 @@ class ElasticLocalSGD(LocalSGD):
         least: int = 1,
         **options: Any,
     ) -> None:
-        self._least, self._wait_s = least if min_nodes is None else min_nodes, wait_s
-        super().__init__(parameters, every=every, members=members, **options)
+        least = least if min_nodes is None else min_nodes
+        super().__init__(parameters, every=every, members=members, min_nodes=least, wait_s=wait_s, **options)

@@ -18,8 +18,8 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.toolkit import check_same, gather_over, gather_settings
-from dance.gossip.crew import Crew, found_members, guard
 from dance.gossip.node import GossipNode
+from dance.gossip.replica import GossipReplica, found_members, guard
 from dance.gossip.step_size import GossipOptions
 from dance.topology import Topology
 
@@ -79,33 +79,35 @@ class ChocoGossip(HasRankState):
             "step_size": step_size,
             "codec": str(to_codec(codec)) if step_size == "auto" else None,
         }
-        self._crew: Crew | None = None
+        self._replica: GossipReplica | None = None
         if members is not None and group is not None:
             raise ValueError("gossip: members make their own groups; pass them or a group, not both")
         if members is not None:
-            self._crew = Crew(members, topology, self._model, settings)
+            self._replica = GossipReplica(members, topology, self._model, settings)
         elif elastic and (found := found_members(topology, group)) is not None:
-            self._crew = Crew(found[0], topology, self._model, settings, found[1])
-            finalize(self, lambda crew: crew.members.close(), self._crew).atexit = False  # they leave anyway
+            self._replica = GossipReplica(found[0], topology, self._model, settings, found[1])
+            finalize(
+                self, lambda replica: replica.members.close(), self._replica
+            ).atexit = False  # they leave anyway
         with self._model.inference_mode():
             numel = sum(parameter.numel() for parameter in self._parameters.values())
             theta = torch.empty(numel, dtype=torch.float32, device="cpu")
             self._views = self._split(theta)
             self._gather(options, first=True)
-            if (crew := self._crew) is None:
+            if (replica := self._replica) is None:
                 self._group, self.exchange = group, ProcessGroupExchange(group)
                 self._node = self._first_node(theta, topology, options, settings)
                 return
-            while crew.begins:
-                self._group, self.exchange = crew.exchange.group, crew.exchange
+            while replica.begins:
+                self._group, self.exchange = replica.exchange.group, replica.exchange
                 try:
-                    crew.begin(self._first_node(theta, topology, options, settings))
+                    replica.begin(self._first_node(theta, topology, options, settings))
                     break
                 except RuntimeError:  # a node was lost meanwhile
-                    crew.enter_again()
+                    replica.enter_again()
             else:
-                crew.join(theta, options)
-            self._follow(crew)
+                replica.join(theta, options)
+            self._follow(replica)
 
     def _first_node(
         self, theta: torch.Tensor, topology: Topology, options: GossipOptions, settings: Mapping[str, Any]
@@ -126,12 +128,13 @@ class ChocoGossip(HasRankState):
 
     def __getstate__(self) -> dict[str, Any]:
         state = {name: value for name, value in vars(self).items() if name != "_views"}
-        if self._crew is None:
+        if self._replica is None:
             return state
-        return {**state, "_crew": None, "_group": None, "exchange": None}  # a copy is not fault-tolerant
+        return {**state, "_replica": None, "_group": None, "exchange": None}  # a copy is not fault-tolerant
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(state)
+        vars(self).update(state, _replica=None)
+        vars(self).pop("_crew", None)  # its name in earlier versions
         self.exchange = self.exchange or ProcessGroupExchange()
         self._views = self._split(self._node.theta)
 
@@ -154,7 +157,7 @@ class ChocoGossip(HasRankState):
     @property
     def members(self) -> Members | None:
         """The ``members`` passed to the constructor."""
-        return self._crew.members if self._crew is not None and self._crew.is_explicit else None
+        return self._replica.members if self._replica is not None and self._replica.is_explicit else None
 
     def step(self) -> None:
         """Exchanges packets with the neighbours and moves the parameters, in place. All ranks call it.
@@ -167,23 +170,23 @@ class ChocoGossip(HasRankState):
             ValueError: A parameter was unfrozen after the constructor.
         """
         self._model.check_frozen()
-        crew = self._crew
-        if crew is not None and crew.rests():
+        replica = self._replica
+        if replica is not None and replica.rests():
             return
         with self._model.inference_mode():
             self._gather(self._node.options)
-            if crew is None:
+            if replica is None:
                 received = self.exchange.deliver(self._node.messages(), self._node.expected())
                 self._node.receive({message.source: message.packet for message in received})
                 self._scatter()
                 guard(self._node, self.exchange)
             else:
-                crew.recovery.run(crew.round)
-                self._follow(crew)
+                replica.recovery.run(replica.round)
+                self._follow(replica)
 
-    def _follow(self, crew: Crew) -> None:
-        """Adopts the node and the group of ``crew``, which change when nodes are lost or join."""
-        self._node, self._group, self.exchange = crew.node, crew.exchange.group, crew.exchange
+    def _follow(self, replica: GossipReplica) -> None:
+        """Adopts the node and the group of ``replica``, which change when nodes are lost or join."""
+        self._node, self._group, self.exchange = replica.node, replica.exchange.group, replica.exchange
         self._scatter()
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
@@ -191,12 +194,12 @@ class ChocoGossip(HasRankState):
 
         If the other nodes are ahead, it copies a neighbour's model instead. They need not call it.
         """
-        if self._crew is None:
+        if self._replica is None:
             raise ValueError("gossip: rejoin needs members; call load_state_dict at all ranks instead")
         with self._model.inference_mode():
             is_usable = self._gather(self._node.options)
-            self._crew.rejoin(int(restored(state)["round"]) if is_usable else 0)
-            self._follow(self._crew)
+            self._replica.rejoin(int(restored(state)["round"]) if is_usable else 0)
+            self._follow(self._replica)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot without the parameters, which the module saves; vectors by parameter name."""
@@ -258,8 +261,8 @@ class ChocoGossip(HasRankState):
     @torch.no_grad()
     def _gather(self, options: GossipOptions, *, first: bool = False) -> bool:
         """Copies the parameters into theta; returns False if they were dropped as not finite."""
-        crew = self._crew if options.nonfinite == "raise" else None
-        if crew is not None and not crew.admits(self._parameters.values(), first=first):
+        replica = self._replica if options.nonfinite == "raise" else None
+        if replica is not None and not replica.admits(self._parameters.values(), first=first):
             return False
         for name, parameter in self._parameters.items():
             self._views[name].copy_(parameter)

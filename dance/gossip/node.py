@@ -10,6 +10,7 @@ peer.
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
@@ -90,6 +91,15 @@ class NodeBase(Copyable):
     @property
     def step_size(self) -> float:
         return self._full_step * self._backoff
+
+    @property
+    def halvings(self) -> int:
+        """How often the step size was halved. Set it for a node that continues the run of another."""
+        return round(-math.log2(self._backoff))
+
+    @halvings.setter
+    def halvings(self, halvings: int) -> None:
+        self._backoff = 0.5**halvings
 
     def halve(self) -> None:
         """Halves the step size, also for codecs that are set later, and clears the alarm.
@@ -260,6 +270,31 @@ class GossipNode(NodeBase):
         if isinstance(self._theirs, Sums):
             raise ValueError("gossip: memory='sum' keeps no copies of other nodes; use memory='copies'")
         return self._theirs.vectors[self.ids.index(peer)]
+
+    @property
+    def keeps_sums(self) -> bool:
+        """Whether this node keeps the weighted sum of its neighbours' public copies in place of each."""
+        return isinstance(self._theirs, Sums)
+
+    def rebuild_sum(self, copies: Mapping[int, Packet]) -> None:
+        """Computes that sum again from the whole public ``copies`` of all neighbours, by id."""
+        if not isinstance(self._theirs, Sums):
+            raise ValueError("gossip: memory='copies' keeps no sum; write to received_from(peer) instead")
+        whole = {self.ids.index(peer): packet for peer, packet in copies.items()}
+        self._theirs.add({**whole, self.position: encode(self.reference, Uncompressed())}, rebuild=True)
+
+    def keep_packet(self, spare: Packet | None = None) -> Packet:
+        """Returns the packet of `encode` on a fixed graph, and leaves it intact so that it can be resent.
+
+        Call it before `receive`. The next round reuses the memory of ``spare`` instead.
+        """
+        if not self._fixed:
+            raise ValueError(
+                f"gossip: on {self.topology} every peer has its own packet; copy those of encode"
+            )
+        packet = self._check_sent()[self.position]
+        self._packets = {} if spare is None else {self.position: spare}
+        return packet
 
     @property
     def peers(self) -> tuple[int, ...]:

@@ -11,9 +11,9 @@ from weakref import WeakSet
 import torch
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.distributed.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
 from dance.integrations.attachment import Attachment, around, sync_before
-from dance.local_sgd.checks import all_ddp_modules
 
 
 def install(accelerator: Any, attachment: Attachment) -> None:

@@ -24,8 +24,7 @@ from dance.ddp.parameters import ddp_in
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.toolkit import gather_over, gather_settings
 from dance.local_sgd import LocalSGD
-from dance.local_sgd.averager import as_codec
-from dance.local_sgd.limits import Limits, check_arguments
+from dance.local_sgd.limits import Limits, as_codec, check_arguments
 
 
 class Attachment:
@@ -118,8 +117,7 @@ class Attachment:
             )
         else:
             known = {"steps": steps} if steps and self._options["every"] == "auto" else {}
-            state = LocalSGD(model, **known | self._options)
-            state._in_lockstep = True
+            state = LocalSGD(model, **{"lockstep": True, **known, **self._options})
         self.states.append(state)
         return state
 

@@ -1,4 +1,14 @@
-"""Local SGD (Stich 2019) and DiLoCo (Douillard et al. 2023): ranks train alone and average every H steps."""
+"""Local SGD (Stich 2019) and DiLoCo (Douillard et al. 2023): ranks train alone and average every H steps.
+
+local         `LocalSGD`, the facade
+rounds        `Rounds`: the loop over the next four
+schedule      `Schedule`: what is due after a step
+shared_model  `SharedModel`: the shared weights; sends an update and applies the mean
+model         `TrackedModel`: the rank's own tensors, which may change at any time
+placement     `Placement`: the process groups
+auto          `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
+replica       `LocalReplica`: wraps the loop for ``members``
+"""
 
 from dance.errors import needed_by
 

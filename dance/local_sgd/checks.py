@@ -2,23 +2,33 @@
 
 from __future__ import annotations
 
+import inspect
+import os
 import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
+from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.model_tensors import digest
-from dance.distributed.torch_internals import all_ddp_modules as all_ddp_modules
+from dance.distributed.torch_internals import all_ddp_modules
+
+if TYPE_CHECKING:
+    from dance.local_sgd.shared_model import SharedModel
 
 _JUMP = 0.5  # relative to the weights' norm: no optimizer moves that far in one step
 _UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
 
 
-def _warn(text: str) -> None:
-    warnings.warn(f"local_sgd: {text}", stacklevel=5)
+def warn(text: str) -> None:
+    """Issues a warning that points to the caller of this package."""
+    frame, level = inspect.currentframe(), 1
+    while frame is not None and os.path.dirname(frame.f_code.co_filename) == os.path.dirname(__file__):
+        frame, level = frame.f_back, level + 1
+    warnings.warn(f"local_sgd: {text}", stacklevel=level)
 
 
 def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:
@@ -42,14 +52,14 @@ def check_ddp(
     if not replicas:
         return False
     if not replicas.isdisjoint(dist.get_process_group_ranks(group or dist.group.WORLD)):
-        _warn(
+        warn(
             "the model is wrapped in DistributedDataParallel over the same ranks, which still sends all "
             "gradients in every step, so nothing is saved; do not wrap it, or with a trainer call "
             "dance.integrations.attach(trainer, every=...) instead"
         )
         return True
     if automatic:
-        _warn(
+        warn(
             "with every='auto' each DDP replica chooses its own interval, so they will drift apart; make "
             "LocalSGD after wrapping the model, and leave hierarchical=True"
         )
@@ -59,7 +69,7 @@ def check_ddp(
 def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
     """Warns if samples show that the weights were overwritten between the constructor and the first step."""
     if start.shape == weights.shape and 0.0 < _JUMP * start.norm() < (weights - start).norm() < torch.inf:
-        _warn(
+        warn(
             "the weights seem to have been replaced after the constructor, and a lossy codec will send them "
             "as if they had been learned; make LocalSGD after loading them, or pass it the module and use "
             "load_state_dict"
@@ -70,7 +80,7 @@ def check_unsent(moved: torch.Tensor, residuals: torch.Tensor) -> bool:
     """Warns, and returns True, if samples show that much of the learned change is still in the residuals."""
     share = float(residuals.norm() / (moved + residuals).norm())
     if share > _UNSENT:
-        _warn(
+        warn(
             f"after sync() the model lacks up to {min(share, 1.0):.0%} of what this rank has learned, which "
             "the codec has not sent yet; pass sync_codec='int8' to send it at one byte a parameter, or train "
             "longer"
@@ -101,8 +111,51 @@ class Resumed:
         comparable = not later and sample.shape == self.saved_sample.shape == self.found_sample.shape
         if comparable and 2.0 * (sample - self.saved_sample).norm() < (sample - self.found_sample).norm():
             return  # they were copied in without load_state_dict
-        _warn(
+        warn(
             f"{foreign[0]!r} is not the weight that this rank's snapshot was saved with, so the run will "
             "differ from an uninterrupted one; save each rank's own model, or call sync() before saving one "
             "for all"
         )
+
+
+@dataclass(kw_only=True)
+class Checks:
+    """Remembers which checks of one `LocalSGD` are done, so that each warns once.
+
+    Attributes:
+        automatic: Whether the ranks choose their interval.
+        has_ddp: Whether a DDP module was found, and accepted as a site or warned about.
+        stepped: Whether the checks of the first step are done.
+        resumed: The input of those checks after a snapshot was loaded.
+        told_unsent: Whether `sync` has warned about large residuals.
+    """
+
+    automatic: bool = False
+    has_ddp: bool = False
+    stepped: bool = False
+    resumed: Resumed | None = None
+    told_unsent: bool = False
+
+    def ddp(self, modules: Iterable[object], shared: SharedModel) -> None:
+        """Warns if one of ``modules`` is a DDP module that conflicts with local SGD."""
+        if not self.has_ddp:
+            ddp = ddp_of(modules, shared.model.trained.values())
+            self.has_ddp = check_ddp(ddp, shared.placement.group, automatic=self.automatic)
+
+    def first_step(self, shared: SharedModel, *, begins: bool) -> None:
+        """Checks the first step after the constructor or a snapshot; ``begins``: it is the run's first."""
+        self.stepped, resumed, self.resumed = True, self.resumed, None
+        self.ddp(all_ddp_modules(), shared)
+        model = shared.model
+        if resumed is not None:
+            resumed.check(model.loaded, model.sample())
+        elif begins and not model.loaded and not shared.is_exact():
+            check_first_step(shared.origin, model.sample())
+
+    def unsent(self, shared: SharedModel) -> None:
+        """Warns if much of what this rank has learned is still in its residuals."""
+        feedback = shared.options.feedback
+        if not self.told_unsent and feedback and feedback.has_any_residual(shared.tensors):
+            device = next(each.device for each in map(feedback.residual, shared.tensors) if each is not None)
+            residuals, _ = shared.residuals(feedback, device)
+            self.told_unsent = check_unsent(shared.origin - shared.start.sample(), residuals.sample())

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import SPARSE, Codec, Uncompressed
+from dance.codecs import codec as to_codec
 from dance.local_sgd.outer import averaging
 
 _UNITS = {
@@ -117,6 +118,11 @@ def _budget(budget: Any) -> tuple[float, float | None]:
     return nbytes, None if periods[0] is None else _PERIODS_S[periods[0]]
 
 
+def as_codec(given: Any) -> Any:
+    """Parses a codec string; returns "auto", a policy, a codec and None unchanged."""
+    return to_codec(given) if isinstance(given, str) and given != "auto" else given
+
+
 def check_arguments(
     every: Any, delay: Any, decay: Any, outer_optimizer: Any, feedback: Any, limits: Limits
 ) -> None:
@@ -172,9 +178,16 @@ def check_low_rank(rank: Any, every: Any, codec: Any) -> None:
         )
 
 
-def check_initialised() -> None:
-    """Raises ValueError if there is no process group."""
-    if not dist.is_initialized():
+def check_nodes(group: Any, members: Any, min_nodes: Any) -> None:
+    """Raises ValueError unless the ranks are either ``members`` or those of a process group."""
+    if members is not None and group is not None:
+        raise ValueError("local_sgd: members make their own groups; pass them or a group, not both")
+    if members is None and min_nodes != 1:
+        raise ValueError(
+            f"local_sgd: min_nodes={min_nodes!r} needs members, since a process group cannot lose a rank; "
+            "pass them, or leave it out"
+        )
+    if members is None and not dist.is_initialized():
         raise ValueError(
             "local_sgd: torch.distributed is not initialised; run under torchrun and call "
             "torch.distributed.init_process_group('gloo')"

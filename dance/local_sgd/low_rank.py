@@ -7,7 +7,7 @@ a randomised SVD (Halko et al. 2011) and sends the factors to all others; the re
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from copy import copy
 from itertools import pairwise
 
@@ -16,11 +16,30 @@ import torch
 from dance.distributed.toolkit import EncodeBuffer, placeholder, upload
 from dance.local_sgd.streamed import Derived
 from dance.local_sgd.update import Segment
-from dance.local_sgd.vectors import Spans
+from dance.local_sgd.vectors import Spans, cut
 from dance.plan import CHUNK_NUMEL, Span
 
 _MATRIX_NUMEL = 1 << 22  # larger matrices are factored in blocks of rows, which bounds memory
 _GRID = 2.0**20  # products of two such integers, and sums of 4096 of them, are exact in float64
+
+
+def factored(
+    spans: Spans,
+    tensors: Mapping[str, torch.Tensor],
+    rank: int,
+    segment: Callable[[Spans], Segment],
+    numel: int,
+) -> list[EncodeBuffer]:
+    """Returns the buffers that send ``spans``: factors, and segments of at most ``numel`` other elements."""
+    blocks = [*matrices(spans, tensors, rank)]
+    factors = [Factors(segment(some), columns, rank) for some, columns in blocks if columns]
+    # Leftover rows of a tensor at the edge of a part are not adjacent, so each is a buffer of its own.
+    rest: list[Spans] = [{}]
+    for some in (some for some, columns in blocks if not columns):
+        if some.keys() & rest[-1].keys():
+            rest.append({})
+        rest[-1] |= some
+    return [*factors, *(segment(some) for each in rest for some in cut(each, numel))]
 
 
 def matrices(spans: Spans, tensors: Mapping[str, torch.Tensor], rank: int) -> Iterator[tuple[Spans, int]]:

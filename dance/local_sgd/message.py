@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field
-from typing import Any
 
 import torch
 
@@ -13,9 +12,7 @@ from dance.distributed.toolkit import capture_exception
 from dance.errors import NonFiniteError
 from dance.local_sgd.streamed import NotesDifferError
 from dance.local_sgd.update import Update
-from dance.local_sgd.vectors import Spans, Vector, whole
-
-_NUMBERS = ("steps", "failed", "refused", "bytes_sent", "raw_bytes", "at", "seconds", "wire_s", "work_s")
+from dance.local_sgd.vectors import Spans, Vector
 
 
 @dataclass
@@ -70,34 +67,3 @@ class Message:
         if self.works and self.update is not None:
             self.work_s = sum(self.update.seconds)
         self.works = ()
-
-    def state_dict(self) -> dict[str, Any]:
-        """Waits for the message and returns it, with the means that are not applied yet."""
-        self.wait()
-        assert self.update is not None
-        sent = {
-            **{name: getattr(self, name) for name in _NUMBERS},
-            "spans": {name: list(span) for name, span in self.spans.items()},
-            "infinite": self.update.infinite,
-            "rows": None if self.rows is None else self.rows.clone(),
-            "before": _copies(self.update.before),
-            "buffers": {name: each.clone() for name, each in self.buffers.items()},
-        }
-        return {"sent": sent, "means": _copies(self.update.means), "buffers": _copies(self.buffer_means)}
-
-    @classmethod
-    def of(cls, state: Mapping[str, Any], update: Update) -> Message:
-        """Restores a message from its `state_dict`, and sets the vectors of ``update``."""
-        sent, device = state["sent"], update.start.values.device
-        spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
-        update.before = Vector.of(spans, sent["before"], device)
-        update.means = Vector.of(spans, state["means"], device) if state["means"] else None
-        update.infinite = sent["infinite"]
-        buffers = {name: each.to(device, copy=True) for name, each in sent["buffers"].items()}
-        means = Vector.of(whole(buffers), state["buffers"], device) if buffers else None
-        numbers = {name: sent[name] for name in _NUMBERS}
-        return cls(spans, update, buffers=buffers, buffer_means=means, rows=sent["rows"], **numbers)
-
-
-def _copies(vector: Vector | None) -> dict[str, torch.Tensor]:
-    return {} if vector is None else {name: each.clone() for name, each in vector.by_name().items()}

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from dance.codecs import DTYPES
 from dance.distributed.model_tensors import ModelTensors, Parameters, digest, distinct, is_frozen, values_of
+from dance.local_sgd.vectors import SAMPLE_NUMEL, pieces_of, sample, whole
 
 Tensors = dict[str, torch.Tensor]
 _WRAPPERS = re.compile(
@@ -56,7 +57,8 @@ class TrackedModel:
     """Tracks the tensors of ``source``: ``trained`` ones have a start and are averaged, ``frozen`` ones not.
 
     ``loaded`` holds copies of the trained weights that `torch.nn.Module.load_state_dict` has loaded since the
-    ranks last compared them.
+    ranks last compared them. ``touched`` names the parameters that a step may have changed since they were
+    last sent.
     """
 
     def __init__(self, source: Parameters, known: ModelTensors, statistics: Tensors | None = None) -> None:
@@ -66,6 +68,7 @@ class TrackedModel:
             self._source = source
         self._freezes = any(each.requires_grad for each in known.trained.values())
         self.loaded: Tensors = {}
+        self.touched: set[str] = set()
         self._unfrozen: set[str] = set()
         self._buffers: Tensors = {}  # copies, as the ranks last agreed on them
         self._watcher: _LoadWatcher | None = None
@@ -121,6 +124,15 @@ class TrackedModel:
         """Returns the trained parameters, without autograd."""
         return {name: values_of(each) for name, each in self.trained.items()}
 
+    def sample(self) -> torch.Tensor:
+        """Returns a few thousand of the weights."""
+        weights = self.weights()
+        return sample(pieces_of(weights, whole(weights)), SAMPLE_NUMEL)
+
+    def inference_mode(self) -> torch.inference_mode:
+        """Returns the mode in which the weights may be changed."""
+        return torch.inference_mode(any(each.is_inference() for each in self.trained.values()))
+
     def tensors(self) -> ModelTensors:
         """Returns the parameters, and all buffers as they are now."""
         source = self._source
@@ -145,12 +157,12 @@ class TrackedModel:
         """Returns the modules by name; none if only tensors were given."""
         return self._source.named_modules() if isinstance(self._source, torch.nn.Module) else ()
 
-    def active(self) -> Iterable[str]:
-        """Returns the trained parameters that are not frozen at this moment; call it after every step."""
+    def note_step(self) -> None:
+        """Records which parameters are not frozen at this moment; call it after every step."""
         self._unfrozen.update(name for name, each in self.frozen.items() if each.requires_grad)
         if self._watcher is None:
             self.watch()
-        return (name for name, each in self.trained.items() if not (self._freezes and is_frozen(each)))
+        self.touched.update(k for k, each in self.trained.items() if not (self._freezes and is_frozen(each)))
 
     def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
         """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""

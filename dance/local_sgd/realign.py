@@ -5,7 +5,6 @@ This is rare, so it blocks on the other ranks and sends descriptions as JSON.
 
 from __future__ import annotations
 
-import warnings
 from collections.abc import Mapping
 from dataclasses import dataclass
 from typing import Any
@@ -13,10 +12,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.base.snapshot import restored
 from dance.codecs import DTYPES
 from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
 from dance.distributed.toolkit import GroupGather, Pieces, by_value, gather_settings, group_and_state
+from dance.local_sgd.checks import warn
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
+from dance.local_sgd.schedule import Schedule
+from dance.local_sgd.shared_model import SharedModel
+from dance.local_sgd.vectors import copy
 
 _REMEDIES = {
     "round": "resume all ranks from the same checkpoint",
@@ -48,7 +52,42 @@ class Alignment:
     bytes_sent: int
 
 
-def realign(
+def realign(shared: SharedModel, schedule: Schedule) -> None:
+    """Makes the ranks agree on the current parameters and buffers, and gives ``shared`` their start."""
+    model, before, update = shared.model, shared.tensors, shared.update()
+    known = shared.fitting(shared.start.spans)
+    position = schedule.position() | {"start": f"digest {digest(shared.start.values):014x}"}
+    if not shared.options.atomic:  # a node that joins has loaded nothing
+        position["step at the resume"] = None if shared.resumed is None else shared.resumed[1]
+    found = _compare(model, {*shared.changed(update, known)}, position, shared.placement.group)
+    shared.placement.bytes_sent += found.bytes_sent
+    model.touched, shared.resumed = found.changed, None
+    model.track(found.trained, found.frozen)
+    model.agree_on_all()
+    model.loaded = {}
+    kept = {name: before[old] for name, old in found.former.items()}
+    same = [*found.trained] == [*before] == [*found.former.values()]
+    if not same or shared.start.values.device != model.device:
+        shared.reallocate(model.weights() | kept, kept)
+    if found.loaded:
+        copy({name: shared.tensors[name] for name in found.loaded}, found.loaded)
+        model.touched |= found.loaded.keys()
+        shared.origin = shared.start.sample()
+    feedback = shared.options.feedback
+    owing = {name: old for name, old in found.former.items() if name not in found.loaded}
+    if feedback is not None and owing != {name: name for name in before}:
+        feedback.load_state_dict(_renamed_residuals(feedback.state_dict(), owing))
+
+
+def _renamed_residuals(snapshot: Mapping[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
+    """Returns a snapshot of error feedback with only the keys of ``former``, which gives their old names."""
+    state = restored(snapshot)
+    for kind in ("residuals", "velocities", "steps"):
+        state[kind] = {name: state[kind][old] for name, old in former.items() if old in state[kind]}
+    return {**state, "owed": tuple(state["residuals"])}
+
+
+def _compare(
     model: TrackedModel,
     changed: set[str],
     position: Mapping[str, Any],
@@ -120,10 +159,9 @@ def _loaded_alike(digests: list[dict[str, int]], round_index: int) -> list[str]:
     alike = [name for name in loaded if len({each.get(name) for each in digests}) == 1]
     if len(alike) < len(loaded) and not round_index:
         name = next(name for name in loaded if name not in alike)
-        warnings.warn(
-            f"local_sgd: the ranks have not loaded the same {name!r}, so it is averaged as if they had "
-            "learned it; load the same weights at all ranks, or make LocalSGD after rank 0 has loaded them",
-            stacklevel=2,
+        warn(
+            f"the ranks have not loaded the same {name!r}, so it is averaged as if they had "
+            "learned it; load the same weights at all ranks, or make LocalSGD after rank 0 has loaded them"
         )
     return alike
 

@@ -1,20 +1,149 @@
-"""Snapshots of local SGD for another number of ranks, for other wrappers, and from earlier versions."""
+"""Snapshots of local SGD: saves and loads them, also for other numbers of ranks and from earlier versions."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
+from copy import deepcopy
 from typing import Any
 
 import torch
 
-from dance.base.snapshot import resharded, restored
+from dance.base.snapshot import check_place, rank_and_world, resharded, restored, with_whole
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
-from dance.distributed.model_tensors import values_of
+from dance.distributed.model_tensors import digest, values_of
+from dance.local_sgd.checks import Resumed
+from dance.local_sgd.message import Message
 from dance.local_sgd.model import Tensors, TrackedModel, plain
+from dance.local_sgd.rounds import Rounds
+from dance.local_sgd.shared_model import SharedModel
+from dance.local_sgd.vectors import Vector, copy, whole
 
 VERSION = 2  # snapshots of version 1 do not say so
+_NUMBERS = ("steps", "failed", "refused", "bytes_sent", "raw_bytes", "at", "seconds", "wire_s", "work_s")
+
+
+def save(rounds: Rounds) -> dict[str, Any]:
+    """Returns the snapshot of this rank; waits for a pending message."""
+    schedule, shared, resumed = rounds.schedule, rounds.shared, rounds.checks.resumed
+    model, placement, feedback = shared.model, shared.placement, shared.options.feedback
+    if resumed is None:
+        weights = {"digests": _digests(model), "sample": model.sample()}
+    else:  # no step was taken since a snapshot was loaded
+        weights = {"digests": dict(resumed.saved), "sample": resumed.saved_sample.clone()}
+    rank, world = rank_and_world(placement.snapshot_group())
+    state = {
+        "version": VERSION,
+        "message": save_message(rounds.pending),  # first: it waits
+        "round": schedule.round,
+        "since": schedule.since,
+        "landed": shared.landed,
+        "trained": sorted(model.touched),
+        "frozen": [*model.frozen],
+        "bytes_sent": placement.bytes_sent,
+        "raw_bytes": placement.raw_bytes,
+        "start": _clones(shared.tensors),
+        "origin": shared.origin.clone(),
+        "weights": weights,
+        "whole_tensors": schedule.whole_tensors,
+        "folded": shared.folded,
+        "outer_optimizer": deepcopy(shared.outer_optimizer.state_dict()),
+        "rank": rank,
+        "world": world,
+        "shard": placement.shard(),
+        "feedback": None if feedback is None else restored(feedback.state_dict()),
+    }
+    return with_whole(state | rounds.progress())
+
+
+def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
+    """Loads a snapshot. Raises ValueError, with nothing changed, if it does not fit."""
+    schedule, shared = rounds.schedule, rounds.shared
+    model, placement, feedback = shared.model, shared.placement, shared.options.feedback
+    here = rank_and_world(placement.snapshot_group())
+    model.survey(buffers=False)  # finds tensors that were loaded with assign=True
+    state, trained = _for_model(state, model, here)
+    if placement.sharded and state.get("shard") not in (None, placement.shard()):
+        raise ValueError(
+            f"local_sgd: the state is of shard {state['shard']}, this rank holds {placement.shard()}; load "
+            "each rank's own. After sync() the model alone can be loaded with another sharding"
+        )
+    if feedback is None and state["feedback"] is not None:
+        raise ValueError(
+            "local_sgd: the state holds residuals; pass feedback=True and low_memory=False, or drop "
+            "state['feedback']"
+        )
+    if rounds.pending is not None:
+        rounds.pending.wait()  # its residuals must not change any more
+    if feedback is not None and state["feedback"] is not None:
+        check_place((state["rank"], state["world"]), here, "local_sgd", "dance.local_sgd.reshard")
+        feedback.load_state_dict(state["feedback"])
+    with model.inference_mode():
+        if trained.keys() != model.trained.keys():  # layers were unfrozen, before or after it was saved
+            model.retrack(trained)
+            shared.reallocate(state["start"], {})
+        copy(shared.tensors, state["start"])
+        shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
+        rounds.pending = load_message(state.get("message"), shared)
+    rounds.resume(state)
+    schedule.whole_tensors = state.get("whole_tensors", True)
+    shared.landed, shared.folded = int(state.get("landed", schedule.round)), state.get("folded", False)
+    shared.origin = state["origin"].cpu() if "origin" in state else shared.start.sample()
+    shared.resumed = digest(shared.start.values), schedule.since
+    model.touched, model.loaded = set(state.get("trained", ())), {}
+    placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes
+    placement.raw_bytes, placement.copied_nbytes = int(state["raw_bytes"]), 0
+    saved = state.get("weights") or {"digests": {}, "sample": shared.origin}
+    rounds.checks.stepped = False
+    rounds.checks.resumed = Resumed(saved["digests"], saved["sample"].cpu(), _digests(model), model.sample())
+
+
+def save_message(message: Message | None) -> dict[str, Any] | None:
+    """Waits for a pending message and returns it, with the means that are not applied yet."""
+    if message is None:
+        return None
+    message.wait()
+    update = message.update
+    assert update is not None
+    sent = {
+        **{name: getattr(message, name) for name in _NUMBERS},
+        "spans": {name: list(span) for name, span in message.spans.items()},
+        "infinite": update.infinite,
+        "rows": None if message.rows is None else message.rows.clone(),
+        "before": _clones(update.before),
+        "buffers": _clones(message.buffers),
+    }
+    return {"sent": sent, "means": _clones(update.means), "buffers": _clones(message.buffer_means)}
+
+
+def load_message(state: Mapping[str, Any] | None, shared: SharedModel) -> Message | None:
+    """Returns the pending message of ``shared`` from the result of `save_message`."""
+    if state is None:
+        return None
+    feedback = shared.options.feedback
+    if "spans" not in state["sent"]:
+        state = _upgraded_message(state, shared.rule, feedback)
+    sent, update, device = state["sent"], shared.update(), shared.start.values.device
+    spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
+    update.before = Vector.of(spans, sent["before"], device)
+    update.means = Vector.of(spans, state["means"], device) if state["means"] else None
+    update.infinite = sent["infinite"]
+    buffers = {name: each.to(device, copy=True) for name, each in sent["buffers"].items()}
+    means = Vector.of(whole(buffers), state["buffers"], device) if buffers else None
+    if feedback is not None:
+        feedback.begin_step()
+    numbers = {name: sent[name] for name in _NUMBERS}
+    return Message(spans, update, buffers=buffers, buffer_means=means, rows=sent["rows"], **numbers)
+
+
+def _clones(tensors: Vector | Tensors | None) -> Tensors:
+    named = tensors.by_name() if isinstance(tensors, Vector) else tensors or {}
+    return {name: each.clone() for name, each in named.items()}
+
+
+def _digests(model: TrackedModel) -> dict[str, int]:
+    return {name: digest(each) for name, each in model.weights().items()}
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
@@ -40,7 +169,7 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     return state
 
 
-def for_model(state: Any, model: TrackedModel, place: tuple[int, int]) -> tuple[dict[str, Any], Tensors]:
+def _for_model(state: Any, model: TrackedModel, place: tuple[int, int]) -> tuple[dict[str, Any], Tensors]:
     """Returns the snapshot of this rank with the names of ``model``, and the parameters that it averages.
 
     Raises:
@@ -81,15 +210,7 @@ def _renamed(value: Any, names: Mapping[str, str]) -> Any:
     return names.get(value, value) if isinstance(value, str) else value
 
 
-def renamed_residuals(snapshot: Mapping[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
-    """Returns a snapshot of error feedback with only the keys of ``former``, which gives their old names."""
-    state = restored(snapshot)
-    for kind in ("residuals", "velocities", "steps"):
-        state[kind] = {name: state[kind][old] for name, old in former.items() if old in state[kind]}
-    return {**state, "owed": tuple(state["residuals"])}
-
-
-def upgraded_message(
+def _upgraded_message(
     state: Mapping[str, Any],
     rule: Callable[[Codec], tuple[float, float]],
     feedback: error_feedback.ErrorFeedback | None,

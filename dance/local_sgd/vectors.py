@@ -13,6 +13,8 @@ from dance.plan import Span
 Spans = dict[str, Span]
 """Maps tensor names to ranges of their elements, in row-major order."""
 
+SAMPLE_NUMEL = 1 << 12  # size of the samples of weights on which warnings are based
+
 
 def whole(tensors: Mapping[str, torch.Tensor]) -> Spans:
     """Returns the spans of all elements of ``tensors``."""
@@ -104,6 +106,9 @@ class Vector:
         """Returns a flat view of each span."""
         parts = torch.split(self.values, [stop - start for start, stop in self.spans.values()])
         return dict(zip(self.spans, parts, strict=True))
+
+    def sample(self) -> torch.Tensor:
+        return sample(self.pieces(self.spans), SAMPLE_NUMEL)
 
 
 def copy(into: Mapping[str, torch.Tensor], source: Mapping[str, torch.Tensor]) -> None:

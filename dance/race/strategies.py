@@ -11,7 +11,7 @@ from torch.nn.functional import pad
 
 import dance
 from dance.local_sgd.classifier import fitted
-from dance.local_sgd.rule import decay_of, rate_of
+from dance.local_sgd.outer import decay_of, rate_of
 from dance.plan import adds_again, for_two_hops
 from dance.race.link import Link
 from dance.race.strategy import Strategy

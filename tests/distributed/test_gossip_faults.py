@@ -229,3 +229,24 @@ def _in_a_subgroup(rank: int) -> float:
 @pytest.mark.processes
 def test_a_subgroup_without_gloo_needs_no_other_rank() -> None:
     assert run_ranks(_in_a_subgroup, 3) == [2.0, 1.0, 2.0]
+
+
+def _sums(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+    """Keeps a sum that is rebuilt in every second round; node 2 stops after five."""
+    store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
+    theta, graph = torch.full((NUMEL,), float(node)), dance.topology.complete(3)
+    options = dance.gossip.GossipOptions(memory="sum", rebuild_every=2)
+    members = Members(store, node, range(3))
+    gossip = dance.ChocoGossip({"w": theta}, graph, "none", options=options, members=members)
+    while gossip.round < (5 if node == 2 else 20):
+        gossip.step()
+    say(theta.mean().item())
+    hear()
+
+
+def test_sums_are_rebuilt_also_in_the_first_round_after_a_loss() -> None:
+    """Uncompressed gossip on the complete graph reaches the mean, 1, before node 2 is lost."""
+    with nodes(_sums, 0, 1, 2) as run:
+        run.next(2)
+        run.signal(SIGKILL, 2)
+        assert run.next(0, 1) == pytest.approx([1.0, 1.0], abs=1e-3)

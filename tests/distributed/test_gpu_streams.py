@@ -256,7 +256,7 @@ def automatic_rounds(rank: int, group: Any) -> None:
     every: list[Any] = [None] * 3
     dist.all_gather_object(every, (local.round, local.every, model[0].weight.detach().cpu().tolist()))
     assert every[0] == every[1] == every[2]
-    assert local._learning.link is not None
+    assert local._rounds.tuner.link is not None
 
 
 def paths(rank: int, group: Any) -> None:

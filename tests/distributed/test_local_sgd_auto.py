@@ -28,9 +28,9 @@ from dance.local_sgd.choice import (
     message_nbytes,
     waiting,
 )
-from dance.local_sgd.learning import Learning
 from dance.local_sgd.limits import Limits
 from dance.local_sgd.message import Message
+from dance.local_sgd.tuner import Tuner
 from dance.policy import Auto
 
 SIZES = {"a": 3000, "b": 20, "c": 1500, "d": 2000}
@@ -243,7 +243,7 @@ CODECS = tuple(map(to_codec, CANDIDATES))
 def choices_of(changes: torch.Tensor, rounds: int) -> Choice:
     """The choice after rounds in which each rank sent its row of ``changes``, which took 50 ms."""
     clock, sizes = Clock(), [changes.shape[1]]
-    ranks = [Learning(sizes, len(changes), CODECS, None, Limits(), clock, 1e-3) for _ in changes]
+    ranks = [Tuner(sizes, len(changes), CODECS, None, Limits(), clock, 1e-3) for _ in changes]
     for step in range(rounds):
         for each in ranks:
             each.left()
@@ -328,7 +328,7 @@ def test_what_cannot_be_chosen_from_is_refused() -> None:
         candidates(Auto())
     limits = Limits(steps=10, nbytes=1000.0)
     with pytest.raises(ValueError, match="at least 5,7"):
-        Learning([10**5], 2, CODECS, None, limits, Clock(), 0.0)
+        Tuner([10**5], 2, CODECS, None, limits, Clock(), 0.0)
 
 
 def test_limits_as_people_write_them() -> None:

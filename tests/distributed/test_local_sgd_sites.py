@@ -19,7 +19,7 @@ from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
 from dance.errors import NonFiniteError
-from dance.local_sgd import LocalSGD, diloco, placement
+from dance.local_sgd import LocalSGD, diloco, sites
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 UNEQUAL = [[0], [1, 2, 3]]
@@ -203,7 +203,7 @@ def only_leaders(rank: int) -> None:
     model = DistributedDataParallel(torch.nn.Linear(4, 4), process_group=mesh.get_group(1))
     if rank % 2 == 0:
         with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(placement, "_PATIENCE_S", 0.2)
+            patch.setattr(sites, "_PATIENCE_S", 0.2)
             with pytest.warns(UserWarning, match="hierarchical=False"):
                 local = LocalSGD(model, every=1, codec="none", group=mesh.get_group("between"))
         expected = vector(model) + 1.0

@@ -229,7 +229,7 @@ def _gossip(folder: Path, node: int, before_round: Callable[..., None]) -> None:
     gossip = dance.ChocoGossip({"w": weights}, dance.topology.ring(NODES), "int8", members=_members(node))
     (folder / f"begun-{node}").touch()
     while gossip.round < ROUNDS:
-        before_round(gossip.round, gossip._crew.recovery)
+        before_round(gossip.round, gossip._replica.recovery)
         gossip.step()
     _leave_together(folder, node, weights)
 
@@ -247,7 +247,8 @@ def _local_sgd(options: dict[str, Any], folder: Path, node: int, before_round: C
     (folder / f"begun-{node}").touch()
 
     def steps() -> int:
-        return local._learning.steps if local._learning else 4 * local.round + local._since
+        state = local._rounds.progress()
+        return state["learning"]["steps"] if "learning" in state else 4 * state["round"] + state["since"]
 
     while steps() < 4 * ROUNDS:
         before_round(steps() // 4, local._replica.recovery)

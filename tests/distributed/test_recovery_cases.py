@@ -40,7 +40,7 @@ def _node(method: str, folder: Path, port: int, node: int, say: Callable[[Any], 
     trainer: Any
     if method == "gossip":
         trainer = dance.ChocoGossip({"w": weights}, dance.topology.ring(3), "int8", members=members)
-        recovery = trainer._crew.recovery
+        recovery = trainer._replica.recovery
     else:
         trainer = LocalSGD({"w": weights}, every=1, members=members)
         recovery = trainer._replica.recovery

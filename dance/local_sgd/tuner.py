@@ -1,4 +1,4 @@
-"""Measurements for ``every="auto"``: the link, the step time, and the divergence between ranks.
+"""`Tuner`: the measurements for ``every="auto"``: link, step time and divergence between ranks.
 
 From time to time each rank sends a row of its measurements with a message. Every rank then holds all rows and
 derives the same choice from them.
@@ -46,7 +46,7 @@ _SAVED += ("_byte_s", "_step_s", "_pace_s", "_mean_s")
 SpeedOf = Callable[[Codec], Speed]
 
 
-class Learning:
+class Tuner:
     """Collects this rank's measurements, merges those of all ranks, and derives `choice` from them.
 
     ``clock`` returns seconds since 1970. ``copied_s`` is the duration of the initial broadcast of the
@@ -211,6 +211,10 @@ class Learning:
         self._sizes = tuple(sizes)
         self.sent += sent
 
+    def regrouped(self, world: int) -> None:
+        """Records a new number of ranks."""
+        self._world = world
+
     def agree_on_limits(self, most: Callable[[float], float]) -> None:
         """Finds the last step and the choice of a resumed run; ``most`` gives the maximum over all ranks."""
         self.limits_are_new, end_s = False, self._limits.end_s
@@ -323,6 +327,9 @@ class Learning:
         self.choice = from_list(state["choice"])
         if saved[:2] != given[:2] and self._limits.period_s is not None:  # a new budget period starts now
             self.sent, self._passed, self._started_s = 0, (self.steps, 0.0), self._left_s
+
+
+Learning = Tuner  # the name in pickles of earlier versions
 
 
 def as_list(choice: Choice) -> list[Any]:

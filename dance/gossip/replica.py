@@ -32,7 +32,6 @@ from dance.distributed.torch_internals import PrefixStore, TCPStore, default_gro
 from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode
 from dance.gossip.step_size import AGREE_EVERY, GossipOptions
-from dance.gossip.vectors import Sums
 from dance.topology import Topology
 
 _LOG = logging.getLogger("dance.gossip")
@@ -44,7 +43,7 @@ _FOUND: WeakKeyDictionary[dist.ProcessGroup, int] = WeakKeyDictionary()  # calls
 _RECENT = 2  # a node is ahead of its neighbours by one round at most, and has sent the next packet
 
 
-class Crew:
+class GossipReplica:
     """The replica of `Recovery` for gossip: the present nodes, their graph, and this node's packet counts.
 
     ``topology`` is that of all nodes, and ``settings`` must be equal at all of them.
@@ -163,10 +162,8 @@ class Crew:
         for message in outbox:
             self._sent[message.target] += 1
         if node.topology.period == 1:
-            # The next packet reuses the memory of the previous one.
-            self._recent = [*self._recent[1 - _RECENT :], node._packets.pop(node.position)]
-            if len(self._recent) == _RECENT:
-                node._packets[node.position] = self._recent[0]
+            kept = self._recent[1 - _RECENT :]  # the next packet reuses the memory of the oldest one
+            self._recent = [*kept, node.keep_packet(kept[0] if kept else None)]
         start_s = time.monotonic()
         received = self._deliver(outbox, expected)
         self._ended_s, payload_s = time.monotonic(), self.exchange.payload_s
@@ -195,8 +192,8 @@ class Crew:
         node = self.node
         facts = EdgeCounters(
             round=node.round,
-            halvings=round(-math.log2(node._backoff)),
-            sums=isinstance(node._theirs, Sums),
+            halvings=node.halvings,
+            sums=node.keeps_sums,
             sent=self._sent,
             held=self._held,
         )
@@ -208,7 +205,7 @@ class Crew:
         self.exchange = ProcessGroupExchange(group, members=self.members)
         self.exchange.counts = counts
         node, me, joined = self.node, self.members.node, roster.joined
-        sums = isinstance(node._theirs, Sums)
+        sums = node.keeps_sums
         facts = dict.fromkeys(self.nodes, EdgeCounters(round=0, halvings=0, sums=sums, sent={}, held={}))
         facts |= {each: EdgeCounters.of(status["facts"]) for each, status in roster.statuses.items()}
         if any(status["loaded"] for status in roster.statuses.values()):  # others may have no checkpoint
@@ -385,12 +382,11 @@ def _resumed(
     missed = {resend.of for resend, _ in arrived if resend.packets}
     fresh = GossipNode(theta, graph, nodes.index(me), replace(node.options, codec=node.codec), ids=nodes)
     if not joins:
-        for key, copy in fresh._own.items():
-            copy.copy_(_own_copy(node, nodes[key]))
-    if isinstance(fresh._theirs, Sums):
+        for peer in [me] if graph.period == 1 else _neighbor_ids(fresh):
+            fresh.sent_to(peer).copy_(_own_copy(node, peer))
+    if fresh.keeps_sums:
         # A neighbour without a packet has joined with the theta of this node.
-        copies = {nodes.index(peer): packets.get(peer, [_exact(theta)])[0] for peer in _neighbor_ids(fresh)}
-        fresh._theirs.add({**copies, fresh.position: _exact(fresh.reference)}, rebuild=True)
+        fresh.rebuild_sum({peer: packets.get(peer, [_exact(theta)])[0] for peer in _neighbor_ids(fresh)})
     else:
         for peer in _neighbor_ids(fresh):
             theirs = fresh.received_from(peer)  # a copy of theta
@@ -401,7 +397,7 @@ def _resumed(
             if peer in missed:
                 _catch_up(node, peer, theirs, packets[peer], facts[peer].held[me] > facts[me].held[peer])
     fresh.round = 1 + max(each.round for each in facts.values())
-    fresh._backoff = 0.5 ** max(each.halvings for each in facts.values())
+    fresh.halvings = max(each.halvings for each in facts.values())
     return fresh
 
 

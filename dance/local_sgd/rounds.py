@@ -1,0 +1,158 @@
+"""`Rounds`: the loop of local SGD, which sends and applies the messages that the schedule says are due."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Any
+
+from dance.codecs import Codec
+from dance.codecs import codec as to_codec
+from dance.local_sgd.checks import Checks
+from dance.local_sgd.message import Message
+from dance.local_sgd.outer import is_elementwise
+from dance.local_sgd.realign import realign
+from dance.local_sgd.schedule import Schedule
+from dance.local_sgd.shared_model import SharedModel
+from dance.local_sgd.vectors import Spans
+
+
+class Rounds:
+    """Runs rounds with fixed settings. To change them, a subclass extends `send`, `arrived` and `realign`.
+
+    Attributes:
+        pending: The delayed message that is not applied yet.
+    """
+
+    def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
+        self.schedule, self.shared, self.checks = schedule, shared, checks
+        self.pending: Message | None = None
+
+    def step(self) -> bool:
+        """Counts an inner step, and sends and applies what is due; returns whether the round has ended."""
+        schedule = self.schedule
+        self._note_step()
+        if self.pending is not None:
+            self.pending.steps -= 1
+            if self.pending.steps <= 0:
+                self.receive()
+        schedule.since += 1
+        if schedule.delay:
+            self._send_part()
+        if not schedule.is_over():
+            return False
+        if schedule.delay:
+            schedule.end_round()
+        else:
+            self.average()
+        return True
+
+    def sync(self) -> None:
+        """Ends the round now, with a codec that leaves all ranks with the same model."""
+        self._note_step()
+        shared, options = self.shared, self.shared.options
+        codec = options.sync_codec
+        if codec is None and options.folds:  # the encoding error of this message is lost
+            codec = options.codec if shared.is_exact() else to_codec("int8")
+        if codec is not None and options.feedback is not None:
+            self.receive()
+            shared.model.touched.update(filter(options.feedback.has_residual, shared.tensors))
+        self.average(codec)
+        if codec is None:
+            self.checks.unsent(shared)
+
+    def _note_step(self) -> None:
+        self.shared.model.note_step()
+        if not self.checks.stepped:
+            self.checks.first_step(self.shared, begins=not self.schedule.round and not self.schedule.since)
+
+    def average(self, codec: Codec | None = None) -> None:
+        """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
+        self.receive()
+        shared = self.shared
+        with shared.model.inference_mode():
+            message = self.send(shared.spans(), buffers=True, codec=codec)
+            shared.apply(message)
+            if message.refused:
+                self.realign(codec)
+            else:
+                self.arrived(message, is_usual=codec is None)
+        shared.folded = codec is None
+        self.schedule.end_round()
+
+    def _send_part(self) -> None:
+        slots, due = self.schedule.slots(), self.schedule.slot_due()
+        if not due or len(self.parts(slots)) < due < slots:  # the last slot is needed for the buffers
+            return
+        self.receive()  # a message is still pending if every or delay was reduced
+        parts = self.parts(slots)
+        with self.shared.model.inference_mode():
+            part = parts[due - 1] if due <= len(parts) else {}
+            self.pending = self.send(part, buffers=due == slots, delay=self.schedule.delay)
+        self.shared.folded = True
+
+    def parts(self, slots: int) -> list[Spans]:
+        """Returns the parts of the model for a round of ``slots`` slots."""
+        splits = is_elementwise(self.shared.outer_optimizer)  # other optimizers may need whole tensors
+        return self.schedule.parts(self.shared.spans(), slots, splits=splits)
+
+    def receive(self) -> None:
+        """Takes the outer step of the pending message, if there is one."""
+        shared, message, self.pending = self.shared, self.pending, None
+        if message is None:
+            return
+        with shared.model.inference_mode():
+            shared.apply(message)
+            if message.refused:
+                self.realign(None)
+                return
+        if shared.skipped and shared.options.feedback is not None:
+            shared.options.feedback.forget_step()
+        self.arrived(message, is_usual=True)
+
+    def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
+        """Starts a message; see `SharedModel.send`."""
+        return self.shared.send(part, self.schedule, buffers=buffers, delay=delay, codec=codec)
+
+    def arrived(self, message: Message, *, is_usual: bool) -> None:
+        """Is called when a message was applied; ``is_usual`` unless it had a codec of its own."""
+
+    def realign(self, codec: Codec | None) -> None:
+        """After a refused message, makes the ranks agree on the model and averages all of it."""
+        realign(self.shared, self.schedule)
+        message = self.shared.send(self.shared.spans(), self.schedule, buffers=True, codec=codec)
+        self.shared.apply(message)
+        if message.refused:
+            raise ValueError(
+                "local_sgd: the ranks are about to send with different codecs; set codec, every and delay "
+                "alike at all ranks, and call step and sync at all of them"
+            )
+
+    def is_idle(self) -> bool:
+        """Returns whether a round has just ended, and no message is pending."""
+        return not self.schedule.since and self.pending is None
+
+    def is_done(self) -> bool:
+        """Returns whether the run has reached its limits."""
+        return False
+
+    def needs_equal_steps(self) -> bool:
+        """Returns whether the step count decides what is sent, so that it must be equal at all ranks."""
+        return bool(self.schedule.delay)
+
+    def progress(self) -> dict[str, Any]:
+        """Returns how far the run has come, as JSON."""
+        return {"round": self.schedule.round, "since": self.schedule.since}
+
+    def resume(self, progress: Mapping[str, Any]) -> None:
+        """Continues from the `progress` in a snapshot."""
+        self.schedule.round, self.schedule.since = int(progress["round"]), int(progress["since"])
+
+    def catch_up(self, progress: Mapping[str, Any]) -> None:
+        """Continues from the `progress` of another rank in this run."""
+        schedule = self.schedule
+        schedule.round, schedule.since = progress["round"], progress["since"]
+        if schedule.delay and schedule.is_over():
+            schedule.end_round()
+
+    def regrouped(self, world: int) -> None:
+        """Is called when the group was replaced by one of ``world`` ranks."""

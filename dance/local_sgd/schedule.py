@@ -1,0 +1,58 @@
+"""`Schedule`: counts steps and rounds, and says which part of the model is due. It sends nothing."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, field
+from typing import Any
+
+from dance.local_sgd.vectors import Spans, even_parts, whole_parts
+
+
+@dataclass(kw_only=True)
+class Schedule:
+    """A round has ``every`` steps. With a ``delay`` it has several slots, and one part is sent in each.
+
+    Attributes:
+        round: Number of completed rounds.
+        since: Inner steps taken in this round.
+        lockstep: Whether all ranks must have taken equally many steps when they send.
+        whole_tensors: Whether parts always hold whole tensors, as in a run that began with version 0.2.
+    """
+
+    every: int
+    delay: int = 0
+    round: int = 0
+    since: int = 0
+    lockstep: bool = False
+    whole_tensors: bool = False
+    _parts: tuple[Any, list[Spans]] = field(default=(None, []), compare=False, repr=False)  # by their key
+
+    def is_over(self) -> bool:
+        """Returns whether all steps of this round are taken."""
+        return self.since >= self.every
+
+    def end_round(self) -> None:
+        self.round += 1
+        self.since = 0
+
+    def slots(self) -> int:
+        """Returns the number of slots in a round with a delay."""
+        return max(1, self.every // self.delay)
+
+    def slot_due(self) -> int:
+        """Returns the slot that ends with this step, counted from 1; 0 if none does."""
+        slots = self.slots()
+        due = self.since * slots // self.every
+        return due if (self.since - 1) * slots // self.every < due <= slots else 0
+
+    def parts(self, spans: Spans, slots: int, *, splits: bool) -> list[Spans]:
+        """Divides ``spans`` into at most ``slots`` parts, within tensors only if ``splits`` allows it."""
+        divide = even_parts if splits and not self.whole_tensors else whole_parts
+        key = slots, divide, spans
+        if self._parts[0] != key:
+            self._parts = key, divide(spans, slots)
+        return self._parts[1]
+
+    def position(self) -> dict[str, Any]:
+        """Returns the counters that must be equal at all ranks when they send."""
+        return {"round": self.round} | ({"steps into the round": self.since} if self.lockstep else {})

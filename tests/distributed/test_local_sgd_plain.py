@@ -1,0 +1,112 @@
+"""`LocalSGD` against the plain algorithm that the manual prints, and what it keeps out of a plain run."""
+
+from __future__ import annotations
+
+import copy
+import re
+import subprocess
+import sys
+from itertools import product
+from pathlib import Path
+from typing import Any
+
+import pytest
+import torch
+from processes import run_once
+from torch import nn
+from torch.nn.utils import parameters_to_vector
+
+from dance.local_sgd import LocalSGD, averaging, diloco
+
+pytestmark = pytest.mark.processes
+
+OUTER = {"averaging": averaging, "diloco": diloco}
+CASES = [*product(("int8", "int4", "sign"), OUTER)]
+
+
+def plain_algorithm() -> Any:
+    page = (Path(__file__).parents[2] / "docs" / "local_sgd.md").read_text()
+    (block,) = (each for each in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "class Plain" in each)
+    names: dict[str, Any] = {}
+    exec(block, names)
+    return names["PlainLocalSGD"]
+
+
+def trained(kind: Any, rank: int, codec: str, outer: str) -> torch.Tensor:
+    """The weights after three rounds and a short one, from initial weights that differ between ranks."""
+    torch.manual_seed(rank)
+    model = nn.Sequential(nn.Linear(500, 401), nn.Linear(401, 7))
+    local = kind(model, every=2, codec=codec, outer_optimizer=OUTER[outer])
+    for _ in range(7):
+        for each in model.parameters():
+            each.data += 0.01 * torch.randn_like(each)
+        local.step()
+    local.sync()
+    return parameters_to_vector(model.parameters()).detach()
+
+
+def _differences(rank: int, world: int) -> dict[Any, Any]:
+    kinds = plain_algorithm(), LocalSGD
+    found: dict[Any, Any] = {c: torch.ne(*(trained(k, rank, *c) for k in kinds)).sum().item() for c in CASES}
+    return found | {"copies": _lost_in_copies(), "lockstep": _uneven_steps(rank)}
+
+
+@pytest.mark.parametrize("world", [2, 3])
+@pytest.mark.parametrize(("codec", "outer"), CASES)
+def test_local_sgd_gives_the_bits_of_the_plain_algorithm(codec: str, outer: str, world: int) -> None:
+    assert [found[codec, outer] for found in run_once(_differences, world)] == [0] * world
+
+
+def _lost_in_copies() -> list[str]:
+    """Gives every number and switch of the parts another value, and returns those that a copy lacks."""
+
+    def parts(local: LocalSGD) -> list[Any]:
+        rounds = local._rounds
+        return [rounds.schedule, rounds.checks, rounds.shared, rounds.shared.options, rounds.shared.placement]
+
+    def plain(part: Any) -> dict[str, Any]:
+        return {name: value for name, value in vars(part).items() if isinstance(value, int)}
+
+    local = LocalSGD(nn.Linear(2, 2), every=2)
+    for part in parts(local):
+        vars(part).update({k: not v if isinstance(v, bool) else v + 1 for k, v in plain(part).items()})
+    local._rounds.checks.automatic = False  # follows from the tuner
+    pairs = zip(parts(local), parts(copy.deepcopy(local)), strict=True)
+    return [name for part, again in pairs for name, _ in plain(part).items() ^ plain(again).items()]
+
+
+def test_a_copy_has_every_counter_and_switch_of_the_parts() -> None:
+    assert [found["copies"] for found in run_once(_differences, 2)] == [[], []]
+
+
+def _uneven_steps(rank: int) -> list[str]:
+    said = []
+    for lockstep in (False, True):
+        local = LocalSGD(nn.Linear(2, 2), every=9, lockstep=lockstep)
+        for _ in range(rank):
+            local.step()
+        try:
+            local.sync()
+            said.append("")
+        except ValueError as error:
+            said.append(str(error))
+    return said
+
+
+def test_lockstep_refuses_ranks_that_have_taken_different_numbers_of_steps() -> None:
+    for found in run_once(_differences, 2):
+        assert found["lockstep"][0] == ""
+        assert "ranks differ in their steps into the round" in found["lockstep"][1]
+
+
+def test_min_nodes_needs_members() -> None:
+    with pytest.raises(ValueError, match="min_nodes=2 needs members"):
+        LocalSGD(nn.Linear(2, 2), every=1, min_nodes=2)
+
+
+def test_the_import_loads_neither_tuner_nor_recovery() -> None:
+    code = "import sys, dance.local_sgd; print(*sys.modules)"
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
+    loaded = {name.removeprefix("dance.") for name in done.stdout.split()}
+    assert "local_sgd.rounds" in loaded
+    assert not loaded & {"local_sgd.tuner", "local_sgd.choice", "local_sgd.replica", "distributed.recovery"}
