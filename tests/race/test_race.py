@@ -223,7 +223,7 @@ def test_times_to_the_target() -> None:
     assert [each.gain for each in found] == pytest.approx([1.0, 1.0, 0.0])
 
 
-def block(words: str, page: str = "slow_links.md") -> str:
+def block(words: str, page: str = "race.md") -> str:
     """The Python block of a page of the manual that contains ``words``."""
     blocks = re.findall(r"```python\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
     (found,) = (each for each in blocks if words in each)
@@ -307,5 +307,5 @@ def test_the_documents_have_the_measured_tables(race: Path) -> None:
     """docs/images/race*.json are what the commands of the page wrote."""
     results = [Outcome(**each) for each in json.loads(race.read_text())["results"]]
     lines = [f"| {' | '.join(cells(each))} |" for each in results]
-    pages = DOCS / "slow_links.md", DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
+    pages = DOCS / "race.md", DOCS.parent / "benchmarks" / "results" / "race_adamw.md"
     assert any("\n".join(lines) in page.read_text() for page in pages)
