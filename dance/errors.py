@@ -47,7 +47,6 @@ class PeerError(DanceError):
 # By module: its package, and the extra of pyproject.toml that installs it ("" for a required dependency).
 PACKAGES = {
     "numpy": ("numpy", ""),
-    "tyro": ("tyro", ""),
     "rich": ("rich", ""),
     "shtab": ("shtab", ""),
     "torch": ("torch", "torch"),

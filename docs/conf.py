@@ -110,13 +110,12 @@ def module_page(name: str, seen: dict[int, str]) -> str:
 def helps(*words: str) -> Iterator[tuple[str, str]]:
     """Yields a command and its help, and then those of its subcommands."""
     with redirect_stdout(io.StringIO()) as printed, suppress(SystemExit):
-        cli.main([*words, "--help"])
+        cli.main([*words, "--help", "all"])
     text = printed.getvalue()
     yield " ".join(["dance", *words]), text
-    listed = text.partition("\ncommands:\n")[2].partition("\n\n")[0]
+    listed = text.partition("\nexamples:")[0] if " COMMAND " in text.partition("\n")[0] else ""
     for word in ["gan"] if words == ("calibrate",) else re.findall(r"^  (\S+)", listed, re.MULTILINE):
-        if word != "offline":  # the same commands as by-hand
-            yield from helps(*words, word)
+        yield from helps(*words, word)
 
 
 def generate(app: Any) -> None:

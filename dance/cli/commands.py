@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import difflib
 import os
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import redirect_stdout, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Any, Literal
 
 from dance.base.launch import INTERRUPTED as _INTERRUPTED
@@ -16,10 +16,12 @@ from dance.base.launch import interruptible
 from dance.base.site_names import named
 from dance.base.write_text import print_anything, visible
 from dance.cli import evaluate, gans, measuring, patches, sites
+from dance.cli.flags import did_you_mean
 from dance.cli.parsing import joined, parse
 from dance.errors import DanceError, remedy
 
 _FIRST_PRINTS_S = 5.0
+_ALIASES = {"offline": "by-hand"}  # they work, but no help lists them
 _EXAMPLES = """
 examples:
   dance info
@@ -86,10 +88,11 @@ def _rank() -> str | None:
 
 @dataclass(frozen=True, kw_only=True)
 class Command:
-    """A subcommand: its summary in the help, and the function that takes its arguments."""
+    """A subcommand: its summary and heading in the help, and the function that takes its arguments."""
 
     summary: str
     run: Callable[[list[str]], int]
+    purpose: str = "commands"
 
 
 def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str]) -> int:
@@ -108,14 +111,12 @@ def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str
 
         print(f"dance {dance.__version__}")
         return 0
-    command = commands.get(word)
+    command = commands.get(word) or commands.get(_ALIASES.get(word, ""))
     if command is None:
         kind, known = "command", [*commands]
         if word.startswith("-"):
             kind, known = "option", ["--help", "--version"] if program == "dance" else ["--help"]
-        plain = {each.lstrip("-"): each for each in known}
-        close = difflib.get_close_matches(word.lstrip("-").lower(), plain, n=1)
-        hint = f"did you mean {plain[close[0]]!r}? " if close else ""
+        hint = did_you_mean(word, known)
         raise ValueError(f"unknown {kind} {word!r}; {hint}{program} knows: {', '.join(known)}")
     return command.run(rest)
 
@@ -124,10 +125,10 @@ def _print_commands(program: str, commands: Mapping[str, Command]) -> None:
     print(f"usage: {program} COMMAND [OPTIONS]\n")
     if program == "dance":
         print("Compressed communication for PyTorch training, and GANs trained across sites.\n")
-    print("commands:")
-    for name, command in commands.items():
-        print(f"  {name:<12}{command.summary}")
-    print(f"\n`{program} COMMAND --help` lists the options of a command.")
+    for purpose in dict.fromkeys(command.purpose for command in commands.values()):
+        rows = (f"  {name:<12}{each.summary}\n" for name, each in commands.items() if each.purpose == purpose)
+        print(f"{purpose}:\n{''.join(rows)}")
+    print(f"`{program} COMMAND --help` lists the options of a command.")
     if program == "dance":
         print(_EXAMPLES)
 
@@ -204,7 +205,7 @@ examples:
   dance completion fish > ~/.config/fish/completions/dance.fish"""
     config = parse(CompletionConfig, "dance completion", description, arguments)
     from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, spent
-    from dance.cli.flags import completion
+    from dance.cli.completion import completion
     from dance.cli.race import RaceConfig
     from dance.gan.compare import command
 
@@ -221,7 +222,7 @@ examples:
         "evaluate": evaluate.EvaluateConfig,
         "invite": sites.InviteConfig,
         "join": sites.JoinConfig,
-        **dict.fromkeys(("by-hand", "offline"), NoConfig),
+        "by-hand": NoConfig,
         "compare": command.CompareConfig,
         "race": RaceConfig,
         "data": NoConfig,
@@ -232,9 +233,8 @@ examples:
     }
     summaries = {word: entry.summary for word, entry in COMMANDS.items()}
     summaries |= {f"data {word}": entry.summary for word, entry in _DATA_COMMANDS.items()}
-    for group in ("by-hand", "offline"):
-        for word, (text, _, kind) in by_hand.COMMANDS.items():
-            summaries[f"{group} {word}"], kinds[f"{group} {word}"] = text, kind
+    for word, (text, _, kind) in by_hand.COMMANDS.items():
+        summaries[f"by-hand {word}"], kinds[f"by-hand {word}"] = text, kind
     print(completion(config.shell, kinds, summaries))
     return 0
 
@@ -251,29 +251,39 @@ _DATA_COMMANDS = {
     "spent": Command(summary="show or limit the privacy budget of images", run=_data_spent),
 }
 
+_BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], int]]]] = {
+    "train image generators where the images are": {
+        "train": ("train an image generator across nodes or sites", gans.train),
+        "by-hand": ("train offline, by exchanging files", _by_hand),
+        "sample": ("generate images with a trained generator", gans.sample),
+        "evaluate": ("score generators by DINOv2, and test for copies", evaluate.evaluate),
+        "compare": ("train several algorithms and compare their results", gans.compare),
+        "data": (
+            "list or download data sets; show privacy budgets",
+            partial(_dispatch, "dance data", _DATA_COMMANDS),
+        ),
+    },
+    "choose a codec or a training method": {
+        "codecs": ("compare the size and error of codecs, also on your tensors", measuring.codecs),
+        "bench": ("benchmark the codecs on this machine", measuring.bench),
+        "calibrate": ("find the best codec for each bandwidth on this machine", measuring.calibrate),
+        "race": ("simulate training strategies over a slow link", _race),
+    },
+    "connect sites behind NAT": {
+        "invite": ("write invitations for a hub and its sites", sites.invite),
+        "join": ("run a torch.distributed program with an invitation", sites.join),
+    },
+    "send checkpoints": {
+        "diff": ("write a lossless patch between two checkpoints", patches.diff),
+        "patch": ("restore a checkpoint from an older one and a patch", patches.patch),
+    },
+    "set up": {
+        "info": ("show the version, CPU features and GPU support", measuring.info),
+        "completion": ("complete commands and flags in your shell", _completion),
+    },
+}
 COMMANDS = {
-    "info": Command(summary="show the version, CPU features and GPU support", run=measuring.info),
-    "bench": Command(summary="benchmark the codecs on this machine", run=measuring.bench),
-    "codecs": Command(
-        summary="compare the size and error of codecs, also on your tensors", run=measuring.codecs
-    ),
-    "calibrate": Command(
-        summary="find the best codec for each bandwidth on this machine", run=measuring.calibrate
-    ),
-    "diff": Command(summary="write a lossless patch between two checkpoints", run=patches.diff),
-    "patch": Command(summary="restore a checkpoint from an older one and a patch", run=patches.patch),
-    "train": Command(summary="train a GAN across nodes or sites", run=gans.train),
-    "sample": Command(summary="generate images with a trained generator", run=gans.sample),
-    "evaluate": Command(summary="score generators by DINOv2, and test for copies", run=evaluate.evaluate),
-    "invite": Command(summary="write invitations for a hub and sites behind NAT", run=sites.invite),
-    "join": Command(summary="run a torch.distributed program with an invitation", run=sites.join),
-    "by-hand": Command(summary="train offline, by exchanging files", run=_by_hand),
-    "offline": Command(summary="another name for by-hand", run=_by_hand),
-    "compare": Command(summary="train several algorithms and compare their results", run=gans.compare),
-    "race": Command(summary="simulate training strategies over a slow link", run=_race),
-    "data": Command(
-        summary="list or download data sets; show privacy budgets",
-        run=lambda arguments: _dispatch("dance data", _DATA_COMMANDS, arguments),
-    ),
-    "completion": Command(summary="complete commands and flags in your shell", run=_completion),
+    word: Command(summary=summary, run=run, purpose=purpose)
+    for purpose, commands in _BY_PURPOSE.items()
+    for word, (summary, run) in commands.items()
 }

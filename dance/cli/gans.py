@@ -50,8 +50,7 @@ examples:
   dance train --invitation clinic-a.invitation --data photos
   torchrun --nproc-per-node 5 -m dance train --d-nodes 4 --out runs/first"""
     arguments = joined(arguments, _REPEATED)
-    # With a default instance, tyro also accepts the --no-... form of boolean flags.
-    default, named = TrainConfig() if "--no-mirror" in arguments else None, named_by(arguments)
+    default, named = None, named_by(arguments)
     if (file := _value_of("--config", arguments)) is not None:
         path = Path(file).expanduser()
         default = TrainConfig(config=file, run=config_file(path))

@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-import argparse
 from dataclasses import dataclass
 from pathlib import Path
 
 from dance.base.write_text import in_shell, visible
-from dance.cli.parsing import print_help
+from dance.cli.parsing import exit_with_help, joined, parse
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,16 +43,7 @@ examples:
   dance invite hub.example.org:29500 clinic-a clinic-b
   dance invite hub.invitation clinic-c               # adds a site, also during a run
   dance invite hub.invitation --withdraw clinic-a"""
-    if {"-h", "--help"} & {*arguments}:
-        print_help(InviteConfig, "dance invite", description)
-    parser = argparse.ArgumentParser("dance invite", add_help=False)
-    parser.add_argument("hub")
-    parser.add_argument("names", nargs="*")
-    for flag in ("--withdraw", "--ranks"):
-        parser.add_argument(flag, nargs="+", action="extend", default=[])
-    for flag in ("--listen", "--out"):
-        parser.add_argument(flag)
-    config = InviteConfig(**vars(parser.parse_intermixed_args(arguments)))
+    config = parse(InviteConfig, "dance invite", description, joined(arguments, ("--withdraw", "--ranks")))
     from dance.sites import invitation
 
     path, names = Path(config.hub), config.names
@@ -95,8 +85,7 @@ once all invited sites are connected. Its gloo groups are encrypted, and pass th
 examples:
   dance join hub.invitation train.py --epochs 3
   dance join clinic-a.invitation -m my_package.train"""
-    if {"-h", "--help"} & {*arguments[:2]}:  # later ones belong to the program
-        print_help(JoinConfig, "dance join", description)
+    exit_with_help(JoinConfig, "dance join", description, arguments[:2])  # later ones belong to the program
     file, *program = arguments or [""]
     if program in ([], ["-m"]):
         raise ValueError("expected an invitation and a program, such as: dance join hub.invitation train.py")

@@ -29,7 +29,7 @@ def test_offline_is_by_hand(rest: list[str], capsys: pytest.CaptureFixture[str])
         printed.append(capsys.readouterr())
     assert printed[0] == printed[1]
     cli.main(["--help"])
-    assert "\n  offline " in capsys.readouterr().out
+    assert "\n  offline " not in capsys.readouterr().out
 
 
 def test_aliases_in_python_flags_and_files(tmp_path: Path) -> None:

@@ -85,14 +85,14 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
 ) -> None:
     monkeypatch.setenv("COLUMNS", "100")
     with pytest.raises(SystemExit):
-        cli.main(["train", "--help"])
+        cli.main(["train", "--help", "all"])
     _, *groups = re.split(r"^([a-z -]+):\n(?=  [-L])", capsys.readouterr().out, flags=re.MULTILINE)
     flags = {
         heading: re.findall(r"^  --([a-z][\w.-]*)", text, re.MULTILINE)
         for heading, text in zip(groups[::2], groups[1::2], strict=True)
     }
     first, *_, last = flags
-    assert (first, last) == ("most used", "for experiments")
+    assert (first, last) == ("most used", "experiments")
     assert {name.replace("-", "_") for name in flags[first]} == {*MOST_USED, "invitation"}
     assert len(MOST_USED) == 10
     nested = {"acgan": AcganConfig, "mdgan": MdganConfig, "flgan": FlganConfig, "gossipgan": GossipganConfig}
@@ -104,6 +104,36 @@ def test_help_of_train_has_every_flag_once_and_the_most_used_first(
     earlier |= {"mdgan.d_optimizer", "flgan.d_optimizer", "gossipgan.d_optimizer"}
     shown = [name.replace("-", "_") for names in flags.values() for name in names]
     assert sorted(shown) == sorted({*fields - earlier, "config", "invitation", "judge"})
+
+
+def help_of(capsys: pytest.CaptureFixture[str], *words: str) -> str:
+    with pytest.raises(SystemExit):
+        cli.main(words)
+    return capsys.readouterr().out
+
+
+@pytest.mark.parametrize("command", ["train", "compare", "by-hand plan", "calibrate gan"])
+def test_the_overview_of_a_run_names_every_flag_and_explains_the_rest_on_request(
+    command: str, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("COLUMNS", "100")
+    short, whole = (help_of(capsys, *command.split(), "--help", *topic) for topic in ([], ["all"]))
+    assert short.count("\n") <= 85
+    explained = re.compile(r"^  (--[\w.-]+)", re.MULTILINE)
+    assert set(explained.findall(short)) < set(explained.findall(whole)) <= set(short.split())
+    for topic in ("d-widths", "--d-widths", "d_widths"):
+        assert explained.findall(help_of(capsys, *command.split(), "--help", topic)) == ["--d-widths"]
+    section = explained.findall(help_of(capsys, *command.split(), "--help=networks"))
+    assert "--d-widths" in section
+    assert "--data" not in section
+    assert help_of(capsys, *command.split(), "-h", "nonsense") == short
+
+
+def test_help_groups_the_commands_by_purpose(capsys: pytest.CaptureFixture[str]) -> None:
+    cli.main(["--help"])
+    groups = [re.findall(r"^  (\S+)  ", each, re.MULTILINE) for each in capsys.readouterr().out.split("\n\n")]
+    assert ["invite", "join"] in groups
+    assert [word for each in groups for word in each] == [*cli.COMMANDS]
 
 
 @pytest.mark.parametrize(("command", "flag"), [("codecs", "speed"), ("compare", "rivals")])
@@ -125,13 +155,13 @@ def test_info(capsys: pytest.CaptureFixture[str]) -> None:
     assert "CUDA available" in text
 
 
-def test_info_needs_only_numpy_tyro_and_rich() -> None:
+def test_info_needs_only_numpy_and_rich() -> None:
     code = (
         "import sys\n"
         "class Refuse:\n"
         "    def find_spec(self, name, path=None, target=None):\n"
         "        if name.partition('.')[0] in {'torch', 'sklearn', 'scipy', 'PIL', 'matplotlib',"
-        " 'safetensors', 'torchmetrics', 'pooch'}:\n"
+        " 'safetensors', 'torchmetrics', 'pooch', 'tyro'}:\n"
         "            raise ModuleNotFoundError(f'No module named {name!r}', name=name)\n"
         "sys.meta_path.insert(0, Refuse())\n"
         "from dance.cli import main\n"

@@ -11,7 +11,7 @@ import pytest
 from dance import cli
 from dance.cli import codecs
 from dance.cli.codecs import CodecsConfig
-from dance.cli.flags import help_text
+from dance.cli.help import help_text
 from dance.cli.parsing import parse
 
 torch = pytest.importorskip("torch")

@@ -27,7 +27,7 @@ done
 
 def helped(capsys: pytest.CaptureFixture[str], command: str) -> list[str]:
     with pytest.raises(SystemExit):
-        cli.main([*command.split(), "--help"])
+        cli.main([*command.split(), "--help", "all"])
     return re.findall(r"^  (--[a-z][\w.-]*)", capsys.readouterr().out, re.MULTILINE)
 
 
@@ -48,8 +48,7 @@ def test_bash_completes(
         "dance data _": {"list", "fetch", "spent"},
         "dance data fetch m": {"mnist"},
         "dance by-hand s": {"summary", "show"},
-        "dance offline s": {"summary", "show"},
-        "dance offline train --pl": {"--plan"},
+        "dance by-hand train --pl": {"--plan"},
         "dance train --algorithm md": {"md-gan"},
         "dance train --algorithm p": {"private"},
         "dance train --experts.plan t": {"thumbnails"},

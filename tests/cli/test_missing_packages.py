@@ -12,7 +12,7 @@ import pytest
 from dance import errors
 
 ROOT = Path(__file__).parents[2]
-# As if it were not installed. None in sys.modules would not do: tyro asks whether torch is among them.
+# As if it were not installed. None in sys.modules would not do: libraries ask whether torch is among them.
 WITHOUT = """
 import sys
 

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import importlib
 import inspect
-import io
 import json
-import os
 import re
+from argparse import ArgumentParser
 from collections.abc import Iterator
-from contextlib import nullcontext, redirect_stdout, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 from unittest import mock
@@ -66,19 +65,15 @@ def _entry(thing: Any) -> Any:
 def _flags(command: str) -> dict[str, list[str]]:
     """The flags that a command accepts, each with the values that it names."""
     from dance.cli import main
+    from dance.cli.flags import add_flag, flags_of
 
-    text = io.StringIO()
-    narrow = mock.patch.dict(os.environ, COLUMNS="110")  # where there is room, flags stand in columns
-    # Our own help only lists earlier names of flags. That of tyro, which reads the arguments, has all.
-    whole = nullcontext() if command == "invite" else mock.patch("dance.cli.parsing.print_help")
-    with narrow, whole, redirect_stdout(text), suppress(SystemExit):
+    with mock.patch("dance.cli.parsing.help_text", return_value="") as asked, suppress(SystemExit):
         main([*command.split(), "--help"])
-    found = {}
-    for line in re.findall(r"^[ │|] (--?[a-z].*)", text.getvalue(), re.MULTILINE):
-        usage = line.split("   ")[0]
-        values = re.search(r"\{([^}]*)\}", usage)
-        for flag in re.findall(r"--[a-z][\w.-]*", usage):
-            found[flag] = values[1].split(",") if values else []
+    found: dict[str, list[str]] = {"--help": []}
+    for flag in flags_of(asked.call_args.args[0]):
+        add_flag(parser := ArgumentParser(add_help=False), flag)
+        names = (name for name in parser._option_string_actions if name.startswith("--"))
+        found |= {name: ["None"] * flag.optional + [*flag.choices] for name in names}
     return found
 
 

@@ -36,7 +36,7 @@ MESSAGE_NAMES = {
     **dict.fromkeys(("d-factor-p", "d-factor-q"), "factor"),
     "step": "average",
 }
-# The smallest allowed values. They are outside the classes, whose attributes tyro may mistake for flags.
+# The smallest allowed values.
 _LEAST: Mapping[str, Mapping[str, int]] = {
     "acgan.": dict.fromkeys(("period", "sync_period", "rank", "fake_batch_size"), 1)
     | dict.fromkeys(("rotate_every", "switch_after"), 0),
