@@ -14,7 +14,6 @@ from hypothesis import HealthCheck, settings
 sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parent / "support")]
 
 import processes  # noqa: E402
-import tiers  # noqa: E402
 
 # Examples are cheap here, machines are shared: no deadline, and the same examples every time.
 settings.register_profile(
@@ -64,16 +63,6 @@ def _curves_drawn_once(request: pytest.FixtureRequest) -> Iterator[None]:
 
 def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption("--cases", type=int, metavar="N", help="run at most N cases of a parametrised test")
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    config.addinivalue_line("markers", "medium: takes seconds in one process; left out of `make test-fast`")
-
-
-def pytest_itemcollected(item: pytest.Item) -> None:
-    for marker, beginnings in tiers.TABLE.items():
-        if item.nodeid.removeprefix("tests/").startswith(beginnings):
-            item.add_marker(marker)
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -155,6 +155,7 @@ def test_info(capsys: pytest.CaptureFixture[str]) -> None:
     assert "CUDA available" in text
 
 
+@pytest.mark.processes
 def test_info_needs_only_numpy_and_rich() -> None:
     code = (
         "import sys\n"
@@ -336,6 +337,7 @@ def test_data_list(
         assert name in text
 
 
+@pytest.mark.processes
 def test_nodes_run_the_dance_that_started_them(tmp_path: Path) -> None:
     """Not one in the current folder, which a clone has beside an ordinary install."""
     (tmp_path / "dance").mkdir()
@@ -347,6 +349,7 @@ def test_nodes_run_the_dance_that_started_them(tmp_path: Path) -> None:
     assert done.stdout.split() == [dance.__file__, "x"], done.stderr
 
 
+@pytest.mark.processes
 def test_closed_pipe_is_no_error() -> None:
     done = subprocess.run(
         f"{sys.executable} -m dance bench --numel 1Ki --repetitions 1 --json | head -1",
@@ -388,6 +391,7 @@ def run_folder(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return folder
 
 
+@pytest.mark.processes
 def test_train_leaves_what_it_promises(run_folder: Path) -> None:
     for name in ("config.json", "metrics.jsonl", "summary.json", "samples.png", "curves.png", "checkpoints"):
         assert (run_folder / name).exists()
@@ -413,6 +417,7 @@ def test_train_leaves_what_it_promises(run_folder: Path) -> None:
     assert lines[-1]["bytes_sent"] == summary["bytes_sent"]
 
 
+@pytest.mark.processes
 def test_a_corrupt_checkpoint_is_named(run_folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
     (path,) = run_folder.glob("checkpoints/round-00000006/node-001.safetensors")
     whole = path.read_bytes()
@@ -426,6 +431,7 @@ def test_a_corrupt_checkpoint_is_named(run_folder: Path, capsys: pytest.CaptureF
         path.write_bytes(whole)
 
 
+@pytest.mark.processes
 def test_ctrl_c_leaves_a_usable_run(tmp_path: Path) -> None:
     pytest.importorskip("torch")
     out = tmp_path / "run"

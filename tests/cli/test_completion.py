@@ -11,6 +11,8 @@ import pytest
 
 from dance import cli
 
+pytestmark = pytest.mark.processes
+
 pytest.importorskip("shtab")
 
 ASK = """

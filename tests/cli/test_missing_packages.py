@@ -11,6 +11,8 @@ import pytest
 
 from dance import errors
 
+pytestmark = pytest.mark.processes
+
 ROOT = Path(__file__).parents[2]
 # As if it were not installed. None in sys.modules would not do: libraries ask whether torch is among them.
 WITHOUT = """
@@ -86,6 +88,7 @@ def test_without_torch(tmp_path: Path) -> None:
     assert errors == f"dance: this command {remedy}\n"
 
 
+@pytest.mark.slow
 def test_a_package_has_the_name_that_pip_knows(tmp_path: Path) -> None:
     code = """
 import dance

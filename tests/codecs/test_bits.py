@@ -23,6 +23,8 @@ import torch
 import dance
 from dance.codecs import _native
 
+pytestmark = pytest.mark.processes
+
 TARGETS = dance.info()["cpu_targets"]
 EXAMPLES = [str(dance.codec(example)) for kind in dance.codecs.CODECS for example in kind.examples]
 
@@ -69,6 +71,7 @@ def run_target(target: str, *arguments: str) -> subprocess.CompletedProcess[str]
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("target", TARGETS)
 def test_every_target_and_number_of_threads_equals_the_oracle(
     target: str, runs: dict[str, Future[subprocess.CompletedProcess[str]]], expected: dict[str, str]

@@ -15,6 +15,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
 ROOT = Path(__file__).parents[2]
 # emulated_cuda comes first: its cuda_runtime.h stands in for the toolkit's.
 INCLUDES = ("-Itests/emulated_cuda", "-Icsrc", "-I.")

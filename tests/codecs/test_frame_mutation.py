@@ -17,6 +17,8 @@ from hypothesis import strategies as st
 
 import dance
 
+pytestmark = pytest.mark.medium
+
 TOTAL = 100_000
 BATCH = 250  # mutations drawn by one example: Hypothesis costs more than the parser
 BYTES = 6  # of noise a mutation takes

@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 PRELUDE = """
 import re, resource, sys
 import numpy as np

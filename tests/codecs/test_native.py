@@ -17,6 +17,8 @@ import dance
 from dance import codecs
 from dance.codecs import _native
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 300
 X = np.arange(NUMEL, dtype=np.float32)
 INT8 = dance.codec("int8").spec(NUMEL)

@@ -15,6 +15,8 @@ import dance
 import dance.operators
 from dance import codecs
 
+pytestmark = pytest.mark.processes
+
 OPS = torch.ops.dance
 DTYPES = (torch.float32, torch.float16, torch.bfloat16)
 FIXED = [text for kind in codecs.CODECS for text in kind.examples if dance.codec(text).fixed_size]
@@ -130,6 +132,7 @@ class Compressed(torch.nn.Module):
         return h, payload, OPS.decode(payload, self.text, [h.numel()], seed=3).reshape(x.shape) * 2.0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("backend", ["aot_eager", "inductor"])
 def test_a_compiled_model_keeps_the_operators(backend: str) -> None:
     """Bit for bit, given what the compiled layer made: inductor may sum a product in its own order."""

@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 from ptx import build
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
 WHOLE = "DANCE_PTX_WHOLE" in os.environ
 
 

@@ -10,6 +10,8 @@ import numpy as np
 import pytest
 from ptx import build
 
+pytestmark = pytest.mark.processes
+
 PROGRAM = (Path(build.__file__).parent / "total.ptx").read_text()
 GROUPS, THREADS = 5, 64
 

@@ -20,6 +20,8 @@ import dance.distributed as dd
 from dance.distributed import lifetime
 from dance.distributed.exchange import Expected, ProcessGroupExchange
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 10_000
 Call = Callable[[dist.ProcessGroup], object]
 

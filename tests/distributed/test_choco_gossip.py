@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 import torch
 from processes import run_ranks
 
 import dance
 from dance import topology
+
+pytestmark = pytest.mark.processes
 
 
 def _model(rank: int) -> torch.nn.Module:

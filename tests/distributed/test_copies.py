@@ -24,6 +24,8 @@ import dance
 from dance.codecs import CODECS
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 
 def pickled(thing: Any) -> Any:
     return pickle.loads(pickle.dumps(thing))

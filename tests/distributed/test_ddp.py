@@ -23,6 +23,8 @@ from dance.distributed.group import group_and_state
 from dance.policy import Fixed, PerLayer
 from dance.policy.log import CallLog
 
+pytestmark = pytest.mark.processes
+
 OPTIONS: tuple[dict[str, Any], ...] = (
     {},
     {"gradient_as_bucket_view": True},

@@ -19,6 +19,8 @@ from dance.ddp.buckets import Batch
 from dance.ddp.powersgd import LowRank, Matrices, Matrix, PowerSGD
 from dance.ddp.stacks import Stacks
 
+pytestmark = pytest.mark.processes
+
 CODECS = ("int8", "topk:ratio=0.01", "none", "powersgd:rank=1", "powersgd:rank=4")
 FEW, MANY = 100, 400
 

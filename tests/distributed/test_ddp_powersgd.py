@@ -12,6 +12,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance
 
+pytestmark = pytest.mark.processes
+
 STEPS, START, RANK = 60, 2, 2
 
 
@@ -62,6 +64,7 @@ def test_it_learns_what_torchs_hook_learns_for_the_same_bytes() -> None:
         assert our_bytes <= 1.001 * their_bytes
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("world", [4, 8])
 def test_more_ranks_learn_as_two_do(world: int) -> None:
     two = run_ranks(_compare, 2, ("dance",))

@@ -14,6 +14,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 import dance.ddp
 
+pytestmark = pytest.mark.processes
+
 SHAPE, STEPS = (30, 30), 8  # among four ranks three shards of 256 elements and one of 132
 CODECS = ("topk:ratio=0.0625,values=sign", "topk:ratio=0.03", "dgc:ratio=0.05")
 LARGE = (512, 512)

@@ -16,6 +16,8 @@ from processes import run_ranks
 import dance
 from dance.ddp import CompressionState, reshard
 
+pytestmark = pytest.mark.processes
+
 ALGORITHMS = ("int8", "sign", "topk:ratio=0.05", "powersgd:rank=2")
 NAMES = sorted(name for name, _ in Terms().named_parameters())
 VECTORS = {name for name, p in Terms().named_parameters() if p.ndim == 1}

@@ -19,6 +19,8 @@ import dance.distributed as dd
 from dance import plan as plans
 from dance.codecs import CODECS
 
+pytestmark = pytest.mark.processes
+
 RULES = oracle.Rules(one_shot_nbytes=300, chunk_numel=512)
 NUMEL = 2777  # two chunks a shard at three ranks, the last one short
 TEXTS = [text for kind in CODECS for text in kind.examples if kind.name != "none"]

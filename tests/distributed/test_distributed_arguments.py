@@ -19,6 +19,8 @@ import dance.distributed as dd
 from dance.errors import PeerError
 from dance.policy import Auto, Send
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 20000
 
 

@@ -20,6 +20,8 @@ from dance.distributed.nccl import Nccl
 from dance.errors import NonFiniteError
 from dance.policy import Fixed, Outcome, Send
 
+pytestmark = pytest.mark.processes
+
 CODECS = ("int8", "int4:block=64", "sign:block=64", "bf16", "topk:ratio=0.1", "mxfp4")
 NUMEL = 2777
 

@@ -25,6 +25,8 @@ from dance.local_sgd import LocalSGD, averaging
 from dance.policy import Fixed, PerLayer
 from dance.policy.log import CallLog
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 2777
 STEPS = 6
 UNBOUNDED = next(t for t in ("qsgd:levels=3,norm=l2,block=4096",) if not dance.codec(t).bounded)

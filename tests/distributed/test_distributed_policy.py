@@ -18,6 +18,8 @@ import dance.distributed as dd
 from dance.distributed.work import DirectCallTimer, Work
 from dance.policy import Decision, Fixed, Outcome, Schedule, Send
 
+pytestmark = pytest.mark.processes
+
 
 class Ladder:
     """Takes the next codec when the agreed number of outcomes has grown by two."""

@@ -16,6 +16,8 @@ from test_distributed import RULES, _input, _raw, _small_rules, _tensor
 
 import dance.distributed as dd
 
+pytestmark = pytest.mark.processes
+
 # codec, elements, dtype; from three ranks on, all_reduce leaves shards of 257 elements empty.
 ANY_WORLD = (
     ("int8", 0, "float32"),

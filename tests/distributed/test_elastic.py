@@ -25,6 +25,8 @@ from dance.base.packing import Piece, pack, unpack
 from dance.elastic import Checkpoints
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 ULP = 2.0**-24  # the largest relative error of one rounding to float32
 
 Arrays = dict[str, np.ndarray]

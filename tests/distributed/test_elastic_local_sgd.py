@@ -21,6 +21,8 @@ from dance.elastic import Checkpoints, ElasticLocalSGD
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 ALL = (0, 1, 2)
 WAITS = 4  # rounds, until node 2 waits to be killed
 

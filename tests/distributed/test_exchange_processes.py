@@ -21,6 +21,8 @@ from dance.codecs.arrays import KINDS
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange, SimulatedExchange
 from dance.gossip import AGREE_EVERY, GossipNode, GossipOptions, HubNode, HubRelay
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 5003
 
 

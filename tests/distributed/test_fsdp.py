@@ -31,6 +31,8 @@ import dance.fsdp
 from dance.distributed.group import _STATES
 from dance.fsdp.message import GradientMessage, Parameter
 
+pytestmark = pytest.mark.processes
+
 
 def work(rank: int, world: int) -> dict[str, Any]:
     return {name: job(rank, world) for name, job in JOBS[world].items()}

@@ -16,6 +16,8 @@ from sharded_net import arrays, backward, batch, descend, plain, same, sharded, 
 import dance
 import dance.fsdp
 
+pytestmark = pytest.mark.processes
+
 
 def work(rank: int, world: int) -> dict[str, Any]:
     return {name: job(rank, world) for name, job in JOBS[world].items()}

@@ -23,6 +23,8 @@ from dance.gossip import (
 )
 from dance.topology import Topology
 
+pytestmark = pytest.mark.medium
+
 CODECS = ["none", "fp16", "bf16", "int8", "sign", "topk:ratio=0.1", "topk:ratio=0.01"]
 NUMEL = 1500
 

@@ -22,6 +22,8 @@ from torch.utils._pytree import tree_map_only
 import dance
 from dance.distributed.members import Members
 
+pytestmark = pytest.mark.processes
+
 # 0 - 1 - 3 - 2. Node 2 hardly moves node 3, so the others keep their sum whether it is there or not.
 WEAK = 1e-7
 EDGES = {(0, 1): 1 / 3, (1, 3): 1 / 3, (3, 2): WEAK}

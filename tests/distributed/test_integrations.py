@@ -6,10 +6,13 @@ import re
 from pathlib import Path
 from typing import Any
 
+import pytest
 from ddp_terms import Terms, backward, coefficients, same, wrap
 from processes import run_ranks
 
 import dance
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 PAGE = Path(__file__).parents[2] / "docs" / "integrations.md"
 

@@ -16,6 +16,8 @@ import dance.distributed as dd
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, OuterSGD, averaging, diloco, reshard
 
+pytestmark = pytest.mark.processes
+
 SHAPES = {"b.weight": (7, 31), "a.bias": (3,), "c": (1, 300)}
 NAMES = sorted(SHAPES)
 NUMEL = 520

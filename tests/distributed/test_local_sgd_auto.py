@@ -33,6 +33,8 @@ from dance.local_sgd.message import Message
 from dance.local_sgd.tuner import Tuner
 from dance.policy import Auto
 
+pytestmark = pytest.mark.processes
+
 SIZES = {"a": 3000, "b": 20, "c": 1500, "d": 2000}
 NUMEL = sum(SIZES.values())
 SPARSE = "topk:ratio=0.0625"

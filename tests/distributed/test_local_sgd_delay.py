@@ -18,6 +18,8 @@ from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, reshard
 from dance.local_sgd.vectors import even_parts, whole_parts
 
+pytestmark = pytest.mark.processes
+
 F32 = np.float32
 SIZES = {"a": 300, "b": 20, "c": 150, "d": 200, "e": 7}
 SPARSE = "topk:ratio=0.0625"

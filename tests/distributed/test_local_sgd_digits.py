@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import pytest
 import torch
 from processes import run_ranks
 from sklearn.datasets import load_digits
 
 from dance.local_sgd import LocalSGD
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SEEDS, RANKS, EVERY, ROUNDS, BATCH = 3, 4, 10, 100, 16
 TESTED = 360

@@ -25,6 +25,8 @@ from dance.distributed.request import one_bundle
 from dance.distributed.toolkit import Request, submit
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 WAYS: dict[str, dict[str, Any]] = {
     "none": {"codec": "none"},
     "int8": {"codec": "int8"},
@@ -220,6 +222,7 @@ def peak(rank: int, way: str, options: dict[str, Any]) -> float:
     return peak_nbytes() / sum(each.numel() for each in model.parameters())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "way", "options", "most"),
     [

@@ -21,6 +21,8 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.local_sgd import LocalSGD, OuterSGD
 
+pytestmark = pytest.mark.processes
+
 STEPS, CHANGED = 12, 5
 SPARSE = "topk:ratio=0.015625,values=sign"
 

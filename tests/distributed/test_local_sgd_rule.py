@@ -23,6 +23,8 @@ from dance.local_sgd import LocalSGD, averaging, diloco, reshard
 from dance.plan import plan
 from dance.policy import Fixed, PerLayer
 
+pytestmark = pytest.mark.processes
+
 F32 = np.float32
 NUMEL, ROUNDS = 700, 50
 MANY = 1 << 20

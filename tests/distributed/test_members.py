@@ -21,6 +21,8 @@ from dance.distributed.members import Members, host
 from dance.distributed.members.connection import Meeting, listens
 from dance.errors import PeerError
 
+pytestmark = pytest.mark.processes
+
 ALL = (0, 1, 2, 3)
 
 

@@ -17,6 +17,8 @@ from processes import run_ranks
 
 from dance.ddp.powersgd import LowRank, Matrix, PowerSGD, make_orthonormal
 
+pytestmark = pytest.mark.processes
+
 SHAPES = {"first": (40, 30), "conv": (24, 8, 3, 3), "wide": (17, 131)}
 RANK = 3
 

@@ -24,6 +24,8 @@ from torch.utils._pytree import tree_map_only
 
 from dance.local_sgd import diloco
 
+pytestmark = pytest.mark.processes
+
 CPU, GPU = torch.device("cpu"), torch.device("cuda", 1)  # not the device that is current at first
 CODECS = ("none", "int8", "topk:ratio=0.1", "powersgd:rank=2", "int4:rounding=stochastic")
 Found = list[torch.Tensor]
@@ -275,6 +277,7 @@ sys.exit(failed)
 """
 
 
+@pytest.mark.slow
 def test_the_tests_of_cuda_arrays_pass() -> None:
     """All but the kernels, whose place the CPU's take: memory, reports, sizes that only a GPU knows."""
     simulated_gpu.require()

@@ -17,6 +17,8 @@ from benchmarks.faults.nodes import Run
 from benchmarks.testbed.namespaces import Testbed, why_unavailable
 from dance.distributed.members import Members
 
+pytestmark = pytest.mark.processes
+
 MBPS, NBYTES = 0.05, 60_000  # a message takes 9.6 s, and a node may be silent for 5 s
 
 

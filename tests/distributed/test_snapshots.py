@@ -21,6 +21,8 @@ import dance.fsdp
 from dance.ddp import CompressionState
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 Made = tuple[Any, Callable[[int], Any]]  # what has a state, and a step of training with it
 
 

@@ -15,6 +15,8 @@ from dance.distributed.recovery import lacking, receive_state, send_state, take_
 from dance.errors import PeerError
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 LARGE = torch.arange(300_000, dtype=torch.float32)  # several chunks
 ODD = torch.tensor([255, 0, 127], dtype=torch.uint8)  # no whole number of words
 

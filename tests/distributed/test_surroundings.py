@@ -25,6 +25,8 @@ from dance import topology
 from dance.gan import RunConfig, run
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 SHAPES = {"conv": (6, 8, 3, 5), "matrix": (40, 30), "vector": (7,)}
 
 

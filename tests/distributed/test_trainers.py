@@ -18,6 +18,8 @@ from benchmarks.outside import tcp_bytes
 from dance import PeerError
 from dance.integrations import attach
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
 STEPS, SAVED = 12, 6
 LOCAL = {"every": 4, "codec": "int8"}
 WAYS: dict[str, dict[str, Any]] = {

@@ -26,6 +26,8 @@ from dance.distributed.gloo.wire import Arena, Outgoing
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 20000
 _SEAL = Outgoing.finalize
 

@@ -21,6 +21,8 @@ from dance.distributed.gloo.wire import FLAGS
 from dance.errors import PeerError
 from dance.plan import COLLECTIVES
 
+pytestmark = pytest.mark.processes
+
 NUMEL = 20000
 SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 Call = Callable[[dist.ProcessGroup], object]

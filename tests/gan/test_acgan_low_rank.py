@@ -20,6 +20,8 @@ from dance.gan.config.settings import AcganConfig
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import discriminator_net
 
+pytestmark = pytest.mark.medium
+
 SHAPE = (1, 6, 8)
 CONFIG = replace(
     BASE, d_widths=(16, 12), acgan=AcganConfig(aggregation="low-rank", rank=2, factor_codec="none")

@@ -24,6 +24,8 @@ from dance.gan.runner.engine import _everyone
 from dance.gan.runner.resuming import last_common
 from dance.local_sgd import LocalSGD
 
+pytestmark = pytest.mark.processes
+
 BASE = RunConfig(d_nodes=2)
 # The rounds that three nodes have saved, in which starts of the run, who may take the model of a peer, and
 # where all go on.

@@ -16,6 +16,8 @@ from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
 from dance.gan.models.layers import Attention
 
+pytestmark = pytest.mark.medium
+
 Floats = NDArray[np.float64]
 
 

@@ -30,7 +30,7 @@ from dance.gan.config.settings import ExpertsConfig
 from dance.gan.nodes.parts import run_data
 from dance.gan.runner.engine import train
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 CONFIG = RunConfig(
     algorithm="experts",
     d_nodes=3,
@@ -324,6 +324,7 @@ def test_a_plan_takes_only_settings_that_reach_the_nodes(house: Path, tmp_path: 
 # ---- the tutorial ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 def test_the_tutorial_works_as_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

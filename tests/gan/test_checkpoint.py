@@ -159,6 +159,7 @@ def _save_for_ever(folder: str) -> None:
         checkpoint.save(Path(folder), 0, tensors, {"round": round_}, round=round_, keep=2)
 
 
+@pytest.mark.processes
 def test_killed_while_writing_leaves_a_whole_checkpoint(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     process = context.Process(target=_save_for_ever, args=(str(tmp_path),))
@@ -187,6 +188,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(folder)], check=True)
 
 
+@pytest.mark.processes
 def test_full_disk_keeps_the_old_checkpoint(small_disk: Path) -> None:
     first = checkpoint.save(small_disk, 0, {"x": torch.zeros(1000)}, {}, round=1)
     with pytest.raises(DanceError, match="disk is full") as error:
@@ -198,6 +200,7 @@ def test_full_disk_keeps_the_old_checkpoint(small_disk: Path) -> None:
     assert not list(small_disk.rglob("*.tmp"))
 
 
+@pytest.mark.processes
 def test_full_disk_error_of_any_writer() -> None:
     expected = pytest.raises(DanceError, match=r"/dev/full.*disk is full")
     with expected, files.writing(Path("/dev/full")), open("/dev/full", "wb", buffering=0) as file:

@@ -16,7 +16,7 @@ from dance.gan.models.from_noise import Choice
 from dance.gan.nodes.node import build_generator
 from dance.gan.runner.engine import build
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
 
 @pytest.mark.parametrize(

@@ -19,6 +19,8 @@ from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE, UPDATE, pars
 from dance.gan.config.validation import validate
 from dance.gan.runner.engine import build
 
+pytestmark = pytest.mark.medium
+
 CONFIG = RunConfig(
     layout="model-parallel", d_nodes=3, batch_size=4, latent=6, g_widths=(16,), d_widths=(24,), simulate=True
 )

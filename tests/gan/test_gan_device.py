@@ -27,6 +27,8 @@ from dance.gan.nodes.augment import augmented
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 
+pytestmark = pytest.mark.processes
+
 GPU = "cuda:1"  # not the one that is current
 WHOLE = "a run with files and evaluations"
 
@@ -149,6 +151,7 @@ def ran() -> dict[str, list[str]]:
         return pool.submit(work, str(simulated_gpu.build())).result()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [*RUNS, WHOLE, "fakes", "faults"])
 def test_a_gpu_trains_with_the_bits_of_the_cpu(name: str) -> None:
     assert ran()[name] == []

@@ -20,7 +20,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.nodes.parts import NodeData
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)
 IMAGE = 32  # elements of one of BASE's images
 FINE = Recipe(gossip="none", period=1, image="none", feedback="none")
@@ -169,6 +169,7 @@ def run_rounds(nodes: ModelParallel, rounds: range | int) -> None:
         nodes.round(r)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("down_mbps", "up_mbps", "compute_s", "hub_mbps"),
     [

@@ -23,6 +23,8 @@ from dance.gan.nodes.parts import Folders, parts_of, run_data
 from dance.gan.runner.engine import _everyone
 from dance.gan.runner.sharing import received, shared
 
+pytestmark = pytest.mark.processes
+
 CONFIG = RunConfig(
     layout="model-parallel",
     partition="folders",
@@ -212,6 +214,7 @@ class Squares(torch.utils.data.Dataset[torch.Tensor]):
         return torch.rand(1, 8, 8, generator=torch.Generator().manual_seed(index))
 
 
+@pytest.mark.slow
 def test_own_data_and_models_from_python(tmp_path: Path) -> None:
     config = replace(CONFIG, partition="iid", out=str(tmp_path / "run"), rounds=2)
     inner = Models(generator=lambda shape: linear_generator(shape))
@@ -228,6 +231,7 @@ def test_own_data_and_models_from_python(tmp_path: Path) -> None:
         run(CONFIG, data=Squares())
 
 
+@pytest.mark.slow
 def test_own_data_and_models_reach_local_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same weights as in one process: data and functions arrived as they are."""
     here = Path(__file__).parent

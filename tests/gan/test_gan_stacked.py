@@ -17,7 +17,7 @@ from dance.gan.nodes.optimizers import BlockAdam, Rates
 from dance.gan.nodes.stacked import StackedNodes, StackedOptimizer
 from dance.gan.runner.engine import build
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 ROUNDS = 10
 CONFIG = RunConfig(
     layout="model-parallel",

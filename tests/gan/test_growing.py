@@ -17,6 +17,8 @@ from dance.gan.config.validation import validate
 from dance.gan.models.build import check_models, discriminator, generator
 from dance.gan.models.growing import grow, grown
 
+pytestmark = pytest.mark.medium
+
 CONFIG = RunConfig(model="sngan", grow_rounds=8, channels=4, latent=5)
 SHAPE = (3, 32, 40)  # of sizes 4 x 5, 8 x 10, 16 x 20 and 32 x 40
 

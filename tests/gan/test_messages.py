@@ -8,6 +8,8 @@ pytest.importorskip("torch")
 
 from benchmarks import messages
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.mark.usefixtures("one_thread")
 def test_documented_formulas_are_what_is_sent() -> None:

@@ -21,7 +21,7 @@ from dance.gan.algorithms.moments.account import Account, allow
 from dance.gan.by_hand import container
 from dance.gan.output import trained
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 NAMES = ("Aachen", "Berlin", "Coburg")
 LEVELS = (0, 110, 220)
 

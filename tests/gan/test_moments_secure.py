@@ -22,6 +22,8 @@ from dance.gan.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.parts import NodeData
 
+pytestmark = pytest.mark.medium
+
 pytest.importorskip("cryptography")
 COUNT = 50_000
 

@@ -160,6 +160,7 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", str(folder)], check=True)
 
 
+@pytest.mark.processes
 def test_full_disk(small_disk: Path) -> None:
     writer = RunWriter(small_disk / "run", {})
     for round_ in range(60):  # some 300 bytes each
@@ -234,6 +235,7 @@ def test_megabytes(num_bytes: float, text: str) -> None:
     assert megabytes(num_bytes) == text
 
 
+@pytest.mark.processes
 def test_images_that_fill_the_disk(small_disk: Path) -> None:
     module = torch.nn.Unflatten(1, (1, 8, 8))
     module.noise_size = 64  # type: ignore[assignment]

@@ -18,7 +18,7 @@ from dance.gan.config.settings import AcganConfig
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import Result, train
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
 SMALL = replace(BASE, simulate=True, rounds=4, checkpoint_every=2, evaluate_every=0, evaluate_images=16)
 

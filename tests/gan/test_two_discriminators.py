@@ -14,6 +14,8 @@ from dance.gan.config.validation import validate
 from dance.gan.models.build import check_models, discriminator
 from dance.gan.models.losses import loss_named, r1_penalty
 
+pytestmark = pytest.mark.medium
+
 # How often each of four images is there among real and among generated ones.
 REAL, FAKE = torch.tensor([1, 4, 2, 3]), torch.tensor([6, 1, 2, 1])
 LOSS = loss_named("d2gan")

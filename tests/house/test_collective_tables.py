@@ -24,6 +24,8 @@ from benchmarks.markdown import command_of, table  # noqa: E402
 from benchmarks.testbed.ranks import Loopback  # noqa: E402
 from benchmarks.testbed.trial import trial  # noqa: E402
 
+pytestmark = pytest.mark.processes
+
 
 def test_a_command_is_told_without_folders() -> None:
     arguments = [

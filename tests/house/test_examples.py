@@ -19,6 +19,8 @@ from pathlib import Path
 import pytest
 from processes import run_ranks, wait_for
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
 ROOT = Path(__file__).parents[2]
 EXAMPLES = sorted((ROOT / "examples").glob("*.py"))
 RANKS = "--nproc-per-node"

@@ -12,7 +12,6 @@ from pathlib import Path
 import cases
 import pytest
 import reference
-import tiers
 
 from dance import codecs
 from dance.codecs import _native
@@ -180,17 +179,6 @@ def test_tests_that_documents_name_are_there(path: Path) -> None:
         assert not word or any(word in test for test in tests), f"{path.name}: {file} has no test {word!r}"
 
 
-def test_the_table_of_tiers_names_tests_that_are_there() -> None:
-    ids = [
-        f"{path.parent.name}/{path.name}::{name}"
-        for path in ROOT.glob("tests/*/test_*.py")
-        for name in re.findall(r"^def (test_\w+)", path.read_text(), re.MULTILINE)
-    ]
-    assert tiers.TABLE.keys() == {"processes", "medium", "slow"}
-    for beginnings in tiers.TABLE.values():
-        assert [each for each in beginnings if not any(name.startswith(each) for name in ids)] == []
-
-
 # ---- importing
 
 
@@ -207,6 +195,7 @@ def python(code: str, **environment: str) -> str:
     return done.stdout.strip()
 
 
+@pytest.mark.processes
 def test_import_needs_numpy_alone() -> None:
     """`make wheels` prints how long it takes."""
     code = """
@@ -219,6 +208,7 @@ print(*sorted(name for name in third if not name.startswith("_")))
     assert python(code).split() == ["dance", "numpy"]
 
 
+@pytest.mark.processes
 def test_everything_but_torch_works_without_torch() -> None:
     code = """
 import sys
@@ -244,6 +234,7 @@ assert dance.info()["threads"] >= 1
     assert python(code).count("dance.gossip needs torch") == 2
 
 
+@pytest.mark.processes
 def test_submodules_are_found_lazily() -> None:
     code = """
 import dance
@@ -260,6 +251,7 @@ print(dance.policy.__name__)
     assert python(code) == "dance.policy"
 
 
+@pytest.mark.processes
 def test_threads_follow_torch_until_they_are_set() -> None:
     code = """
 import numpy as np, dance
@@ -281,6 +273,7 @@ except ValueError as error:
     assert "at least 1, got 0" in out[3]
 
 
+@pytest.mark.processes
 def test_a_thread_of_a_process_group_leaves_the_number_of_threads_alone() -> None:
     """Its callers have set it, and to ask torch for it starts a thread for every packet."""
     code = """

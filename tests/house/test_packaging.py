@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+pytestmark = pytest.mark.processes
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -29,6 +31,7 @@ def test_a_wheel_has_every_file_of_the_package(tmp_path: Path, monkeypatch: pyte
     assert packed == sources("dance", "dance-stubs")
 
 
+@pytest.mark.slow
 def test_a_source_archive_builds_and_has_no_data_of_tests(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

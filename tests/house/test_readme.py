@@ -14,6 +14,8 @@ from typing import Any
 import pytest
 from processes import HANGS_S, run_ranks
 
+pytestmark = pytest.mark.processes
+
 ROOT = Path(__file__).parents[2]
 
 
@@ -101,11 +103,13 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
     assert saving > 8  # 2 bits in place of 32, and headers
 
 
+@pytest.mark.slow
 def test_collectives_under_torchrun(tmp_path: Path) -> None:
     sent, raw = torchrun(block("README.md", "dd.all_reduce"), 2, tmp_path)
     assert 0 < sent < raw  # what "auto" decides is its own, the last call is int8
 
 
+@pytest.mark.slow
 def test_gossip_under_torchrun(tmp_path: Path) -> None:
     sent, raw = torchrun(block("docs/training.md", "dance.ChocoGossip("), 4, tmp_path)
     assert raw > 10 * sent > 0
@@ -117,6 +121,7 @@ def test_encode_by_hand(tmp_path: Path) -> None:
     assert float(lost) <= 1e-6  # one rounding of float32 at values below 8
 
 
+@pytest.mark.slow
 def test_train_from_python(tmp_path: Path) -> None:
     script = block("docs/gan.md", "result.bytes_sent")
     assert "rounds=2000" in script

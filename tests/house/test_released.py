@@ -24,6 +24,8 @@ from dance import cli
 from dance.gan.algorithms.acgan.recipes import read_recipes
 from dance.patches import Follower, Publisher, apply
 
+pytestmark = pytest.mark.processes
+
 RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "released").glob("*/surface.json"))]
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
 SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]

@@ -25,6 +25,8 @@ from benchmarks.testbed.ranks import Loopback, Ranks  # noqa: E402
 from benchmarks.testbed.replay import Replay, parse_steps  # noqa: E402
 from dance.bandwidth import Trace  # noqa: E402
 
+pytestmark = pytest.mark.processes
+
 TRANSFER = [sys.executable, str(ROOT / "tests" / "support" / "shaped_transfer.py")]
 TESTBED = [sys.executable, "-m", "benchmarks.testbed"]
 

@@ -16,6 +16,8 @@ sys.path.insert(0, str(ROOT))
 
 from benchmarks.testbed.namespaces import DEVICE, Testbed, why_unavailable  # noqa: E402
 
+pytestmark = pytest.mark.processes
+
 NODES, NUMEL, ROUNDS = 3, 300_000, 6
 RATE_MBPS = 40.0
 # Ethernet 14, IPv4 20, TCP 20 with 12 of options: of every packet, acknowledgements included.

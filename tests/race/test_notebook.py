@@ -15,6 +15,8 @@ from typing import Any
 import pytest
 from processes import HANGS_S
 
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
 NOTEBOOK = Path(__file__).parents[2] / "docs" / "slow_links.ipynb"
 
 

@@ -75,6 +75,7 @@ def link(workers: int, **options: Any) -> Link:
     return Link(workers, **{"mbps": 10.0, "latency_ms": 0.0, "step_ms": 0.0, "total": 10, **options})
 
 
+@pytest.mark.processes
 @pytest.mark.parametrize("codec", CODECS)
 def test_a_mean_equals_that_of_real_processes(codec: str) -> None:
     ranks = ran(3)
@@ -89,6 +90,7 @@ def test_a_mean_equals_that_of_real_processes(codec: str) -> None:
     assert here.bytes_sent == max(rank[codec][1] for rank in ranks)
 
 
+@pytest.mark.processes
 def test_a_sparse_mean_in_two_hops_equals_that_of_local_sgd() -> None:
     ranks = ran(3)
     here, residual, start = link(3), torch.zeros(3, NUMEL), torch.zeros(NUMEL)
@@ -238,6 +240,7 @@ def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
     return names["ddp"].module.weight.detach().numpy(), local.bytes_sent, local.raw_bytes
 
 
+@pytest.mark.processes
 def test_the_ways_of_the_guide_run() -> None:
     ranks = run_ranks(follow_guide, 4, block("LocalSGD(", "quickstart.md"))
     for weight, sent, raw in ranks:

@@ -222,6 +222,7 @@ def real_local_sgd(rank: int, every: int, codec: str) -> Any:
     return weight.numpy()
 
 
+@pytest.mark.processes
 def test_dance_is_local_sgd_of_real_processes() -> None:
     """With the sparse codec of the digits, so that feedback, decay, the longer step and two hops count."""
     strategy = tuned(known.Dance, "digits")
