@@ -12,6 +12,8 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parent / "support")]
+# Tests that run others again, on simulated GPUs or between sites, import them from these folders.
+sys.path += [str(Path(__file__).parent / name) for name in ("ddp", "distributed", "fsdp", "local_sgd")]
 
 import processes  # noqa: E402
 
