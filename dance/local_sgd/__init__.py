@@ -10,13 +10,30 @@ auto          `TunedRounds`: extends the loop for ``every="auto"``, with the mea
 replica       `LocalReplica`: wraps the loop for ``members``
 """
 
+from importlib import import_module
+from typing import TYPE_CHECKING
+
 from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.distributed.model_tensors import Parameters
-    from dance.local_sgd.classifier import fit_classifier
     from dance.local_sgd.local import LocalSGD
     from dance.local_sgd.outer import OuterSGD, averaging, diloco
-    from dance.local_sgd.snapshot import reshard
 
 __all__ = ["LocalSGD", "OuterSGD", "Parameters", "averaging", "diloco", "fit_classifier", "reshard"]
+_ON_USE = {"fit_classifier": "classifier", "reshard": "snapshot"}
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
+
+
+if TYPE_CHECKING:
+    from dance.local_sgd.classifier import fit_classifier
+    from dance.local_sgd.snapshot import reshard
+else:
+
+    def __getattr__(name: str) -> object:
+        if name not in _ON_USE:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        return getattr(import_module(f"{__name__}.{_ON_USE[name]}"), name)

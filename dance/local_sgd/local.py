@@ -23,7 +23,7 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.toolkit import codec_in_words
-from dance.local_sgd import limits, snapshot
+from dance.local_sgd import limits
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging
@@ -296,6 +296,8 @@ class LocalSGD(HasRankState):
         Save the module, the inner optimizer and a policy separately. Residuals differ between ranks, so every
         rank saves its own snapshot, or all call `full_state_dict`. Waits for a pending message.
         """
+        from dance.local_sgd import snapshot
+
         if self._replica is not None:
             self._replica.wait()
         return snapshot.save(self._rounds)
@@ -311,6 +313,8 @@ class LocalSGD(HasRankState):
             ValueError: With nothing changed, for other parameters, for residuals of another rank or world
                 size (see `reshard`), and for residuals without feedback.
         """
+        from dance.local_sgd import snapshot
+
         if self._replica is None:
             snapshot.load(self._rounds, state)
         else:

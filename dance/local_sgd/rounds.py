@@ -10,7 +10,6 @@ from dance.codecs import codec as to_codec
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.message import Message
 from dance.local_sgd.outer import is_elementwise
-from dance.local_sgd.realign import realign
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import Spans
@@ -118,6 +117,8 @@ class Rounds:
 
     def realign(self, codec: Codec | None) -> None:
         """After a refused message, makes the ranks agree on the model and averages all of it."""
+        from dance.local_sgd.realign import realign
+
         realign(self.shared, self.schedule)
         message = self.shared.send(self.shared.spans(), self.schedule, buffers=True, codec=codec)
         self.shared.apply(message)

@@ -14,7 +14,6 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.toolkit import EXACT, EncodeBuffer, Residual
 from dance.errors import NonFiniteError
 from dance.local_sgd.checks import warn
-from dance.local_sgd.low_rank import factored
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Survey
 from dance.local_sgd.outer import decay_of, is_elementwise, rate_of, rebind
@@ -149,9 +148,15 @@ class SharedModel:
             feedback.begin_step()
         # A policy sees the sizes of the whole part: unlike the changed spans, these are equal at all ranks.
         sizes = {name: stop - start for name, (start, stop) in part.items()}
-        how: dict[str, Any] = {"device": device, "feedback": feedback, "two_hops": self._is_ruled()}
-        how |= {"group": placement.everyone(), "levels": placement.levels(), "sharded": placement.sharded}
-        call = StreamedMean("local_sgd", sizes, codec or options.codec, **how)
+        call = StreamedMean(
+            "local_sgd",
+            sizes,
+            codec or options.codec,
+            placement=placement,
+            device=device,
+            feedback=feedback,
+            two_hops=self._is_ruled(),
+        )
         update.folds = options.folds and codec is None
         encoded: list[EncodeBuffer] = []
         for names, each in call.codecs:
@@ -227,6 +232,8 @@ class SharedModel:
             return Segment(update, some, codec, call.device, seeds, carries, rate, decay)
 
         if self.options.low_rank and carries and not pays:
+            from dance.local_sgd.low_rank import factored
+
             return factored(spans, update.weights, self.options.low_rank, segment, call.buffer_numel)
         return [segment(some) for some in update.cut(spans, codec, call.buffer_numel)]
 

@@ -4,15 +4,12 @@ The call has two stages. First each rank checks its input and sends all others a
 notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
 adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL the
 expected message of a `Routine` does not wait for the notes, and is rolled back if they differ.
-
-Between sites, whole buffers are read and reduced in two levels. Their errors are then divided equally among
-the ranks of the site, so that replicas within a site keep equal states.
 """
 
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from weakref import WeakKeyDictionary
@@ -23,7 +20,6 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed import Work
-from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.toolkit import (
     NETWORK,
     Bundle,
@@ -40,8 +36,8 @@ from dance.distributed.toolkit import (
     torch_all_gather,
     upload,
 )
-from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
 from dance.errors import DanceError, NonFiniteError
+from dance.local_sgd.placement import Placement
 from dance.local_sgd.routine import Move, Routine
 from dance.plan import CHUNK_NUMEL, plan
 
@@ -94,30 +90,6 @@ class Derived(EncodeBuffer):
         raise NotImplementedError
 
 
-class _Whole(Share):
-    """All elements of the source of the buffer ``whole``, read to be added up within a site."""
-
-    def sent_as(self, share: EncodeBuffer) -> EncodeBuffer:
-        return self.whole.over(share) if isinstance(self.whole, Derived) else share
-
-
-class _Undivided(_Whole):
-    gathers = True
-
-
-class _Notes(Transport):
-    """Wraps a transport, so that its all-gather sends the note ``own`` in empty headers."""
-
-    def __init__(self, inner: Transport, own: int) -> None:
-        self._inner, self._own, self.stats = inner, own, inner.stats
-
-    def over(self, group: dist.ProcessGroup) -> _Notes:
-        return _Notes(self._inner.over(group), self._own)
-
-    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
-        out.copy_(out.new_tensor(self._inner.gather_number(self._own)))
-
-
 class StreamedMean:
     """One call; the constructor chooses the codecs, and `start` sends the buffers made for them.
 
@@ -127,9 +99,8 @@ class StreamedMean:
         codec: A codec or a policy, as for `dance.distributed.all_reduce`.
         feedback: Only checked against the codecs; buffers bring their own residuals.
         two_hops: See `Request`.
-        levels: The sites of ``group``, if it has any.
-        sharded: Whether the ranks of a site hold different shards, which only their own lanes average.
-            ``sizes`` are those of all shards together.
+        placement: The ranks that send. If those of a site hold different shards, only their own lanes average
+            them, and ``sizes`` are those of all shards together.
     """
 
     def __init__(
@@ -138,15 +109,18 @@ class StreamedMean:
         sizes: Mapping[str, int],
         codec: CodecLike,
         *,
-        group: dist.ProcessGroup | None,
+        placement: Placement,
         device: torch.device,
         feedback: ErrorFeedback | None,
         two_hops: bool,
-        levels: Hierarchy | None = None,
-        sharded: bool = False,
     ) -> None:
+        levels, sharded = placement.levels(), placement.sharded
+        if levels is not None:  # imported here, and not in the group's thread
+            from dance.local_sgd import two_level
+
+            self._sites = two_level
         self._caller, self._levels, self._sharded = caller, levels, sharded
-        self._group, state = group_and_state(group)
+        self._group, state = group_and_state(placement.everyone())
         self._state = state = state if levels is None else levels.state
         self.rank = state.rank
         """The sender of this rank's packets, for their seeds."""
@@ -216,11 +190,8 @@ class StreamedMean:
                 span = 0, buffer.values.numel()
                 buffer.store(span, buffer.read(span))
             return
-        if isinstance(transport, TwoLevel):
-            notes = torch.empty(transport.levels.world, dtype=torch.int64, device="cpu")
-            gather = replace(self._request, collective="all_gather")
-            TwoLevelCall(transport.levels, gather, _Notes(transport.inner, own), [notes[:1]]).run(notes)
-            self._check(notes.tolist())
+        if self._levels is not None:
+            self._check(self._sites.gather_notes(transport, self._request, own))
         else:
             self._check(transport.gather_number(own))
         self._average(transport, buffers)
@@ -246,7 +217,7 @@ class StreamedMean:
                 move.send_zeros()
             raise
         moves: list[Move] = []
-        inner = transport.inner if isinstance(transport, TwoLevel) else transport
+        inner = transport if self._levels is None else self._sites.inner_of(transport)
         inner.observer = lambda start, tensors: moves.append(Move(start, tensors))
         self._average(transport, buffers)
         return None if ahead else routine.learn(kind, moves)
@@ -272,17 +243,11 @@ class StreamedMean:
     def _average(self, transport: Transport, buffers: Sequence[EncodeBuffer]) -> None:
         if not buffers:
             return
-        if not isinstance(transport, TwoLevel):
+        if self._levels is None:
             transport.run(self._request, buffers, buffers[0].values)
-            return
-        levels, inner = transport.levels, transport.inner
-        if self._sharded:
-            inner.over(levels.lanes[levels.index]).run(self._request, buffers, buffers[0].values)
-            return
-        for some in _batches(buffers, self.buffer_numel):
-            read = [*map(_read_whole, some)]
-            _in_two_levels(
-                TwoLevelCall(levels, self._request, inner, [each.values for each in read], read), read
+        else:
+            self._sites.average(
+                transport, self._request, buffers, None if self._sharded else self.buffer_numel
             )
 
     def _peers(self, world: int) -> list[Sequence[int]]:
@@ -302,36 +267,3 @@ class StreamedMean:
                 "this outer step; load a checkpoint, or set that parameter to finite values"
             )
         raise NotesDifferError(f"{self._caller}: the ranks were about to send different tensors")
-
-
-def _source(buffer: EncodeBuffer) -> EncodeBuffer:
-    return buffer.source if isinstance(buffer, Derived) else buffer
-
-
-def _batches(buffers: Sequence[EncodeBuffer], most_numel: int) -> Iterator[list[EncodeBuffer]]:
-    """Yields the buffers in groups of about ``most_numel`` elements, each of which takes a round trip."""
-    some, numel = [], 0
-    for buffer in buffers:
-        some.append(buffer)
-        numel += len(_source(buffer).values)
-        if numel >= most_numel or buffer is buffers[-1]:
-            yield some
-            some, numel = [], 0
-
-
-def _read_whole(buffer: EncodeBuffer) -> Share:
-    source, kind = _source(buffer), _Undivided if buffer.gathers else _Whole
-    span = 0, len(source.values)
-    read = kind(source.codec, source.read(span), whole=buffer, errors=source.residual_of(span))
-    read.key, read.seed, read.step, read.rank = source.key, source.seed, source.step, source.rank
-    return read
-
-
-def _in_two_levels(call: TwoLevelCall, read: Sequence[Share]) -> None:
-    call.run(read[0].values)
-    for each, spans in zip(read, call.lane_spans(), strict=True):
-        source, span = _source(each.whole), (0, len(each.values))
-        if each.errors is not None:
-            call.settle([each.errors], [spans])
-            source.keep(span, each.errors / call.levels.size, None)
-        source.store(span, each.values)
