@@ -10,12 +10,14 @@ both count bytes and measure links in the same way (`traffic.py`).
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.distributed.exchange.channels import Channels
     from dance.distributed.exchange.message import Exchange, Expected, Message
     from dance.distributed.exchange.process_group import ProcessGroupExchange
     from dance.distributed.exchange.simulated import SimulatedExchange
     from dance.distributed.exchange.traffic import Count, Meters, Traffic
 
 __all__ = [
+    "Channels",
     "Count",
     "Exchange",
     "Expected",
