@@ -27,8 +27,8 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.algorithms.acgan import DataParallel
 from dance.gan.algorithms.acgan.adaptive import WINDOW, decides_after
-from dance.gan.algorithms.acgan.skew import SIZE
 from dance.gan.nodes.parts import parts_of
+from dance.gan.skew import SIZE
 
 SEEDS = (0, 1)
 # Four nodes of two classes each cannot hold ten classes.
@@ -136,7 +136,7 @@ def write(entry: dict[str, Any], results: Path) -> None:
         "How far the changes of data parallel workers' models differ in the same way as at the exchange "
         "before, over what they share: mean <own_i before, own_i now> / sqrt(|shared before|² |shared "
         f"now|²), with own_i what worker i's change has beyond the mean, from sketches of {SIZE:,} numbers "
-        "a worker (acgan/skew.py). Data of its own pull a worker the same way each time; noise "
+        "a worker (gan/skew.py). Data of its own pull a worker the same way each time; noise "
         f"does not. Settings as by default, {MADE_WITH['rounds']} rounds, mean of the last {WINDOW} "
         f"figures. Above {SETTINGS.switch_above:g} the adaptive layout switches: a threshold between iid "
         "and skewed data, chosen on these runs. Digits come nearest when iid, for the 450 or 225 images "

@@ -1,4 +1,4 @@
-"""Training GANs over edge nodes: experts, AC-GAN, its baselines, and a standalone GAN."""
+"""Training GANs over edge nodes: your own with `attach`, or the built-in algorithms with `run`."""
 
 from __future__ import annotations
 
@@ -10,6 +10,8 @@ from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig, ExpertsConfig, FlganConfig, GossipganConfig, MdganConfig
 
 if TYPE_CHECKING:
+    from dance.gan.attached import AttachedGan as AttachedGan
+    from dance.gan.attached import attach as attach
     from dance.gan.output.judging import evaluate as evaluate
     from dance.gan.output.trained import TrainedGenerator as TrainedGenerator
     from dance.gan.output.trained import load_generator as load_generator
@@ -18,6 +20,7 @@ if TYPE_CHECKING:
 
 __all__ = [
     "AcganConfig",
+    "AttachedGan",
     "ExpertsConfig",
     "FlganConfig",
     "GossipganConfig",
@@ -25,11 +28,13 @@ __all__ = [
     "Result",
     "RunConfig",
     "TrainedGenerator",
+    "attach",
     "evaluate",
     "load_generator",
     "run",
 ]
 _LAZY = dict.fromkeys(("Result", "run"), "runner.engine")
+_LAZY |= dict.fromkeys(("AttachedGan", "attach"), "attached")
 _LAZY |= {"evaluate": "output.judging"}
 _LAZY |= dict.fromkeys(("TrainedGenerator", "load_generator"), "output.trained")
 

@@ -18,12 +18,12 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.acgan import Adaptive, DataParallel, ModelParallel, acgan
 from dance.gan.algorithms.acgan.adaptive import decides_after
 from dance.gan.algorithms.acgan.average import FeedbackAverage
-from dance.gan.algorithms.acgan.skew import SIZE
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.nodes.network import Network
 from dance.gan.nodes.node import build_generator, discriminator_net
 from dance.gan.nodes.optimizers import Adam, BlockAdam, decayed
+from dance.gan.skew import SIZE
 
 pytestmark = pytest.mark.usefixtures("one_thread")
 TINY = replace(BASE, r1=0.5, r1_every=2)

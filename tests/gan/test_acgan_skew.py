@@ -10,9 +10,9 @@ from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.acgan.average import FeedbackAverage
-from dance.gan.algorithms.acgan.skew import SIZE, Sketcher, skew
 from dance.gan.config import RunConfig
 from dance.gan.nodes.network import Network
+from dance.gan.skew import SIZE, Sketcher, skew
 
 
 def vectors() -> dict[str, Tensor]:

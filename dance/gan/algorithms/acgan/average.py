@@ -22,9 +22,9 @@ import dance
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Message
 from dance.gan.algorithms.acgan.gossip import MOMENT
-from dance.gan.algorithms.acgan.skew import SIZE, Sketcher, skew
 from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
 from dance.gan.nodes.node import DNode, GNode
+from dance.gan.skew import SIZE, Sketcher, skew
 
 SKETCH = "sketch"
 
@@ -37,7 +37,7 @@ class FeedbackAverage:
     `feedback` no residuals are kept here, and `sent` has each worker's last packet. keys: the seed keys of
     the workers' and the hub's packets; None: `kind`. While `measures` is set (at all nodes alike), workers
     also send a sketch of their vectors, from which the hub computes the `skew` of the last two averages
-    (skew.py); it is None until there are two.
+    (gan/skew.py); it is None until there are two.
     """
 
     def __init__(

@@ -1,0 +1,76 @@
+"""The process group of the model parallel layout: a fixed one, or one that follows lost and new sites."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import suppress
+from typing import Any, TypeVar
+
+import torch.distributed as dist
+
+from dance.distributed.members import Group, Members
+from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
+from dance.errors import PeerError
+from dance.gan.attached.role import LOG, MAIN
+
+_WAIT_S = 600.0  # for sites to start, and for one to return if none is left
+_T = TypeVar("_T")
+
+
+class Network:
+    """Gives a replica its groups, and repeats work that a lost site has interrupted."""
+
+    def __init__(self, members: Members | None, settings: Mapping[str, Any]) -> None:
+        self.node = dist.get_rank() if members is None else members.node
+        self._group: dist.ProcessGroup | None = None  # without members
+        self._recovery = None
+        if members is not None:
+            self._recovery = Recovery(
+                members, "attach", settings, least=2, wait_s=_WAIT_S, report=LOG.warning
+            )
+
+    def start(self, replica: Replica) -> None:
+        if self._recovery is not None:
+            self._recovery.enter()
+            self._recovery.attach(replica)
+            return
+        nodes = tuple(range(dist.get_world_size()))
+        self._group = dist.new_group(backend="gloo")
+        group = Group(generation=0, nodes=nodes, process_group=self._group)
+        replica.rebuild(Roster(group=group, statuses={}, joined=nodes, settings={}))
+
+    def run(self, work: Callable[[], _T]) -> _T:
+        return work() if self._recovery is None else self._recovery.run(work)
+
+    def allow(self, waited_s: float) -> None:
+        """Lets heartbeats be as late as the last message was: they share its link."""
+        if self._recovery is not None:
+            self._recovery.members.allow(2.0 * waited_s)
+
+    def check(self) -> None:
+        """Raises PeerError if a node is lost or asks to join."""
+        if self._recovery is not None and self._recovery.changed():
+            raise PeerError("attach: the nodes have changed")
+
+    def close(self) -> None:
+        if self._recovery is not None:
+            self._recovery.members.close()
+        release(self._group)
+        self._group = None
+
+
+def release(group: dist.ProcessGroup | None) -> None:
+    """Frees a group that `attach` has made, unless the script has destroyed all groups."""
+    if group is not None and dist.is_initialized():
+        with suppress(ValueError):
+            dist.destroy_process_group(group)
+
+
+def check_main(roster: Roster) -> None:
+    """Raises AbortError if the G-Node is lost, or was restarted without the generator of a running run."""
+    has_begun = any(each["round"] for each in roster.statuses.values())
+    if MAIN not in roster.nodes or (has_begun and MAIN not in roster.statuses):
+        raise AbortError(
+            "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "
+            "resume with gan.load_state_dict"
+        )

@@ -1,0 +1,125 @@
+"""What all ranks have in common: the user's networks, the place in the run, and the interface of a role."""
+
+from __future__ import annotations
+
+import logging
+import random
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import torch
+from torch import Tensor, nn
+from torch.optim import Optimizer
+
+LOG = logging.getLogger("dance.gan")
+MAIN = 0
+OTHER_LAYOUT = 'pass layout="data-parallel" to attach, which keeps a whole GAN at every site'
+AVERAGE_EVERY = 10  # batches between two rounds of the data parallel layout, by default
+
+
+@dataclass(frozen=True)
+class Side:
+    """The generators or the discriminators of a script, with their optimizers."""
+
+    modules: Sequence[nn.Module]
+    optimizers: Sequence[Optimizer]
+
+    def __add__(self, other: Side) -> Side:
+        return Side([*self.modules, *other.modules], [*self.optimizers, *other.optimizers])
+
+    def trained(self) -> list[Tensor]:
+        """Returns the parameters of the optimizers, each once."""
+        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
+        return [*{id(each): each for group in groups for each in group["params"]}.values()]
+
+    def tensors(self) -> list[Tensor]:
+        """Returns all parameters and buffers, each once."""
+        others = (each for module in self.modules for each in (*module.parameters(), *module.buffers()))
+        return [*{id(each): each for each in (*self.trained(), *others)}.values()]
+
+    def state_dict(self) -> dict[str, Any]:
+        return {
+            "tensors": [each.detach().clone() for each in self.tensors()],
+            "optimizers": [each.state_dict() for each in self.optimizers],
+        }
+
+    def load_state_dict(self, state: Mapping[str, Any], *, weights: bool = True) -> None:
+        if [each.shape for each in state["tensors"]] != [each.shape for each in self.tensors()]:
+            raise ValueError("attach: the state is of other networks; build those that it was saved with")
+        for own, saved in zip(self.tensors(), state["tensors"], strict=True) if weights else ():
+            own.data.copy_(saved)
+        for optimizer, saved in zip(self.optimizers, state["optimizers"], strict=True):
+            optimizer.load_state_dict(saved)
+
+
+@dataclass
+class Progress:
+    """The calls of `batches` that have ended at this rank, and the batches of the run so far."""
+
+    epoch: int = 0
+    step: int = 0
+
+
+class Role:
+    """The part that a rank plays in a layout. This base class trains alone, in a single process."""
+
+    def __init__(self, own: Side, progress: Progress) -> None:
+        self.own, self.progress = own, progress
+        self.run_epoch = 0
+        """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
+        self.has_joined = False
+        """Whether this rank has taken its weights from a run in progress."""
+
+    def begin(self, length: int, weight: float) -> int | None:
+        """Begins an epoch with a loader of at least ``length`` batches; ``weight`` is 0 without data.
+
+        Returns the step up to which the epoch lasts at least, or None if this rank has nothing to do in it.
+        """
+        return self.progress.step + length
+
+    def is_over(self, done: bool, *, now: bool = False) -> bool:
+        """Is called before each batch; returns whether the epoch ends, as it does once all are ``done``.
+
+        With ``now`` the rank has left its loop, and must not postpone asking the others.
+        """
+        return done
+
+    def notice(self, optimizer: Optimizer) -> None:
+        """Is called when an optimizer that `attach` was not given changes other parameters in the loop."""
+
+    def state_dict(self) -> dict[str, Any]:
+        return self.own.state_dict()
+
+    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        self.own.load_state_dict(state, weights=not self.has_joined)
+
+    def stats(self) -> dict[str, Any]:
+        return {"bytes_sent": 0, "raw_bytes": 0, "wait_s": 0.0, "codecs": {}, "nodes": (MAIN,)}
+
+    def close(self, *, failed: bool) -> None:
+        """Leaves the run; without waiting for anyone if the script has ``failed``."""
+
+
+def random_state(device: torch.device) -> dict[str, Any]:
+    """Returns the states of the random generators of Python, NumPy and torch, as tensors and numbers."""
+    version, words, gauss = random.getstate()
+    name, keys, *rest = np.random.get_state()  # noqa: NPY002 - scripts use the global generator
+    state = {
+        "python": [version, torch.tensor(words, device="cpu"), gauss],
+        "numpy": [name, torch.tensor(np.asarray(keys, np.int64), device="cpu"), *rest],
+        "cpu": torch.get_rng_state(),
+    }
+    if device.type != "cpu":
+        state[device.type] = torch.get_device_module(device).get_rng_state(device)
+    return state
+
+
+def set_random_state(state: Mapping[str, Any], device: torch.device) -> None:
+    (version, words, gauss), (name, keys, *rest) = state["python"], state["numpy"]
+    random.setstate((version, tuple(words.tolist()), gauss))
+    np.random.set_state((name, keys.tolist(), *rest))  # noqa: NPY002
+    torch.set_rng_state(state["cpu"].cpu())
+    if device.type != "cpu" and device.type in state:
+        torch.get_device_module(device).set_rng_state(state[device.type].cpu(), device)

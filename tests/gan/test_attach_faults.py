@@ -1,0 +1,84 @@
+"""Sites of `attach` are killed and return, with real processes and heartbeats."""
+
+from __future__ import annotations
+
+import os
+import signal
+from functools import partial
+
+import faults
+import pytest
+import torch
+import torch.distributed as dist
+from own_gans import BATCH, adams, d_loss, descend, mlp
+
+from dance.distributed.members import Members
+from dance.errors import PeerError
+from dance.gan import attach
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+STEPS, EPOCHS = 6, 5
+
+
+def script(layout, port, node, say, hear):
+    """Each site stops in the middle of every epoch until the test lets it go on."""
+    os.environ["WORLD_SIZE"] = "4"
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(4), timeout_s=30.0)
+    torch.manual_seed(node + os.getpid())
+    g, d = mlp(4, 8, 3), mlp(3, 8, 1)
+    g_adam, d_adam = adams(g, d)
+    try:
+        gan = attach(g, d, g_adam, d_adam, layout=layout, every=2, members=members)
+        trained = []
+        for epoch in range(EPOCHS):
+            for step in gan.batches(range(STEPS) if node else None):
+                fake = g(torch.randn(BATCH, 4))
+                if step == 2 and node == 1:
+                    say(epoch)
+                    while hear() == "wait for a site" and not members.waiting():
+                        say("none yet")
+                    say("goes on")
+                descend(d_adam, d_loss(d(torch.randn(BATCH, 3)), d(fake.detach())))
+                descend(g_adam, -d(fake).mean())
+                trained.append(epoch)
+        weights = torch.cat([each.detach().flatten() for each in (d if node else g).parameters()])
+        result = {**gan.stats(), "trained": trained, "weights": weights.tolist()}
+        gan.close()
+    except PeerError as error:
+        result = str(error)
+    say(result)
+
+
+def go_on(running, epoch, action=lambda: None, word="go on"):
+    assert running.next(1) == [epoch]
+    action()
+    running.tell(word, 1)
+    while running.next(1) != ["goes on"]:
+        running.tell(word, 1)
+
+
+@pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])
+def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout):
+    with faults.nodes(partial(script, layout), 0, 1, 2, 3) as running:
+        go_on(running, 0, lambda: running.signal(signal.SIGKILL, 2))
+        go_on(running, 1)
+        go_on(running, 2, lambda: running.start(2), "wait for a site")
+        go_on(running, 3)
+        go_on(running, 4)
+        main, first, returned, third = running.next(0, 1, 2, 3)
+    for each in (main, first, returned, third):
+        assert each["nodes"] == (0, 1, 2, 3)
+        assert each["steps"] == STEPS * EPOCHS
+    assert first["trained"] == third["trained"] == [epoch for epoch in range(EPOCHS) for _ in range(STEPS)]
+    assert returned["trained"][-2 * STEPS :] == [3] * STEPS + [4] * STEPS
+    assert min(returned["trained"]) >= 2
+    # Its own random weights would differ by 0.3; Adam's steps of 0.01 leave the sites a few steps apart.
+    apart = torch.tensor(returned["weights"]) - torch.tensor(first["weights"])
+    assert apart.abs().mean() < (0.04 if layout == "model-parallel" else 1e-9)
+
+
+def test_sites_say_that_the_g_node_is_lost():
+    with faults.nodes(partial(script, "model-parallel"), 0, 1, 2, 3) as running:
+        go_on(running, 0, lambda: running.signal(signal.SIGKILL, 0))
+        for message in running.next(1, 2, 3):
+            assert "G-Node (rank 0) was lost" in message

@@ -1,0 +1,145 @@
+"""Tensors and nested values on their way between the ranks of `attach`, and what a faulty peer may send."""
+
+from __future__ import annotations
+
+import json
+import zlib
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+
+import dance
+from dance.bandwidth import LinkEstimate
+from dance.distributed.exchange import Channels, Meters
+from dance.errors import PeerError
+from dance.gan.attached import tensors, trees
+from dance.gan.attached.codecs import SAFE, Codecs
+from dance.gan.attached.links import Links, Part
+from dance.gan.attached.role import Progress
+
+
+def through(tensor, kind, codec):
+    about, data = tensors.to_bytes(tensor, kind, dance.codec(codec), 0)
+    return tensors.from_bytes(json.loads(json.dumps(about)), memoryview(data), lambda _: None), len(data)
+
+
+def noise(*shape):
+    return torch.randn(*shape, generator=torch.Generator().manual_seed(0))
+
+
+@pytest.mark.parametrize("dtype", tensors.DTYPES.values(), ids=str)
+@pytest.mark.parametrize("shape", [(), (0, 3), (1,), (5, 3, 4, 7)])
+def test_without_a_codec_values_and_memory_order_stay(dtype, shape):
+    tensor = (5 * noise(shape)).to(dtype)
+    tensor = tensor.permute(2, 0, 3, 1) if len(shape) == 4 else tensor
+    arrived, _ = through(tensor, "sample", "none")
+    assert torch.equal(arrived, tensor)
+    assert (arrived.dtype, arrived.stride()) == (dtype, tensor.stride()) or not tensor.numel()
+
+
+@pytest.mark.parametrize(
+    ("shape", "axis"),
+    [((64, 30), 1), ((64, 1, 30), 2), ((8, 3, 100), 1), ((8, 100, 3), 2), ((8, 3, 9, 9), 1)],
+)
+@pytest.mark.parametrize(("codec", "levels"), [("int8", 254), ("int4", 14)])
+def test_each_column_keeps_its_own_precision(shape, axis, codec, levels):
+    """Columns have scales from 1e-4 to 1e4 and means of 100 scales; rounding loses half a level at most."""
+    scales = torch.logspace(-4, 4, shape[axis]).view([-1 if k == axis else 1 for k in range(len(shape))])
+    table = (noise(*shape) + 100) * scales
+    arrived, nbytes = through(table, "sample", codec)
+    columns, errors = (each.transpose(0, axis).flatten(1) for each in (table, (arrived - table).abs()))
+    assert (errors.amax(1) <= 1.01 * (columns.amax(1) - columns.amin(1)) / (2 * levels)).all()
+    assert nbytes < table.nbytes / 3
+
+
+def test_feedback_of_small_columns_is_not_drowned():
+    feedback = noise(512, 8) * torch.logspace(-8, 0, 8)
+    arrived, _ = through(feedback, "feedback", "eden:bits=2")
+    assert ((arrived - feedback).norm(dim=0) < 0.5 * feedback.norm(dim=0)).all()  # 0.34 for equal columns
+
+
+def test_probabilities_labels_and_infinities_survive_compression():
+    probabilities = noise(64, 30).mul(20).sigmoid()
+    arrived, _ = through(probabilities, "sample", "eden:bits=2")
+    assert 0 <= arrived.min() <= arrived.max() <= 1
+    labels, mask = noise(64, 30).mul(9).round(), noise(64, 30).clamp_min(0).log()
+    for exact in (labels, labels.long(), labels * 1000, torch.cat([noise(64, 9), labels[:, :1]], 1), mask):
+        assert torch.equal(through(exact, "input", "int8")[0], exact)
+    assert through(labels.long(), "input", "int8")[1] == labels.numel()
+
+
+@pytest.mark.parametrize("kind", SAFE)
+def test_the_codec_is_the_finest_that_the_link_carries_in_its_share_of_a_step(kind):
+    for codec in map(dance.codec, SAFE[kind]):
+        mbps = 1.01 * codec.packet_nbytes(1 << 16) * 8 / 1e6 / 0.03
+        links = {1: LinkEstimate(rate_mbps=1e6, latency_s=0), 2: LinkEstimate(rate_mbps=mbps, latency_s=0)}
+        assert Codecs("auto").choose(kind, 1 << 16, links, 0, 1.0) == codec
+    assert Codecs("auto").choose(kind, 1 << 16, {1: None}, 0, 1.0) == codec
+    assert Codecs("topk").choose(kind, 1 << 16, links, 0, 1.0) == codec
+    assert Codecs({kind: "sign"}).choose(kind, 1 << 16, links, 0, 1.0) == dance.codec("sign")
+
+
+def nested(depth):
+    return ["list", [nested(depth - 1)]] if depth else 0
+
+
+def tensor(shape, **more):
+    about = {"dtype": "float32", "shape": shape, "order": [*range(len(shape))], "form": "raw", "nbytes": 0}
+    return [[["tensor"]], [{**about, "on_cpu": True, **more}], None]
+
+
+FAULTY = {
+    "a terabyte": (tensor([1 << 38]), "2^28"),
+    "an empty terabyte": (tensor([0, 1 << 38]), "2^28"),
+    "many dimensions": (tensor([1] * 17), "16 dimensions"),
+    "a negative size": (tensor([-1]), "shape"),
+    "missing bytes": (tensor([4]), "shape"),
+    "a missing packet": (tensor([4, 4], form="ranged"), "invalid"),
+    "an unknown dtype": (tensor([4], dtype="Tensor"), "Tensor"),
+    "a missing tensor": ([[["tensor"]], [], None], "invalid"),
+    "deep nesting": ([[nested(40)], [], None], "32 levels"),
+    "deeper nesting": ("[" * 100_000, "invalid"),
+    "a long description": (" " * (2 << 20), "1 MiB"),
+    "any class": ([[["record", [], "subprocess", "Popen"]], [], None], "class"),
+    "an unknown module": ([[["record", [], "absent", "Record"]], [], None], "invalid"),
+}
+
+
+def receives(rank):
+    """Rank 1 sends each faulty message, and then sound ones that outgrow the posted receive."""
+    errors = {}
+    for name, (description, _) in FAULTY.items():
+        group, links = dist.new_group(), Links(rank, Codecs("none"), Progress())
+        if rank:
+            text = description if isinstance(description, str) else json.dumps(description)
+            head, channels = zlib.compress(text.encode()), Channels(group, (0, 1), [0], Meters())
+            channels.send({0: bytearray(len(head).to_bytes(4, "little") + head)})
+        else:
+            links.connect(group, (0, 1), [1])
+            with pytest.raises(PeerError) as raised:
+                links.receive(1)
+            errors[name] = str(raised.value)
+        dist.barrier()
+        (channels if rank else links).close()
+    links.connect(dist.new_group(), (0, 1), [1 - rank])
+    for numel in (10, 100_000, 65_500, 150_000, 1_000_000, 10):
+        links.send({1 - rank: [Part({"x": noise(numel) + rank})]})
+        assert torch.equal(links.receive(1 - rank)[0]["x"], noise(numel) + (1 - rank))
+    dist.barrier()
+    links.close()
+    return errors
+
+
+@pytest.mark.processes
+def test_faulty_messages_are_refused_before_they_are_allocated():
+    errors, _ = run_ranks(receives, 2)
+    for name, (_, named) in FAULTY.items():
+        assert named in errors[name], name
+
+
+def test_a_value_that_contains_itself_is_refused():
+    (endless := []).append(endless)
+    with pytest.raises(ValueError, match="nested"):
+        trees.split(endless)

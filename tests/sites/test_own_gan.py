@@ -1,0 +1,25 @@
+"""The script of docs/own_gan.md, as it is printed, under `dance join`."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+from test_commands import Sites, log, logs, sites  # noqa: F401 - a fixture
+
+from dance.cli import main
+
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
+
+
+def test_the_script_of_the_manual_trains_at_invited_sites(sites: Sites) -> None:  # noqa: F811
+    page = (Path(__file__).parents[2] / "docs" / "own_gan.md").read_text()
+    Path("train.py").write_text(re.findall(r"```python\n(.*?)```", page, re.DOTALL)[0])
+    main(["invite", sites.address, "a", "b"])
+    for name in ("a", "b", "hub"):
+        sites.start(name, "join", f"{name}.invitation", "train.py")
+    assert sites.codes("a", "b", "hub") == [0, 0, 0], logs()
+    assert torch.load("generator.pt")["1.num_batches_tracked"] == 50  # one joint batch a step
+    assert log("hub").count("kB a step") == 1
