@@ -43,8 +43,8 @@ help:  ## list the commands
 	$(PIP) --no-build-isolation -e '.[gan]' --config-settings cmake.define.DANCE_CUDA=OFF
 	@touch $@
 
-demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## fit a generator of digits at four nodes, which each send once; pictures in runs/demo/
-	$(BIN)/dance train --d-nodes 4 --out runs/demo
+demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a DCGAN at three sites over a link that slows down; a picture in runs/demo/
+	$(BIN)/python examples/demo.py
 
 # Each worker has a core, so more threads would only spin; and the many processes of tests share compiled modules.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest
