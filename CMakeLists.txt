@@ -1,6 +1,12 @@
 # The build of dance: one extension module, dance/_core, from csrc/ and cuda/. pip drives it (pyproject.toml).
 cmake_minimum_required(VERSION 3.25)
+
+# Before project() looks for a compiler, which most Windows machines lack.
+if(WIN32 OR CMAKE_SYSTEM_NAME STREQUAL "Windows")
+  message(FATAL_ERROR "dance does not build on Windows itself. Run `wsl --install` to get WSL2, and install dance in its Linux shell.")
+endif()
 project(dance VERSION ${SKBUILD_PROJECT_VERSION} LANGUAGES CXX)
+include(cmake/compiler.cmake)
 
 set(CMAKE_CXX_STANDARD 17)
 set(CMAKE_CXX_STANDARD_REQUIRED ON)
@@ -48,7 +54,9 @@ pybind11_add_module(
   csrc/bindings/bind_patches.cpp)
 target_compile_definitions(_core PRIVATE DANCE_VERSION="${SKBUILD_PROJECT_VERSION}")
 set_target_properties(_core PROPERTIES CXX_VISIBILITY_PRESET hidden VISIBILITY_INLINES_HIDDEN ON)
-target_link_options(_core PRIVATE -Wl,--exclude-libs,ALL $<$<CONFIG:Release>:-s>)
+if(NOT APPLE)
+  target_link_options(_core PRIVATE -Wl,--exclude-libs,ALL $<$<CONFIG:Release>:-s>)
+endif()
 target_link_libraries(_core PRIVATE dance_core)
 dance_link_for_manylinux(_core)
 

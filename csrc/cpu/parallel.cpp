@@ -16,6 +16,7 @@
 #include <thread>
 
 #include "base/error.h"
+#include "cpu/affinity.h"
 #include "cpu/float_mode.h"
 
 namespace dance::cpu {
@@ -50,14 +51,7 @@ uint32_t own_setting() {
   return static_cast<uint32_t>(value);
 }
 
-uint32_t usable_cpus() {
-  cpu_set_t set;
-  CPU_ZERO(&set);
-  // The set is too small for machines with more than 1,024 CPUs. Quotas of a container do not show in it.
-  const int count = sched_getaffinity(0, sizeof set, &set) == 0 ? CPU_COUNT(&set)
-                                                                : static_cast<int>(std::thread::hardware_concurrency());
-  return count < 1 ? 1 : count > static_cast<int>(kMaxThreads) ? kMaxThreads : static_cast<uint32_t>(count);
-}
+uint32_t usable_cpus() { return std::clamp<uint32_t>(num_allowed_cpus(), 1, kMaxThreads); }
 
 // The CPUs that are this process's own: those that a launcher started side by side share them.
 uint32_t own_cpus() {
@@ -131,7 +125,7 @@ class Pool {
     if (in_use_.test_and_set(std::memory_order_acquire)) return false;
     const bool enough = hire(helpers);
     if (enough) {
-      caller_cpu_.store(sched_getcpu(), std::memory_order_relaxed);
+      caller_cpu_.store(current_cpu(), std::memory_order_relaxed);
       task_ = task;
       ends_.store(task.num_parts, std::memory_order_relaxed);
       num_begun_.store(0, std::memory_order_relaxed);
@@ -215,15 +209,7 @@ class Pool {
   // Some kernels, of virtual machines above all, wake a thread on the CPU where it slept last, even while its waker
   // works there and another CPU is idle, and do not part the two for a long time.
   void leave_cpu_of_caller() const {
-    const int cpu = sched_getcpu();
-    cpu_set_t all;
-    if (!spins_ || cpu < 0 || cpu != caller_cpu_.load(std::memory_order_relaxed) ||
-        sched_getaffinity(0, sizeof all, &all) != 0 || CPU_COUNT(&all) < 2) {
-      return;
-    }
-    cpu_set_t others = all;
-    CPU_CLR(cpu, &others);
-    if (sched_setaffinity(0, sizeof others, &others) == 0) sched_setaffinity(0, sizeof all, &all);
+    if (spins_) leave_cpu(caller_cpu_.load(std::memory_order_relaxed));
   }
 
   void work() {
