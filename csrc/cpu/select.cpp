@@ -110,15 +110,16 @@ void settle(const SelectKernels& table, const Request& request, Part& part) {
   }
 }
 
-// Gives states that were set to 0 the v that they are left with if the element is not sent.
-void undo_sent(const SelectJob& job, Part& part) {
-  for (uint64_t i = 0; part.sent < kInfinityBits && i < part.found; ++i) {
-    const uint32_t size = magnitude(part.values.data()[i]);
-    if (size >= part.sent && size < kInfinityBits) {
-      static_cast<float*>(job.state)[part.indices.data()[i]] = part.values.data()[i];
-    }
+// Gives states that were set to 0 the v that they are left with if the element is not sent, but for magnitudes from
+// `sure` on.
+void undo_sent(const SelectJob& job, Part& part, uint32_t sure = kInfinityBits) {
+  if (part.sent >= sure) return;
+  const uint32_t sent = part.sent;
+  const float* values = part.values.data();
+  for (uint64_t i = 0; i < part.found; ++i) {
+    if (magnitude(values[i]) - sent < sure - sent) static_cast<float*>(job.state)[part.indices.data()[i]] = values[i];
   }
-  part.sent = kInfinityBits;
+  part.sent = sure;
 }
 
 // Keeps the `most` largest. What follows has higher indices, so it must be larger than the smallest of them.
@@ -174,9 +175,9 @@ int64_t first_nonfinite() {
   return -1;
 }
 
-void undo_all(const SelectJob& job) {
+void undo_all(const SelectJob& job, uint32_t sure = kInfinityBits) {
   const Parts& parts = parts_of_thread();
-  for (uint64_t p = 0; p < parts.used; ++p) undo_sent(job, *parts.all[p]);
+  for (uint64_t p = 0; p < parts.used; ++p) undo_sent(job, *parts.all[p], sure);
 }
 
 uint32_t finished() {
@@ -258,9 +259,10 @@ Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count
   Bounds bounds{0, kInfinityBits};
   uint64_t ties;
   if (rank < size) bounds.lowest = nth_key(sample, size, rank, rank / 32, 0, &ties);
-  if (expected > margin + 1) {
-    const uint64_t sure = static_cast<uint64_t>(expected - margin);
-    bounds.sent = nth_key(sample, size, sure, 0, 0, &ties);
+  // Each wrong guess, too low or too high, costs a cache miss when its state is corrected.
+  if (operation == Operation::feedback && expected > margin + 1) {
+    const auto likely = static_cast<uint64_t>(expected);
+    bounds.sent = nth_key(sample, size, likely, likely / 64, 0, &ties);
   }
   return bounds;
 }
@@ -303,7 +305,7 @@ Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, u
   if (total > most) {
     uint64_t ties;
     const uint32_t key = nth_key(chosen.values, total, most, 0, bounds.lowest, &ties);
-    if (key >= bounds.sent) undo_all(job);
+    undo_all(job, key + 1);
     chosen.count = select_kernels().keep(chosen.indices, chosen.values, total, key, ties);
   }
   chosen.finished = finished();

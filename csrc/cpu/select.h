@@ -29,7 +29,7 @@ Chosen select_global(Operation operation, const SelectJob& job, Bounds bounds, u
 // The state of all elements, where the selection does not depend on them; returns the first non-finite index or -1.
 int64_t pass_over(Operation operation, const SelectJob& job);
 
-// Keys that most likely no fewer, and no more, than `count` elements reach: from a sample.
+// Keys that most likely no fewer than `count` elements reach, and about as many: from a sample.
 Bounds estimate_bounds(Operation operation, const SelectJob& job, uint64_t count);
 
 // Gives back what a large array needed.

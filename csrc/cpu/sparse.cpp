@@ -293,13 +293,12 @@ void finish_state(const EncodeRequest& request, const Chosen& chosen, const Dens
   parallel_for(chosen.count, kValueGrain, [&](uint32_t, uint64_t first, uint64_t last) {
     ValueReader decoded(layout, payload, request.seed, chosen.count, 1.0f);
     if (feedback && request.state_dtype == Dtype::float32) {
-      float unused;
+      auto* state = static_cast<float*>(request.state);
       for (uint64_t i = first; i < last; ++i) {
-        // Which ones are finished can't be predicted: no branch. What is not finite is larger than any key.
+        // Nearly all are finished, or none. What is not finite is larger than any key.
         const float v = chosen.values[i];
-        float* state = static_cast<float*>(request.state) + chosen.indices[i];
-        *(magnitude(v) < chosen.finished ? state : &unused) =
-            saturate(next_state<Operation::feedback>(0.0f, v, decoded(i)));
+        if (magnitude(v) >= chosen.finished) continue;
+        state[chosen.indices[i]] = saturate(next_state<Operation::feedback>(0.0f, v, decoded(i)));
       }
       return;
     }
