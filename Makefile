@@ -17,7 +17,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-rea
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-all test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-all test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -90,8 +90,11 @@ SECONDS := 60
 fuzz: .venv/installed  ## search for bytes that crash the core: SECONDS (60) for each target, with clang's libFuzzer
 	$(TOOLS) tests/fuzz/run.sh $(SECONDS)
 
-check-arm: .venv/installed  ## the bits of aarch64 under qemu-user equal those of this machine
+check-arm: .venv/installed  ## aarch64 under qemu-user: its bits equal those of this machine, and its instructions are within the targets
 	$(TOOLS) tests/arm/check.sh
+
+check-compilers: .venv/installed  ## builds by g++-11 and clang++-14, the oldest that are supported, give this compiler's bits
+	$(TOOLS) tests/portability/bits.sh gcc-11 clang-14
 
 lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .

@@ -1,5 +1,5 @@
-# Native programs over the core alone, without Python: fuzz targets, the thread pool's test, digests for aarch64. Configured by
-# the presets beside this file; `make fuzz`, `make test-threads` and `make check-arm` are the front door.
+# Native programs over the core alone, without Python: fuzz targets, the thread pool's test, digests and instruction counts.
+# The presets beside this file configure them for `make fuzz`, `make test-threads`, `make check-arm` and `make check-compilers`.
 cmake_minimum_required(VERSION 3.25)
 project(dance_tests LANGUAGES CXX)
 
@@ -43,4 +43,5 @@ foreach(target frame decode round_trip targets patch)
 endforeach()
 add_custom_target(fuzz DEPENDS ${fuzz_targets})
 add_program(threads ${dispatch} sanitize/threads.cpp)
-add_program(digests ${dispatch} arm/digests.cpp)
+add_program(digests ${dispatch} portability/digests.cpp)
+add_program(counts ${dispatch} arm/counts.cpp)

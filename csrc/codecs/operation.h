@@ -67,13 +67,20 @@ DANCE_HD float kept_state(float state) {
 }
 
 // A sum of finite numbers stays finite, as a sender's own reference does; what was infinite or NaN before stays so.
-// Selects between floats so that a NaN of the sum is what remains, as one vector instruction each.
 DANCE_HD float add_finite(float out, float value) {
+#if defined(__aarch64__) && !defined(__CUDA_ARCH__)
+  // The bits below those of an infinity are the largest number. NEON would need up to 20 instructions for the selects.
+  const uint32_t sum = float_bits(out + value);
+  const uint32_t infinite = sum << 1 == kInfinityBits << 1 ? ~0u : 0u, kept = sum == float_bits(out) ? ~0u : 0u;
+  return bits_float(sum + (infinite & ~kept));
+#else
+  // Selects between floats so that a NaN of the sum is what remains, as one vector instruction each.
   const int32_t size = static_cast<int32_t>(magnitude(out)), most = static_cast<int32_t>(kInfinityBits) - 1;
   const float high = bits_float(static_cast<uint32_t>(size > most ? size : most)), low = -high;
   float sum = out + value;
   sum = high < sum ? high : sum;
   return low > sum ? low : sum;
+#endif
 }
 
 template <bool add>

@@ -25,6 +25,7 @@ const Target& choose() {
     return *best;
   }
   const std::string name = forced;
+  if (name == "baseline") return targets().front();  // on aarch64 that is NEON
   for (const Target& target : targets()) {
     if (name != target.name) continue;
     if (!target.supported()) {

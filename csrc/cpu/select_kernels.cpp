@@ -3,11 +3,15 @@
 #include "cpu/select_kernels.h"
 
 #include "cpu/noise.h"
+#include "cpu/shuffle.h"
 #include "cpu/target.h"
 #include "cpu/threshold_mask.h"
 
 namespace dance::cpu {
 namespace {
+
+// Elements whose masks are made together.
+constexpr uint64_t kStep = 16 * kGroup;
 
 template <Operation op, Dtype dtype, Dtype state_dtype, bool write>
 void combine_chunk(const SelectJob& job, uint64_t first, uint32_t n, uint32_t sent, float* __restrict v) {
@@ -61,11 +65,27 @@ const float* load_chunk(const SelectJob& job, uint64_t first, uint32_t n, bool w
   return buffer;
 }
 
+// Asks for the memory of later groups, half of a group in each of the two loops of `scan`, so that it is never idle.
+template <uint32_t num_arrays>
+struct Ahead {
+  const float* arrays[2];
+
+  inline __attribute__((always_inline)) void operator()(uint64_t at, uint32_t loop) const {
+    const uint64_t later = 2 * kStep + at / kStep * kStep + loop * kStep / 2 + at % kStep / 2;
+    for (uint32_t a = 0; a != num_arrays; ++a) {
+      __builtin_prefetch(arrays[a] + later);
+      __builtin_prefetch(arrays[a] + later + 16);
+      // One line of a page further on, so that its address is translated in time.
+      if (loop == 1 && at % kStep == 0) __builtin_prefetch(arrays[a] + at + 8 * kStep, 0, 2);
+    }
+  }
+};
+
 // `Sure` elements of a group are written whether there are as many or not: how many it has can't be predicted, and a
 // group seldom has more (two: twice the speed of a loop over the bits alone where one in 80 is taken).
-template <uint32_t Sure, class Mask>
+template <uint32_t Sure, class Mask, class Fetch>
 inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t lowest, const Mask& mask_of,
-                     uint32_t* indices, float* values) {
+                     const Fetch& ahead, uint32_t* indices, float* values) {
   static_assert(Sure <= kSelectSlack);
   uint64_t found = 0, i = 0;
   const auto take = [&](uint64_t at) {
@@ -73,17 +93,27 @@ inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t 
     // NOLINTNEXTLINE(clang-analyzer-core.uninitialized.Assign): load_chunk knows all dtypes there are
     values[found] = v[at];
   };
-  for (; i + kGroup <= n; i += kGroup) {
-    uint64_t mask = mask_of(i);
-    const uint64_t end = found + static_cast<uint32_t>(__builtin_popcountll(mask));
+  // First the masks of some groups: stores to addresses that depend on the array would hold up the next loads from it.
+  uint64_t masks[kStep / kGroup];
+  while (i + kGroup <= n) {
+    const uint64_t num = (n - i < kStep ? n - i : kStep) / kGroup;
+    for (uint64_t g = 0; g < num; ++g) {
+      ahead(i + g * kGroup, 0);
+      masks[g] = mask_of(i + g * kGroup);
+    }
+    for (uint64_t g = 0; g < num; ++g, i += kGroup) {
+      ahead(i, 1);
+      uint64_t mask = masks[g];
+      const uint64_t end = found + static_cast<uint32_t>(__builtin_popcountll(mask));
 #pragma GCC unroll 8
-    for (uint32_t j = 0; j < Sure; ++j, ++found, mask &= mask - 1) {
-      take(i + static_cast<uint32_t>(__builtin_ctzll(mask | uint64_t{1} << 63)));
+      for (uint32_t j = 0; j < Sure; ++j, ++found, mask &= mask - 1) {
+        take(i + static_cast<uint32_t>(__builtin_ctzll(mask | uint64_t{1} << 63)));
+      }
+      for (; __builtin_expect(mask != 0, 0); mask &= mask - 1, ++found) {
+        take(i + static_cast<uint32_t>(__builtin_ctzll(mask)));
+      }
+      found = end;
     }
-    for (; __builtin_expect(mask != 0, 0); mask &= mask - 1, ++found) {
-      take(i + static_cast<uint32_t>(__builtin_ctzll(mask)));
-    }
-    found = end;
   }
   for (; i < n; ++i) {
     take(i);
@@ -92,17 +122,18 @@ inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t 
   return found;
 }
 
-template <uint32_t Sure>
+// v lies in an array of the caller's, or in a buffer.
+template <uint32_t Sure, bool in_array = false>
 inline uint64_t scan(const float* v, uint64_t n, uint64_t first_index, uint32_t lowest, uint32_t* indices,
                      float* values) {
   const auto mask = [&](uint64_t i) { return threshold_mask(v + i, lowest); };
-  return scan<Sure>(v, n, first_index, lowest, mask, indices, values);
+  return scan<Sure>(v, n, first_index, lowest, mask, Ahead<in_array>{{v}}, indices, values);
 }
 
 template <Operation op>
 uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t lowest, bool write, uint32_t sent,
                  uint32_t* indices, float* values) {
-  alignas(64) float buffer[1024];
+  alignas(64) float buffer[kStep];
   constexpr uint64_t step = sizeof buffer / sizeof *buffer;
   uint64_t found = 0;
   bool many = false;  // the chunk before had more than two a group
@@ -113,17 +144,18 @@ uint64_t collect(const SelectJob& job, uint64_t first, uint64_t last, uint32_t l
         n % kGroup == 0) {
       const float* x = static_cast<const float*>(job.x) + i;
       float* state = static_cast<float*>(job.state) + i;
+      const Ahead<2> ahead{{x, state}};
       const auto mask = [&](uint64_t at) { return add_and_mask(x + at, state + at, buffer + at, lowest, sent); };
-      const uint64_t here = many ? scan<8>(buffer, n, i, lowest, mask, indices + found, values + found)
-                                 : scan<2>(buffer, n, i, lowest, mask, indices + found, values + found);
+      const uint64_t here = many ? scan<8>(buffer, n, i, lowest, mask, ahead, indices + found, values + found)
+                                 : scan<2>(buffer, n, i, lowest, mask, ahead, indices + found, values + found);
       many = here * kGroup > 2 * n;
       found += here;
       continue;
     }
 #endif
     const float* v = load_chunk<op>(job, i, n, write, sent, buffer);
-    const uint64_t here = many ? scan<8>(v, n, i, lowest, indices + found, values + found)
-                               : scan<2>(v, n, i, lowest, indices + found, values + found);
+    const uint64_t here = many ? scan<8, op == Operation::encode>(v, n, i, lowest, indices + found, values + found)
+                               : scan<2, op == Operation::encode>(v, n, i, lowest, indices + found, values + found);
     many = here * kGroup > 2 * n;
     found += here;
   }
@@ -167,6 +199,14 @@ inline __attribute__((always_inline)) uint32_t gather_marked(const Word* from, u
   for (uint32_t i = 0; i < kGroup; i += 16) {
     const auto some = static_cast<__mmask16>(mask >> i);
     _mm512_storeu_si512(to + kept, _mm512_maskz_compress_epi32(some, _mm512_loadu_si512(from + i)));
+    kept += static_cast<uint32_t>(__builtin_popcount(some));
+  }
+#elif defined(DANCE_HAS_VECTORS)
+  for (uint32_t i = 0; i < kGroup; i += 8) {
+    const uint32_t some = mask >> i & 255;
+    const __m256i places = _mm256_cvtepu8_epi32(_mm_cvtsi64_si128(static_cast<long long>(kShuffles.compress[some])));
+    const __m256i words = _mm256_loadu_si256(reinterpret_cast<const __m256i*>(from + i));
+    _mm256_storeu_si256(reinterpret_cast<__m256i*>(to + kept), _mm256_permutevar8x32_epi32(words, places));
     kept += static_cast<uint32_t>(__builtin_popcount(some));
   }
 #else
@@ -225,7 +265,7 @@ inline uint64_t compact(const uint32_t* from_indices, const float* from_values, 
   for (; i + kGroup <= n; i += kGroup) {
     uint64_t mask = threshold_mask(from_values + i, least) & ~threshold_mask(from_values + i, kInfinityBits);
     if (least == 0) mask = ~uint64_t{0};
-#if defined(__AVX512F__) && !defined(DANCE_PLAIN_LOOPS)
+#if defined(DANCE_HAS_VECTORS)
     gather_marked(from_indices + i, mask, indices + kept);
     kept += gather_marked(from_values + i, mask, values + kept);
 #else

@@ -1,4 +1,4 @@
-// Shuffles of vectors, which gcc and clang spell differently. Compiled per CPU target.
+// Shuffles of vectors: by constant lanes, and by masks. Compiled per CPU target.
 #pragma once
 
 #include <cstdint>
@@ -15,6 +15,21 @@ inline __attribute__((always_inline)) Vector shuffle(Vector a, Vector b) {
   return __builtin_shuffle(a, b, decltype(a < b){lane...});
 #endif
 }
+
+// For each mask of eight bits: the places of its ones, and the number of ones below each place.
+struct Shuffles {
+  uint64_t compress[256], expand[256];
+
+  constexpr Shuffles() : compress(), expand() {
+    for (uint32_t mask = 0; mask < 256; ++mask) {
+      for (uint64_t place = 0, ones = 0; place < 8; ++place) {
+        expand[mask] |= ones << 8 * place;
+        if (mask >> place & 1) compress[mask] |= place << 8 * ones++;
+      }
+    }
+  }
+};
+constexpr Shuffles kShuffles;
 
 }  // namespace
 }  // namespace dance::cpu

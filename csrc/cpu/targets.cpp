@@ -29,9 +29,10 @@ bool has_avx512() {
 
 const std::vector<Target>& targets() {
   static const std::vector<Target> list = {
-      {"baseline", kernels_baseline, select_kernels_baseline, always},
 #if defined(DANCE_HAS_NEON)
       {"neon", kernels_neon, select_kernels_neon, always},
+#else
+      {"baseline", kernels_baseline, select_kernels_baseline, always},
 #endif
 #if defined(DANCE_HAS_AVX2)
       {"avx2", kernels_avx2, select_kernels_avx2, has_avx2},

@@ -225,7 +225,11 @@ class UndoLog {
 }  // namespace
 
 std::vector<const Kernels*> supported_kernels() {
+#if defined(DANCE_HAS_NEON)
+  std::vector<const Kernels*> all = {patch_kernels_neon()};
+#else
   std::vector<const Kernels*> all = {patch_kernels_baseline()};
+#endif
 #if defined(DANCE_HAS_AVX512)
   if (!__builtin_cpu_supports("avx2") || !__builtin_cpu_supports("bmi") || !__builtin_cpu_supports("bmi2")) return all;
   all.push_back(patch_kernels_avx2());

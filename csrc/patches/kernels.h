@@ -77,5 +77,6 @@ struct Kernels {
 const Kernels* patch_kernels_baseline();
 const Kernels* patch_kernels_avx2();
 const Kernels* patch_kernels_avx512();
+const Kernels* patch_kernels_neon();
 
 }  // namespace dance::patches

@@ -74,6 +74,7 @@ uint64_t scan(Chunk& chunk, const T* old, const T* now, uint32_t top, Scratch& s
   uint32_t changed = 0;
   for (size_t start = 0; start < n; start += kBlock) {
     Longs sums = {};
+    [[maybe_unused]] uint64_t differing_of[kBlock / 64];
     // At the speed of reading while that is close behind; else slower, so that requests stay spread over the chunk's
     // time.
     const auto here = static_cast<int64_t>(start * sizeof(T));
@@ -105,8 +106,14 @@ uint64_t scan(Chunk& chunk, const T* old, const T* now, uint32_t top, Scratch& s
           }
         }
       }
-      if constexpr (kWhat == kCompared) {
-        if (changed <= kMostSparse) append_ones(differ, static_cast<uint32_t>(word), scratch.places + changed);
+      if constexpr (kWhat == kCompared) differing_of[word % kBlock / 64] = differ;
+    }
+    // In a loop of its own: stores to addresses that depend on the arrays would hold up the next loads from them.
+    if constexpr (kWhat == kCompared) {
+      for (uint32_t i = 0; i < kBlock / 64; ++i) {
+        const uint64_t differ = differing_of[i];
+        if (changed <= kMostSparse)
+          append_ones(differ, static_cast<uint32_t>(start + 64 * i), scratch.places + changed);
         changed += count_ones(differ);
       }
     }

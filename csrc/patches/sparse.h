@@ -118,6 +118,7 @@ bool decode_sparse(Chunk& chunk, const uint8_t* bytes, T* data, Scratch& scratch
       const uint32_t rank = sparse.ranks[i], group = places[i];
       const uint32_t word = group + count_at_most(sparse.before + group, rank) - 1;
       places[i] = 64 * word + nth_one(sparse.members[word], rank - sparse.before[word]);
+      __builtin_prefetch(data + places[i], 1);  // the scan has left it in the second level cache
     }
     for (uint32_t start = 0; start < count; start += 32) {
       const uint32_t signs = static_cast<uint32_t>(reader.get(least(32, count - start)));

@@ -108,7 +108,7 @@ def test_an_unknown_target_is_an_error() -> None:
     done = run_target("sse9", "1")
     assert done.returncode != 0
     assert "sse9" in done.stderr
-    assert "baseline" in done.stderr  # the remedy lists what there is
+    assert TARGETS[0] in done.stderr  # the remedy lists what there is
 
 
 def test_topk_while_another_thread_changes_the_number_of_threads() -> None:

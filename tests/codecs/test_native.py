@@ -362,8 +362,8 @@ def test_the_environment_chooses_the_cpu_target() -> None:
     code = "import dance; print(dance.info()['cpu_target'])"
     built = dance.info()["cpu_targets"]
     assert run(code) in built
-    assert run(code, DANCE_CPU="baseline") == "baseline"
-    assert "DANCE_CPU=sse9: unknown CPU target; this build has baseline" in run(code, DANCE_CPU="sse9")
+    assert run(code, DANCE_CPU="baseline") == built[0]
+    assert f"DANCE_CPU=sse9: unknown CPU target; this build has {built[0]}" in run(code, DANCE_CPU="sse9")
     for name in {"avx2", "avx512", "neon"} - set(built):
         assert f"UnavailableError: DANCE_CPU={name}: not in this build" in run(code, DANCE_CPU=name)
 

@@ -1,4 +1,4 @@
-// Fuzz target: baseline, AVX2 and AVX-512 (or NEON) give the same payloads, states, decoded values and refusals.
+// Fuzz target: baseline, AVX2 and AVX-512 give the same payloads, states, decoded values and refusals.
 #include "cpu/parallel.h"
 #include "input.h"
 #include "switched_dispatch.h"

@@ -1,14 +1,14 @@
-// Prints a digest of every codec x operation x dtype over awkward sizes and values: one line each. Equal bits on two
-// machines, or on two CPU targets of one (DANCE_CPU), are equal lines.
+// Prints a digest of every codec x operation x dtype over awkward sizes and values, of the outer step and of patches:
+// one line each. Equal bits of two machines, compilers or CPU targets (DANCE_CPU) are equal lines.
 #include <cinttypes>
 #include <cstdio>
 #include <string>
 
-#include "../fuzz/input.h"
-#include "cpu/dispatch.h"
 #include "cpu/parallel.h"
+#include "cpu/targets.h"
 #include "header/crc32c.h"
 #include "header/header.h"
+#include "inputs.h"
 
 using namespace dance;
 using namespace dance::fuzz;
@@ -25,65 +25,7 @@ struct Digest {
   void add(uint64_t value) { add(&value, sizeof value); }
 };
 
-// SplitMix64 (Steele, Lea, Flood 2014): integers alone, so that inputs are the same everywhere.
-struct Random {
-  uint64_t state;
-  uint64_t next() {
-    uint64_t z = state += 0x9e3779b97f4a7c15u;
-    z = (z ^ (z >> 30)) * 0xbf58476d1ce4e5b9u;
-    z = (z ^ (z >> 27)) * 0x94d049bb133111ebu;
-    return z ^ (z >> 31);
-  }
-  // A sum of four uniform numbers: about normal, deviation about 1.
-  float normal() {
-    const uint64_t bits = next();
-    int64_t sum = 0;
-    for (int i = 0; i < 4; ++i) sum += static_cast<int64_t>(bits >> (16 * i) & 0xffffu) - 32768;
-    return static_cast<float>(sum) * (1.0f / 32768.0f);
-  }
-};
-
-enum class Values { normal, ties, scales, tiny, largest, zeros, anything };
-constexpr Values kValues[] = {Values::normal,  Values::ties,  Values::scales,  Values::tiny,
-                              Values::largest, Values::zeros, Values::anything};
 constexpr uint64_t kSizes[] = {0, 1, 2, 31, 32, 33, 63, 255, 256, 257, 1000, 1025, 4099};
-
-Array array_of(Values values, Dtype dtype, uint64_t numel, uint64_t seed) {
-  Random random{seed};
-  Array out(dtype, numel);
-  for (uint64_t i = 0; i < numel; ++i) {
-    const uint64_t bits = random.next();
-    const auto small = static_cast<float>(static_cast<int64_t>(bits % 33) - 16);
-    switch (values) {
-      case Values::normal:
-        out.set(i, random.normal());
-        break;
-      case Values::ties:  // halves and equal magnitudes
-        out.set(i, small * 0.5f);
-        break;
-      case Values::scales:  // each element of its own size
-        out.set(i, bits_float(static_cast<uint32_t>(bits & 0x807fffffu) | static_cast<uint32_t>(1 + (bits >> 32) % 252)
-                                                                              << 23));
-        break;
-      case Values::tiny:  // subnormals and what is next to them
-        out.set(i, bits_float(static_cast<uint32_t>(bits) & 0x81ffffffu));
-        break;
-      case Values::largest:
-        out.set(i, (bits & 1 ? kLargest : -kLargest) * (bits & 2 ? 1.0f : 0.5f));
-        break;
-      case Values::zeros:
-        out.set(i, bits & 1 ? 0.0f : -0.0f);
-        break;
-      case Values::anything: {  // any bits, NaN and infinity now and then
-        const auto raw = static_cast<uint32_t>(bits);
-        std::memcpy(out.bytes.data() + i * dtype_nbytes(dtype), &raw, dtype_nbytes(dtype));
-        if (bits >> 32 & 15 && !is_finite(out.get(i))) out.set(i, small);
-        break;
-      }
-    }
-  }
-  return out;
-}
 
 // Where two NaNs meet, the one that an addition returns is the machine's choice: outputs hold none before.
 Array output_of(Dtype dtype, uint64_t numel) { return array_of(Values::normal, dtype, numel, 77); }
@@ -209,12 +151,64 @@ void print_mix(Dtype dtype) {
   std::printf("mix dtype %d: %016" PRIx64 "\n", static_cast<int>(dtype), digest.state);
 }
 
+void print_round(const Kind& kind) {
+  Digest digest;
+  for (const Values values : kValues) {
+    for (const uint64_t numel : {1, 257, 4099}) {
+      Round round(specs(kind).front(), values, numel);
+      digest.add(static_cast<uint64_t>(round.encode_update()));
+      digest.add(round.packet.payload);
+      digest.add(round.residual.bytes);
+      round.outer_step();
+      digest.add(round.start.bytes);
+      digest.add(round.weights.bytes);
+    }
+  }
+  std::printf("outer step, codec %u mode %u: %016" PRIx64 "\n", kind.id, kind.mode, digest.state);
+}
+
+// One in `every` elements has changed; 0: there is no base. The shares reach all modes of a chunk.
+void print_patches(Dtype dtype, patches::Layout layout) {
+  for (const uint32_t every : {0, 1, 2, 20, 100}) {
+    Digest digest;
+    for (const Values values : {Values::normal, Values::anything}) {
+      for (const uint64_t numel : {1u, 63u, 1025u, patches::kChunk + 4099}) {
+        const Array old = array_of(values, dtype, numel, numel), out(dtype, numel);
+        const Array now = every == 0 ? old : moved(old, every, values == Values::normal ? 3 : 30000);
+        Patch patch(every == 0 ? nullptr : &old, now, layout);
+        const patches::Job& job = patch.encode();
+        digest.add(job.payload, job.nbytes);
+        for (const uint64_t number : {job.base, job.result, job.changed}) digest.add(number);
+        patch.decode(out);
+        FUZZ_CHECK(out.bytes == now.bytes);
+      }
+    }
+    std::printf("patch width %u exponent %u every %u: %016" PRIx64 "\n", layout.width, layout.exponent_bits, every,
+                digest.state);
+  }
+}
+
+// Long messages are checked in three parts at once.
+void print_checksums() {
+  const Array message = array_of(Values::anything, Dtype::float32, 1 << 14, 1);
+  Digest digest;
+  for (uint64_t size = 0; size < message.bytes.size() - 8; size += 1 + size / 16) {
+    digest.add(crc32c(message.bytes.data() + size % 8, size));
+  }
+  std::printf("crc32c: %016" PRIx64 "\n", digest.state);
+}
+
 }  // namespace
 
-int main() {
+// With an argument (--targets) it prints the CPU targets that can run here instead.
+int main(int argc, char**) {
+  if (argc > 1) {
+    for (const cpu::Target& target : cpu::targets()) {
+      if (target.supported()) std::puts(target.name);
+    }
+    return 0;
+  }
   cpu::set_num_threads(3);
-  // Not part of what is compared.
-  std::fprintf(stderr, "%s\n", cpu::kernels().target);
   for (const Kind& kind : all_kinds()) {
     for (const CodecSpec& codec : specs(kind)) {
       for (int operation = 0; operation < kNumOperations; ++operation) {
@@ -227,7 +221,14 @@ int main() {
       }
     }
     print_large(kind);
+    if (!kind.sparse) print_round(kind);
   }
   for (int dtype = 0; dtype < kNumDtypes; ++dtype) print_mix(static_cast<Dtype>(dtype));
+  print_patches(Dtype::float32, {4, 8});
+  print_patches(Dtype::bfloat16, {2, 8});
+  print_patches(Dtype::float16, {2, 5});
+  print_patches(Dtype::float16, {1, 4});
+  print_patches(Dtype::float32, {4, 0});
+  print_checksums();
   return 0;
 }

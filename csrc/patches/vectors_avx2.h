@@ -1,0 +1,146 @@
+// The operations of vectors.h with AVX2.
+#pragma once
+
+#include <immintrin.h>
+
+#include "patches/vector_types.h"
+
+namespace dance::patches {
+namespace {
+
+// NOLINTBEGIN(portability-simd-intrinsics,portability-no-assembler): vectors_portable.h is the portable form
+DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) { return _tzcnt_u64(_pdep_u64(uint64_t{1} << n, bits)); }
+
+DANCE_HD Words for_refill(Words words) { return words; }
+
+// Counts the ones of each half of a byte by a table, and sums sixteen counts in one vector.
+DANCE_HD uint32_t count_before(const Longs* vectors, const uint64_t*, uint32_t count, uint16_t* out) {
+  const auto table = (__m256i)Longs{0x0302020102010100, 0x0403030203020201, 0x0302020102010100, 0x0403030203020201};
+  const auto ones_of = [&](Longs words) {
+    const __m256i low = _mm256_shuffle_epi8(table, (__m256i)((Bytes)words & 15));
+    const __m256i high = _mm256_shuffle_epi8(table, (__m256i)((Bytes)(words >> 4) & 15));
+    return _mm256_sad_epu8(_mm256_add_epi8(low, high), __m256i{});
+  };
+  const __m256i mixed = _mm256_packus_epi32(_mm256_packus_epi32(ones_of(vectors[0]), ones_of(vectors[1])),
+                                            _mm256_packus_epi32(ones_of(vectors[2]), ones_of(vectors[3])));
+  const __m256i ones = _mm256_permutevar8x32_epi32(mixed, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
+  __m256i sums = _mm256_add_epi16(ones, _mm256_slli_si256(ones, 2));
+  sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 4));
+  sums = _mm256_add_epi16(sums, _mm256_slli_si256(sums, 8));
+  const __m256i lasts = _mm256_shuffle_epi8(sums, _mm256_set1_epi16(0x0f0e));
+  sums = _mm256_add_epi16(sums, _mm256_permute2x128_si256(lasts, lasts, 0x08));
+  store(out, _mm256_add_epi16(_mm256_sub_epi16(sums, ones), _mm256_set1_epi16(static_cast<short>(count))));
+  return count + _mm256_extract_epi16(sums, 15);
+}
+
+DANCE_HD __m128i load_eight(const void* from) { return _mm_cvtsi64_si128(load<long long>(from)); }
+
+DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) { return _mm256_movemask_epi8((__m256i)((Words)bytes << (7 - b))); }
+DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return _mm256_movemask_epi8((__m256i)(bytes == byte)); }
+
+// Elements within [-128, 127] or, if not `kSigned`, within [0, 255].
+template <class T, bool kSigned = false>
+DANCE_HD Bytes low_bytes(const Vector<T>* v) {
+  const auto pack = [](auto a, auto b) {
+    return kSigned ? _mm256_packs_epi16((__m256i)a, (__m256i)b) : _mm256_packus_epi16((__m256i)a, (__m256i)b);
+  };
+  if constexpr (sizeof(T) == 1) return v[0];
+  if constexpr (sizeof(T) == 2) return (Bytes)_mm256_permute4x64_epi64(pack(v[0], v[1]), 0xd8);
+  if constexpr (sizeof(T) == 4) {
+    const __m256i bytes =
+        pack(_mm256_packs_epi32((__m256i)v[0], (__m256i)v[1]), _mm256_packs_epi32((__m256i)v[2], (__m256i)v[3]));
+    return (Bytes)_mm256_permutevar8x32_epi32(bytes, _mm256_setr_epi32(0, 4, 1, 5, 2, 6, 3, 7));
+  }
+}
+
+template <class T>
+DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
+  Vector<T> same[sizeof(T)];
+  for (uint32_t i = 0; i < sizeof(T); ++i) same[i] = (Vector<T>)(a[i] == b[i]);
+  return ~bit_of(low_bytes<T, true>(same), 7);
+}
+
+DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
+  return (Bytes)_mm256_min_epu8(_mm256_subs_epu8((__m256i)tops, (__m256i)bytes), (__m256i)most);
+}
+
+DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
+  const Longs bytes = Longs{0, 1, 2, 3} * 0x0101010101010101, bits = Longs{} + 0x8040201008040201;
+  const Bytes spread = (Bytes)_mm256_shuffle_epi8(_mm256_set1_epi32(static_cast<int>(mask)), (__m256i)bytes);
+  return (spread & (Bytes)bits) == 0 ? b : a;
+}
+
+DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
+  const __m128i low = _mm256_castsi256_si128((__m256i)bytes), high = _mm256_extracti128_si256((__m256i)bytes, 1);
+  const __m128i parts[4] = {low, _mm_srli_si128(low, 8), high, _mm_srli_si128(high, 8)};
+  for (const __m128i& part : parts) {
+    _mm_storel_epi64(reinterpret_cast<__m128i*>(out),
+                     _mm_shuffle_epi8(part, load_eight(kShuffles.compress + (mask & 255))));
+    out += count_ones(mask & 255);
+    mask >>= 8;
+  }
+}
+
+DANCE_HD Bytes expand(Mask mask, const uint8_t* from) {
+  const auto places = [&](uint32_t part) {
+    const uint64_t before = part % 2 == 0 ? 0 : count_ones(mask >> 8 * (part - 1) & 255);
+    return kShuffles.expand[mask >> 8 * part & 255] + before * 0x0101010101010101;
+  };
+  const __m256i bytes = _mm256_setr_m128i(load<__m128i>(from), load<__m128i>(from + count_ones(mask & 0xffff)));
+  return (Bytes)_mm256_shuffle_epi8(bytes, (__m256i)Longs{places(0), places(1), places(2), places(3)});
+}
+
+DANCE_HD Longs products(Words words) { return (Longs)_mm256_mul_epu32((__m256i)words, (__m256i)((Longs)words >> 32)); }
+
+DANCE_HD Words widen(const uint8_t* from) { return (Words)_mm256_cvtepu8_epi32(load_eight(from)); }
+DANCE_HD Words widen(const uint16_t* from) { return (Words)_mm256_cvtepu16_epi32(load<__m128i>(from)); }
+
+DANCE_HD Words gather(const uint32_t* table, Words indices) {
+  __m256i all = _mm256_set1_epi32(-1);
+  asm("" : "+x"(all));  // as above
+  return (Words)_mm256_mask_i32gather_epi32(__m256i{}, reinterpret_cast<const int*>(table), (__m256i)indices, all, 4);
+}
+
+DANCE_HD Words shuffled(Words words, const uint64_t& places) {
+  return (Words)_mm256_permutevar8x32_epi32((__m256i)words, (__m256i)widen(reinterpret_cast<const uint8_t*>(&places)));
+}
+
+DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
+  const Ints full = (Ints)states > (Ints)(limits - 1);
+  const uint32_t mask = _mm256_movemask_ps((__m256)full);
+  const __m256i low = (__m256i)shuffled(states & 0xffff, kShuffles.compress[mask]);
+  store(out, _mm_packus_epi32(_mm256_castsi256_si128(low), _mm256_extracti128_si256(low, 1)));
+  out += 2 * count_ones(mask);
+  states >>= (Words)full & 16;
+}
+
+DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
+  const Ints small = (Ints)states < 1 << kStateBits;
+  const uint32_t mask = _mm256_movemask_ps((__m256)small);
+  const long nbytes = 2 * count_ones(mask);
+  at = at - begin < nbytes ? begin : at - nbytes;
+  states =
+      small ? states << 16 | shuffled(widen(reinterpret_cast<const uint16_t*>(at)), kShuffles.expand[mask]) : states;
+}
+
+DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
+  const __m256i limits = _mm256_set1_epi16(static_cast<short>(limit));
+  const __m256i above = _mm256_packs_epi16(_mm256_subs_epu16(load<__m256i>(values), limits),
+                                           _mm256_subs_epu16(load<__m256i>(values + 16), limits));
+  return count_ones(equal((Bytes)above, 0));
+}
+
+// Four at a time, whether there are so many or not: a branch for each would be mispredicted.
+DANCE_HD void append_ones(uint64_t bits, uint32_t base, uint16_t* out) {
+  do {
+    for (int i = 0; i < 4; ++i, bits = _blsr_u64(bits)) {
+      // Volatile, or gcc joins the four into one store, with three times as many instructions.
+      *static_cast<volatile uint16_t*>(out++) = static_cast<uint16_t>(base + _tzcnt_u64(bits));
+    }
+  } while (bits != 0);
+}
+
+// NOLINTEND(portability-simd-intrinsics,portability-no-assembler)
+
+}  // namespace
+}  // namespace dance::patches

@@ -1,0 +1,110 @@
+// The operations of vectors.h for any processor.
+#pragma once
+
+#include "patches/vector_types.h"
+
+namespace dance::patches {
+namespace {
+
+DANCE_HD Words for_refill(Words words) { return words; }
+
+// NOLINTBEGIN(portability-no-assembler): empty, for any processor
+DANCE_HD uint32_t count_before(const Longs*, const uint64_t* words, uint32_t count, uint16_t* out) {
+  asm("" ::: "memory");  // loads are cheaper than extracting from vectors
+#pragma GCC unroll 16
+  for (uint32_t i = 0; i < 16; ++i) {
+    out[i] = static_cast<uint16_t>(count);
+    asm("" : "+r"(count));
+    count += count_ones(words[i]);
+  }
+  return count;
+}
+// NOLINTEND(portability-no-assembler)
+
+DANCE_HD Mask bit_of(Bytes bytes, uint32_t b) {
+  const Longs bits = (Longs)bytes >> b & 0x0101010101010101;
+  return static_cast<Mask>(bits[0] * 0x0102040810204080 >> 56 | bits[1] * 0x0102040810204080 >> 56 << 8);
+}
+DANCE_HD Mask equal(Bytes bytes, uint8_t byte) { return bit_of((Bytes)(bytes == byte), 0); }
+
+template <class T>
+DANCE_HD Bytes low_bytes(const Vector<T>* vectors) {
+  T wide[kVector];
+  uint8_t bytes[kVector];
+  std::memcpy(wide, vectors, sizeof wide);
+#pragma GCC unroll 1
+  for (uint32_t i = 0; i < kVector; ++i) bytes[i] = static_cast<uint8_t>(wide[i]);
+  return load<Bytes>(bytes);
+}
+
+template <class T>
+DANCE_HD Mask differing(const Vector<T>* a, const Vector<T>* b) {
+  Vector<T> differs[sizeof(T)];
+  for (uint32_t i = 0; i < sizeof(T); ++i) differs[i] = (Vector<T>)(a[i] != b[i]);
+  return bit_of(low_bytes<T>(differs), 0);
+}
+
+DANCE_HD Bytes distances(Bytes bytes, Bytes tops, Bytes most) {
+  const Bytes below = tops - (bytes < tops ? bytes : tops);
+  return below < most ? below : most;
+}
+
+DANCE_HD Bytes select(Mask mask, Bytes a, Bytes b) {
+  const Longs spread = {(mask & 255u) * 0x0101010101010101u, uint64_t{mask} / 256 * 0x0101010101010101};
+  return (Bytes)(spread & 0x8040201008040201) == 0 ? b : a;
+}
+
+DANCE_HD void compress(Bytes bytes, Mask mask, uint8_t* out) {
+  for (uint32_t i = 0; i < kVector; out += mask >> i++ & 1) *out = bytes[i];
+}
+
+DANCE_HD Bytes expand(Mask mask, const uint8_t* from) {
+  uint8_t bytes[kVector];
+  for (uint32_t i = 0; i < kVector; from += mask >> i++ & 1) bytes[i] = *from;
+  return load<Bytes>(bytes);
+}
+
+DANCE_HD Longs products(Words words) { return Longs{uint64_t{words[0]} * words[1], uint64_t{words[2]} * words[3]}; }
+
+template <class T>
+DANCE_HD Words widen(const T* from) {
+  return Words{from[0], from[1], from[2], from[3]};
+}
+
+DANCE_HD Words gather(const uint32_t* table, Words at) {
+  return Words{table[at[0]], table[at[1]], table[at[2]], table[at[3]]};
+}
+
+DANCE_HD void emit(Words& states, Words limits, uint8_t*& out) {
+  const Ints full = states >= limits;
+  for (uint32_t i = 0; i < kWords; out += full[i++] & 2) store(out, static_cast<uint16_t>(states[i]));
+  states = full ? states >> 16 : states;
+}
+
+DANCE_HD void refill(Words& states, const uint8_t*& at, const uint8_t* begin) {
+  const Ints small = (Ints)states < 1 << kStateBits;
+  Words words = {};
+  for (uint32_t i = kWords; i-- > 0;) {
+    at = at - begin < 2 ? begin : at - (small[i] & 2);
+    words[i] = load<uint16_t>(at);
+  }
+  states = small ? states << 16 | words : states;
+}
+
+DANCE_HD uint32_t count_at_most(const uint16_t* values, uint32_t limit) {
+  uint32_t count = 0;  // the first is never above the limit, and they do not decrease
+  for (uint32_t step = 16; step != 0; step /= 2) count += values[count + step] <= limit ? step : 0;
+  return count + 1;
+}
+
+DANCE_HD uint32_t nth_one(uint64_t bits, uint32_t n) {
+  for (; n != 0; --n) bits &= bits - 1;
+  return lowest_one(bits);
+}
+
+DANCE_HD void append_ones(uint64_t bits, uint32_t base, uint16_t* out) {
+  for (; bits != 0; bits &= bits - 1) *out++ = static_cast<uint16_t>(base + lowest_one(bits));
+}
+
+}  // namespace
+}  // namespace dance::patches
