@@ -77,8 +77,21 @@ def misused(misuse, layout):
     return None
 
 
+def attached_twice():
+    networks = [(mlp(4, 6), mlp(6, 1)) for _ in range(2)]
+    first, second = (attach(g, d, *adams(g, d)) for g, d in networks)
+    message = None
+    for _ in first.batches(None if first.is_main else [0]):
+        with pytest.raises(RuntimeError) as raised:
+            networks[1][0](torch.randn(BATCH, 4))
+        message = str(raised.value)
+    second.close()
+    first.close()
+    return message
+
+
 def at_ranks(rank, _):
-    found = {}
+    found = {"twice": attached_twice()}
     for layout in LAYOUTS:
         for script in SCRIPTS:
             with warnings.catch_warnings():
@@ -113,6 +126,10 @@ def test_what_needs_a_local_generator_is_refused_and_works_in_the_other_layout(n
     assert site["data-parallel", name] is None
 
 
+def test_the_generator_of_a_second_attach_is_refused_instead_of_waiting():
+    assert 'layout="data-parallel"' in run_once(at_ranks, 2)[1]["twice"]
+
+
 @pytest.mark.parametrize("layout", LAYOUTS)
 def test_a_script_that_is_started_alone_trains_as_before(layout):
     def alone(*given):
@@ -133,6 +150,7 @@ def test_a_script_that_is_started_alone_trains_as_before(layout):
         (lambda g, d, a, b: ((g, d, *adams(nn.Sequential(g, mlp(2, 2))), b), {}), "data-parallel"),
         (lambda g, d, a, b: ((g, nn.Sequential(g, d), a, b), {}), "data-parallel"),
         (lambda g, d, a, b: ((g, nn.Sequential(d, nn.LazyLinear(1)), a, b), {}), "call it once"),
+        (lambda g, d, a, b: ((g, nn.Sequential(d, nn.SyncBatchNorm(1)), a, b), {}), "keep BatchNorm"),
         (lambda *given: (given, {"layout": "model"}), "'model'"),
         (lambda *given: (given, {"codec": "int9"}), "int9"),
         (lambda *given: (given, {"codec": {"samples": "int8"}}), "'samples'"),

@@ -18,6 +18,7 @@ from processes import run_once, run_ranks
 from simulated_ranks import on_gpu
 from torch import nn
 
+import dance
 from benchmarks.outside import tcp_bytes
 from dance.gan import attach
 
@@ -288,6 +289,7 @@ def skewed(rank, differ):
     for _ in gan.batches(range(12) if rank else None):
         descend(g_sgd, (g(torch.randn(BATCH, 4)) - target).square().mean() / 100)
     gan.close()
+    assert dance.codec(gan.stats()["codecs"]["model"])  # the one that "auto" has chosen
     return gan.stats()["skew"]
 
 

@@ -142,6 +142,8 @@ def _side(name: str, modules: Any, optimizers: Any) -> Side:
         raise ValueError(f"attach: the {name} has lazy layers; call it once before attach")
     if any(isinstance(each, nn.parallel.DistributedDataParallel) for each in side.modules):
         raise ValueError(f"attach: the {name} is wrapped in DistributedDataParallel; leave the wrapper out")
+    if any(isinstance(each, nn.SyncBatchNorm) for module in side.modules for each in module.modules()):
+        raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; keep BatchNorm")
     return side
 
 

@@ -98,5 +98,5 @@ class SkewMeter:
                 "each site pulls the generator its own way, and their average may resemble none. Check the "
                 "samples; if they are poor, average more often with a smaller `every`, or pass "
                 'layout="model-parallel" with a discriminator that has no BatchNorm',
-                stacklevel=5,
+                stacklevel=4,
             )

@@ -18,6 +18,7 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+import dance.distributed as dd
 from dance.distributed.members import Members
 from dance.gan.attached import weights
 from dance.gan.attached.advice import RemoteBytes, SkewMeter, compare_layouts
@@ -64,6 +65,7 @@ class Worker(Role):
         self._assign()
         for index, each in enumerate(constants):
             each.data.copy_(self._shared.get_buffer(f"constant_{index}"))
+        self._codec = str(self._local.codec)  # the last one in use
         self._weight, self._factor, self._wait_s = 0.0, 1.0, 0.0
         self._until = self._since = self._step = 0  # the last one is the sites' step at the last round
         self._was_done = self._has_warned = False
@@ -124,12 +126,16 @@ class Worker(Role):
         self._until = max(each.until for each in rows.values())
         return self._until
 
-    def is_over(self, done: bool, *, now: bool = False) -> bool:
+    def leave(self) -> bool:
+        self._was_done = False
+        return self.is_over(True)
+
+    def is_over(self, done: bool) -> bool:
         progress, before, sent = self.progress, self._step, self._local.bytes_sent
         self._since += 1
         if progress.epoch < self.run_epoch:
             return True
-        if not (now or self._since >= self._every or not self._weight or (done and not self._was_done)):
+        if not (self._since >= self._every or not self._weight or (done and not self._was_done)):
             return False
         if self._lone is None:
             self._add_progress()
@@ -175,6 +181,8 @@ class Worker(Role):
             warnings.filterwarnings("ignore", "local_sgd: after sync")  # residuals follow in the next round
             self._local.sync()
         self._wait_s += time.monotonic() - start_s
+        if self._local.codec == "auto" and (log := dd.policy(self._group, feedback=True).log):
+            self._codec = log[-1].codec
         rows = {}
         for node, mean in enumerate(table.double()):
             if mean[0, 1]:  # the mean has divided the 1, and all else, by the number of ranks
@@ -210,7 +218,7 @@ class Worker(Role):
     def stats(self) -> dict[str, Any]:
         local = self._local
         stats = {"bytes_sent": local.bytes_sent, "raw_bytes": local.raw_bytes, "wait_s": self._wait_s}
-        return {**stats, "codecs": {MODEL: str(local.codec)}, "nodes": local.nodes, "skew": self._skew.value}
+        return {**stats, "codecs": {MODEL: self._codec}, "nodes": local.nodes, "skew": self._skew.value}
 
     def close(self, *, failed: bool) -> None:
         if self._remote is not None:

@@ -69,7 +69,7 @@ class AttachedGan:
         while True:
             batch = _NOTHING if is_read else next(source, _NOTHING)
             is_read = is_read or batch is _NOTHING
-            if self._is_over(length == 0 or (is_read and progress.step >= until)):
+            if self._ends(role.is_over(length == 0 or (is_read and progress.step >= until))):
                 return
             if batch is _NOTHING and (batch := next(source, _NOTHING)) is _NOTHING:
                 batch = next(source, _NOTHING)
@@ -82,15 +82,15 @@ class AttachedGan:
                     if self._in_loop and progress.epoch == epoch:
                         self._in_loop, progress.step = False, progress.step + 1
                         with suppress(PeerError):
-                            self._is_over(True, now=True)
+                            self._ends(role.leave())
                     raise
                 if progress.epoch != epoch:
                     return
                 self._in_loop = False
             progress.step += 1
 
-    def _is_over(self, done: bool, *, now: bool = False) -> bool:
-        if is_over := self._role.is_over(done, now=now):
+    def _ends(self, is_over: bool) -> bool:
+        if is_over:
             self._in_epoch, self._progress.epoch = False, self._progress.epoch + 1
         return is_over
 
@@ -99,7 +99,7 @@ class AttachedGan:
         self._in_loop = False
         while self._in_epoch:
             self._progress.step += 1
-            self._is_over(True, now=True)
+            self._ends(self._role.is_over(True))
 
     def _weight_of(self, loader: Iterable[Any], length: int | None) -> float:
         if length == 0:

@@ -65,6 +65,11 @@ class Links:
             self._channels.close()
             self._channels = None
 
+    def _open(self) -> Channels:
+        if self._channels is None:
+            raise PeerError("attach: this rank has left the run, so it cannot reach the G-Node or its peers")
+        return self._channels
+
     def choose(self, kind: str, numel: int, peers: Sequence[int]) -> Codec:
         """Returns the codec for ``numel`` elements of ``kind`` that go to all of ``peers``."""
         step, now_s = self._progress.step, time.monotonic()
@@ -80,18 +85,16 @@ class Links:
 
     def send(self, messages: Mapping[int, Sequence[Part]], *, raw_nbytes: int = 0) -> None:
         """Starts to send a message to each peer; ``raw_nbytes`` is added to its uncompressed size."""
-        assert self._channels is not None
-        self._channels.send({peer: self._packed(peer, each, raw_nbytes) for peer, each in messages.items()})
+        self._open().send({peer: self._packed(peer, each, raw_nbytes) for peer, each in messages.items()})
 
     def receive(self, peer: int, device: Any = "cpu") -> list[Any]:
         """Returns the values of the next message of ``peer``. Raises PeerError if it is lost or invalid.
 
         Tensors that were on an accelerator arrive on ``device``.
         """
-        assert self._channels is not None
         start_s = time.monotonic()
         try:
-            data = self._channels.receive(peer)
+            data = self._open().receive(peer)
         finally:
             self.wait_s += time.monotonic() - start_s
         self.counts.received(self.node, "", len(data), len(data))

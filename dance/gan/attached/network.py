@@ -25,8 +25,9 @@ class Network:
         self._group: dist.ProcessGroup | None = None  # without members
         self._recovery = None
         if members is not None:
+            least = 2 if self.node == MAIN else 1  # a site that is left alone has lost the G-Node
             self._recovery = Recovery(
-                members, "attach", settings, least=2, wait_s=_WAIT_S, report=LOG.warning
+                members, "attach", settings, least=least, wait_s=_WAIT_S, report=LOG.warning
             )
 
     def start(self, replica: Replica) -> None:

@@ -79,12 +79,13 @@ class Role:
         """
         return self.progress.step + length
 
-    def is_over(self, done: bool, *, now: bool = False) -> bool:
-        """Is called before each batch; returns whether the epoch ends, as it does once all are ``done``.
-
-        With ``now`` the rank has left its loop, and must not postpone asking the others.
-        """
+    def is_over(self, done: bool) -> bool:
+        """Is called before each batch; returns whether the epoch ends, as it does once all are ``done``."""
         return done
+
+    def leave(self) -> bool:
+        """Is `is_over` after the script has left its loop, perhaps by an exception; it is brief."""
+        return self.is_over(True)
 
     def notice(self, optimizer: Optimizer) -> None:
         """Is called when an optimizer that `attach` was not given changes other parameters in the loop."""

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from functools import partial
 from typing import Any
+from weakref import WeakSet
 
 from torch.optim import Optimizer
 
@@ -19,6 +20,7 @@ from dance.gan.attached.remote import RemoteGenerator
 from dance.gan.attached.role import MAIN, OTHER_LAYOUT, Progress, Role, Side
 
 _KINDS = {"call": "input", "gradients": "feedback"}
+_IN_EPOCH: WeakSet[Site] = WeakSet()  # rank 0 serves only the generator whose loop it is in
 
 
 class Site(Role):
@@ -42,7 +44,7 @@ class Site(Role):
         self._queue: list[Part] = []
         self._needed: set[int] = set()  # the calls that queued feedback refers to
         self._nodes: tuple[int, ...] = ()
-        self._in_epoch = self._has_asked = self._is_waiting = False
+        self._has_asked = self._is_waiting = False
         network.start(self)
 
     @property
@@ -53,21 +55,28 @@ class Site(Role):
         self._queue += self._parts(name, facts, values)
 
     def ask(self, *requests: tuple[str, Any, Any]) -> list[Any]:
+        if _IN_EPOCH and self not in _IN_EPOCH:
+            raise RuntimeError(
+                "attach: this loop calls the generator of another attach, but the G-Node serves one "
+                f"generator; list both in one call, and {OTHER_LAYOUT}"
+            )
         return self._network.run(partial(self._ask, *requests))
 
     def _parts(self, name: str, facts: Any, values: Any) -> list[Part]:
         if name == "gradients":
             self._needed |= {number for places in facts["places"] for number, _ in places}
-        place = self.progress.epoch, self.progress.step if self._in_epoch else -1
+        place = self.progress.epoch, self.progress.step if self in _IN_EPOCH else -1
         return [Part((*place, name, facts)), Part(values, _KINDS.get(name, ""))]
 
     def _ask(self, *requests: tuple[str, Any, Any]) -> list[Any]:
         """After a failure only ``requests`` are repeated: the G-Node may have executed the queued ones."""
+        if self._is_waiting:  # the script has caught Ctrl-C, and goes on
+            self._links.receive(MAIN)
         parts, self._queue = [*self._queue, *(p for each in requests for p in self._parts(*each))], []
         live, self._needed = sorted({*self._generator.live_calls(), *self._needed}), set()
         counts, before_s = self._links.counts.of(), self._links.wait_s
-        self._is_waiting = True
         self._links.send({MAIN: [Part((live, counts.sent_bytes + counts.received_bytes)), *parts]})
+        self._is_waiting = True
         answers = self._links.receive(MAIN, self._generator.device)
         self._is_waiting, self._has_asked = False, True
         self._network.allow(self._links.wait_s - before_s)
@@ -81,16 +90,17 @@ class Site(Role):
         if (answer := self._network.run(ask)) is None:
             return None
         until, heaviest = answer
-        self._gossip.factor, self._in_epoch = weight / heaviest if heaviest else 1.0, True
+        self._gossip.factor = weight / heaviest if heaviest else 1.0
+        _IN_EPOCH.add(self)
         return int(until)
 
-    def is_over(self, done: bool, *, now: bool = False) -> bool:
+    def is_over(self, done: bool) -> bool:
+        return self._network.run(partial(self._before_batch, done))
+
+    def leave(self) -> bool:
         if self._is_waiting:
             raise PeerError("attach: a request to the G-Node was interrupted")
-        is_over = self._network.run(partial(self._before_batch, done))
-        self._generator.next_batch()
-        self._in_epoch, self._has_asked = not is_over, False
-        return is_over
+        return self._before_batch(True)
 
     def _before_batch(self, done: bool) -> bool:
         # An answer shows that all sites have reached the last batch, and so have sent their gossip.
@@ -98,9 +108,12 @@ class Site(Role):
         if self.progress.epoch < self.run_epoch or (must_ask and self._ask(("done", done, None))[0]):
             self.run_epoch = max(self.run_epoch, self.progress.epoch + 1)
             self._gossip.finish()
-            return True
-        self._gossip.step(self.progress.step)
-        return False
+            _IN_EPOCH.discard(self)
+        else:
+            self._gossip.step(self.progress.step)
+        self._generator.next_batch()
+        self._has_asked = False
+        return self not in _IN_EPOCH
 
     def notice(self, optimizer: Optimizer) -> None:
         raise RuntimeError(
@@ -142,6 +155,7 @@ class Site(Role):
         return {**self._links.stats(), "nodes": self._nodes}
 
     def close(self, *, failed: bool) -> None:
+        _IN_EPOCH.discard(self)
         if not failed and not self._is_waiting:
             with suppress(PeerError):
                 self._ask(("close", None, None))
