@@ -95,7 +95,9 @@ def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
     """Returns a view of all tensors as one vector; None unless they are adjacent in memory."""
     first = tensors[0]
     if len(tensors) == 1:
-        return first.view(-1) if first.is_contiguous() and not first.is_neg() else None
+        if not first.is_contiguous() or first.is_neg():
+            return None
+        return first if first.dim() == 1 else first.view(-1)
     end, storage = first.data_ptr(), first.untyped_storage().data_ptr()
     for tensor in tensors:
         if not tensor.is_contiguous() or tensor.is_neg() or tensor.data_ptr() != end:
@@ -145,11 +147,15 @@ class EncodeBuffer:
 
     def read(self, span: Span) -> torch.Tensor:
         """Returns the input of ``span``; called once for each."""
-        return self.values[span[0] : span[1]]
+        return self._slice(span)
 
     def room(self, span: Span) -> torch.Tensor:
         """Returns the vector that the result of ``span`` is written to."""
-        return self.values[span[0] : span[1]]
+        return self._slice(span)
+
+    def _slice(self, span: Span) -> torch.Tensor:
+        values = self.values
+        return values if span[1] - span[0] == values.numel() else values[span[0] : span[1]]
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         """Takes the result of ``span`` from its `room`; may be called on any thread."""

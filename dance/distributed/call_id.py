@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import zlib
 from collections.abc import Sequence
-from dataclasses import dataclass
+from typing import NamedTuple
 
 from dance.plan import COLLECTIVES  # headers hold positions in it
 
@@ -14,8 +14,7 @@ _COLLECTIVE, _MEAN, _DIGEST = 10, 13, 14
 _NUMBERS = 1021
 
 
-@dataclass(frozen=True)
-class CallId:
+class CallId(NamedTuple):
     """Identity of a call: its number in the group and the arguments that all ranks must share.
 
     ``source`` is the root of a broadcast, ``keys`` name the residuals.

@@ -12,6 +12,7 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
+from dance.distributed.repeats import remember, repeat
 from dance.distributed.request import MIN_BYTES, CodecLike, Request, check_op, check_tensors, one_bundle
 from dance.distributed.work import Work
 
@@ -63,6 +64,10 @@ def all_reduce(
         >>> import dance.distributed as dd
         >>> dd.all_reduce(grad, dist.ReduceOp.AVG, codec="int8")
     """
+    may_repeat = not async_op and feedback is None
+    arguments = op, codec, key, min_bytes, seed, nonfinite, hierarchical
+    if may_repeat and repeat(tensor, group, arguments):
+        return None
     check_tensors("all_reduce", tensor)
     check_op("all_reduce", op)
     request = Request(
@@ -76,7 +81,10 @@ def all_reduce(
         nonfinite=nonfinite,
         hierarchical=hierarchical,
     )
-    return submit(request, group)
+    work = submit(request, group)
+    if may_repeat:
+        remember(request, group, arguments)
+    return work
 
 
 def all_reduce_coalesced(

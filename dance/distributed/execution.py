@@ -38,12 +38,11 @@ def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = N
         group = SitesOver(sites, process_group(group))
     of, state = group_and_state(process_group(group))
     request.check()
-    device = request.first.device
-    levels = hierarchy_of(group, device) if request.may_have_levels() else None
+    levels = levels_of(request, group)
     state = state if levels is None else levels.state
     started = None
     try:
-        with state.beside(device):
+        with state.beside(request.first.device):
             execution = Execution(request, state, levels)
             (execution.run_direct if execution.is_direct else execution.run_encoded)(of)
             started = execution
@@ -52,6 +51,11 @@ def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = N
         if started is not None and not request.async_op:
             started.work.wait()  # in the caller's stream; raises the call's own error first
     return started.work if request.async_op else None
+
+
+def levels_of(request: Request, group: GroupLike) -> Hierarchy | None:
+    """Returns the sites between which ``request`` runs; None if it has a single level."""
+    return hierarchy_of(group, request.first.device) if request.may_have_levels() else None
 
 
 class Execution:
@@ -81,6 +85,8 @@ class Execution:
         numel, raw_bytes, codec, algorithm = _describe(
             request.collective, parts, state.world, request.first.dtype, request.two_hops
         )
+        if self.is_direct:  # that transport counts its own bytes
+            raw_bytes, codec, algorithm = 0, "none", "direct"
         self.stats = CallStats(
             collective=request.collective,
             algorithm=algorithm,
@@ -103,7 +109,7 @@ class Execution:
         if call is None:
             transport = Direct(group, self.stats, self.device)
         elif self.over_wire:
-            transport = Gloo(self.state.wire, call, self.stats)
+            transport = Gloo(self.state.wire, call, self.stats, meters=bool(self._choices))
         else:
             from dance.distributed.nccl import Nccl
 
@@ -113,7 +119,7 @@ class Execution:
     def run_encoded(self, group: dist.ProcessGroup) -> None:
         """Encodes the inputs and executes the collective in packets, over the host or on the device."""
         request, state, bundles, device = self.request, self.state, self.bundles, self.device
-        feedback, keys = request.feedback, join(bundles, EXACT).keys
+        feedback, keys = request.feedback, [key for each in bundles for key in each.keys]
         call = state.next_call(request, keys)
         if request.num_targets is not None:
             self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
@@ -188,7 +194,6 @@ class Execution:
     def run_direct(self, group: dist.ProcessGroup) -> None:
         """Executes torch's own collective, with the residuals added to its input."""
         request, state, stats, device = self.request, self.state, self.stats, self.device
-        stats.algorithm, stats.codec, stats.raw_bytes = "direct", "none", 0
         whole, feedback = join(self.bundles, EXACT), request.feedback
         tensors, adds = whole.tensors, False
         if feedback is not None:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import copy
 import logging
 import weakref
-from collections.abc import Iterable, Sequence
+from collections.abc import Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
 from typing import Any
 
@@ -56,6 +56,7 @@ class GroupState:
         self.calls = 0  # compressed ones; equal at all ranks
         # For each call in flight, the feedback and the keys whose residuals it may still change.
         self.encoding: dict[object, tuple[ErrorFeedback, Sequence[str | None]]] = {}
+        self.repeats: dict[Hashable, Any] = {}  # see `repeats`
         self.auto: dict[bool, Any] = {}  # the policy of codec="auto", without and with feedback
         self.agreements: weakref.WeakKeyDictionary[Any, Any] = weakref.WeakKeyDictionary()  # by policy
 

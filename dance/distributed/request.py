@@ -27,6 +27,7 @@ NONE = Uncompressed()
 MIN_BYTES = 65536
 _DEFAULT = to_codec("int8")
 _SUM, _AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
+_OPS = type(_SUM), dist.ReduceOp
 _FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
 _NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and float8
 
@@ -46,9 +47,8 @@ class Bundle:
     shapes: tuple[torch.Size, ...]
     choice: Choice | None = None
 
-    @property
-    def numel(self) -> int:
-        return sum(tensor.numel() for tensor in self.tensors)
+    def __post_init__(self) -> None:
+        self.numel = sum(map(torch.Tensor.numel, self.tensors))
 
     @property
     def uncompressed(self) -> bool:
@@ -156,7 +156,7 @@ class Request:
             raise ValueError(f"{name}: expected a seed in [0, 2^64), got {self.seed!r}")
         if not _is_count(self.min_bytes):
             raise ValueError(f"{name}: expected min_bytes as a number of at least 0, got {self.min_bytes!r}")
-        for tensor in chain(*(bundle.tensors for bundle in self.inputs), self.outputs or ()):
+        for tensor in [*[t for each in self.inputs for t in each.tensors], *(self.outputs or ())][1:]:
             if tensor.dtype != first.dtype or tensor.device != first.device:
                 raise ValueError(
                     f"{name}: expected tensors of one dtype and device, got {first.dtype} on {first.device} "
@@ -240,7 +240,7 @@ def _reason_uncompressed(request: Request, wanted: Sequence[Bundle], world: int,
         return "op"
     if request.first.dtype not in _FLOATS:
         return "dtype"
-    num_bytes = sum(bundle.numel for bundle in wanted) * request.first.element_size()
+    num_bytes = sum([bundle.numel for bundle in wanted]) * request.first.element_size()
     return "under min_bytes" if num_bytes < request.min_bytes else ""
 
 
@@ -276,7 +276,7 @@ def check_tensors(caller: str, *tensors: Any) -> None:
 
 def check_op(caller: str, op: Any) -> None:
     """Raises ValueError for anything but a reduction of torch, such as a codec passed in its place."""
-    if not isinstance(op, (dist.ReduceOp, type(dist.ReduceOp.SUM))):
+    if not isinstance(op, _OPS):
         codec = isinstance(op, (str, Codec)) or hasattr(op, "choose")
         remedy = f"; a codec is passed by name: codec={op!r}" if codec else ""
         raise ValueError(f"{caller}: expected an op such as ReduceOp.SUM, got {op!r}{remedy}")

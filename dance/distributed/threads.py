@@ -49,7 +49,7 @@ class Worker:
 
         Raises RuntimeError on the worker's own thread (in a callback of a task), which would wait for itself.
         """
-        if threading.current_thread() is self._thread:
+        if self._thread is not None and threading.current_thread() is self._thread:
             raise RuntimeError(
                 f"{self._name}: a call that waits, made in the group's own thread (a future's callback?), "
                 "would wait for itself; wait for the Work in the thread that started it and call there"

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import threading
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
@@ -111,6 +112,7 @@ class CallStats:
 
 _BYTES = ("bytes_sent", "bytes_received", "raw_bytes")
 _MEASURED = ("nonfinite", "seconds", "encode_s", "decode_s", "check_s", "wire_s")
+_MAX_UNREAD = 32  # calls are added up in batches, which is several times faster than one by one
 
 
 class Totals:
@@ -121,19 +123,29 @@ class Totals:
         names = "calls", "compressed", "direct", "failed", *_BYTES, *_MEASURED, "agreements"
         self._totals: dict[str, Any] = dict.fromkeys(names, 0) | {"wire_s": 0.0}
         self._by: dict[str, dict[str, int]] = {"reason": {}, "codec": {}, "collective": {}}
+        self._unread: deque[tuple[CallStats, bool, Sequence[str]]] = deque()
 
     def add(self, call: CallStats, *, failed: bool) -> None:
+        """Adds a call that has ended. Its measurements are added when they are complete."""
+        self._unread.append((call, failed, _BYTES if call.enqueued else _BYTES + _MEASURED))
+        if call.enqueued is not None:
+            call.then(partial(self._add_measured, call))
+        if len(self._unread) >= _MAX_UNREAD:
+            self._add_up()
+
+    def _add_up(self) -> None:
         with self._lock:
             totals = self._totals
-            totals["calls"] += 1
-            totals["direct" if call.algorithm == "direct" else "compressed"] += 1
-            totals["failed"] += failed
-            for name in _BYTES:
-                totals[name] += getattr(call, name)
-            for name, calls in self._by.items():
-                if text := getattr(call, name):
-                    calls[text] = calls.get(text, 0) + 1
-        call.then(partial(self._add_measured, call))
+            while self._unread:
+                call, failed, names = self._unread.popleft()
+                totals["calls"] += 1
+                totals["direct" if call.algorithm == "direct" else "compressed"] += 1
+                totals["failed"] += failed
+                for name in names:
+                    totals[name] += getattr(call, name) or 0
+                for name, calls in self._by.items():
+                    if text := getattr(call, name):
+                        calls[text] = calls.get(text, 0) + 1
 
     def _add_measured(self, call: CallStats) -> None:
         with self._lock:
@@ -147,6 +159,7 @@ class Totals:
 
     def read(self) -> dict[str, Any]:
         """Returns the totals under the names that `dance.distributed.stats` lists."""
+        self._add_up()
         with self._lock:
             by = {f"by_{name}": dict(calls) for name, calls in self._by.items()}
             return {**self._totals, "under_min_bytes": by["by_reason"].get("under min_bytes", 0), **by}
@@ -203,7 +216,8 @@ class Work:
     def __init__(self, stats: CallStats, tensors: Sequence[torch.Tensor]) -> None:
         self._stats = stats
         self._tensors = list(tensors)
-        self._done = threading.Event()
+        self._is_done = False
+        self._done: threading.Event | None = None  # made by the first caller who has to wait
         self._error: BaseException | None = None
         self._lock = threading.Lock()
         self._future: torch.futures.Future[list[torch.Tensor]] | None = None
@@ -217,12 +231,19 @@ class Work:
         After ``timeout`` it raises TimeoutError, but the collective continues. Without one the group's
         timeout applies. For CUDA tensors the current stream waits; the host only for ``nonfinite="raise"``.
         """
-        if not self._done.wait(None if timeout is None else timeout.total_seconds()):
+        if not self._is_done and not self._block(None if timeout is None else timeout.total_seconds()):
             raise TimeoutError(f"{self._stats.collective}: not done within {timeout}; wait again, or longer")
         self._order_stream()
         if (error := self._outcome()) is not None:
             raise copy_of(error)
         return True
+
+    def _block(self, timeout_s: float | None) -> bool:
+        with self._lock:
+            if self._is_done:
+                return True
+            done = self._done = self._done or threading.Event()
+        return done.wait(timeout_s)
 
     def _outcome(self) -> BaseException | None:
         """Returns the error of a collective that is done or enqueued, if it has one."""
@@ -242,7 +263,7 @@ class Work:
 
     def is_completed(self) -> bool:
         """Returns whether the collective is done or has failed."""
-        return self._done.is_set() and (self._event is None or self._event.query())
+        return self._is_done and (self._event is None or self._event.query())
 
     def exception(self) -> BaseException | None:
         """Returns the error of the collective, or None."""
@@ -251,7 +272,7 @@ class Work:
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
         """Returns a future of the list of result tensors; always the same one."""
         with self._lock:
-            late = self._future is None and self._done.is_set()
+            late = self._future is None and self._is_done
             if self._future is None:
                 devices: list[Any] = sorted({t.device.index for t in self._tensors if t.is_cuda})
                 self._future = torch.futures.Future(devices=devices or None)
@@ -270,7 +291,9 @@ class Work:
             _forget_frames(error)
         with self._lock:
             self._error, self._event = error, event
-            self._done.set()  # before the future, whose callbacks may call `wait`
+            self._is_done = True  # before the future, whose callbacks may call `wait`
+            if self._done is not None:
+                self._done.set()
             future = self._future
         if future is not None:
             self._complete(future)

@@ -172,7 +172,7 @@ class StreamedMean:
         stats.algorithm = "direct" if all(each.uncompressed for each in execution.bundles) else "streamed"
         self._request.async_op = not wait
         # Without keys: ranks that differ in them find that out by their notes.
-        call = replace(state.next_call(self._request, ()), mean=not self._adds)
+        call = state.next_call(self._request, ())._replace(mean=not self._adds)
         body = partial(self._on_host, buffers, note)
         if not self._over_wire:
             execution.work.check = stats.found_nonfinite  # completes the statistics

@@ -21,8 +21,8 @@ from processes import impatient_group, run_ranks
 from test_distributed import RULES, _small_rules
 
 import dance.distributed as dd
-from dance.codecs import coding
-from dance.distributed.gloo.wire import Arena, Outgoing
+from dance.codecs import Uncompressed, coding
+from dance.distributed.gloo.wire import Arena, Outgoing, PacketSpec, layout_of
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 
@@ -346,14 +346,17 @@ def test_a_rank_that_encodes_slowly_does_not_change_what_is_measured_of_the_link
 
 
 def test_an_arena_gives_the_same_memory_again() -> None:
-    arena = Arena()
-    first = [arena.take(n) for n in (100, 1000)]
-    assert first[0].data_ptr() != first[1].data_ptr()
+    arena, small, large = Arena(Outgoing), *(layout_of(PacketSpec(Uncompressed(), n)) for n in (100, 1000))
+    first = [arena.take(each) for each in (small, large)]
+    assert first[0].buffer.data_ptr() != first[1].buffer.data_ptr()
     arena.reset()
-    again = [arena.take(n) for n in (100, 1000)]
+    again = [arena.take(each) for each in (small, large)]
     arena.reset()
-    assert [t.data_ptr() for t in again] == [arena.take(n).data_ptr() for n in (100, 1000)]
-    assert arena.take(1 << 20).numel() == 1 << 20
+    assert again == [arena.take(each) for each in (small, large)]
+    assert arena.take(large).buffer.numel() == 64 + 4000  # beyond the memory of earlier calls
+    arena.reset()
+    turned = [arena.take(each) for each in (large, small)]
+    assert turned[1].buffer.data_ptr() >= turned[0].buffer.data_ptr() + large.nbytes
 
 
 # ------------------------------------------------------------------------------------------------ callbacks

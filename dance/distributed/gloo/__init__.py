@@ -2,6 +2,7 @@
 
 transport    `Gloo` turns a request into one of the two algorithms
 all_reduce   the algorithm of the reductions: which rank receives and sums which part
+schedule     the messages of that algorithm, cached for repeated calls
 gather       the algorithm of the collectives that add nothing up
 call         the messages of one call: registers, checks, sends and awaits them
 wire         the memory layout of messages; sends and receives of a group

@@ -9,6 +9,10 @@ peer that also sends waits until that peer's first header has been checked; head
 Time on the wire is measured from an announcement on, or from this rank's own announcement if that is later:
 time that a sender spends computing first is not counted.
 
+Announcing costs a round trip. So a small message that repeats an earlier one, and is the only one of its
+phase, is sent whole (`wire.Doorway`). It cannot be timed, so every 16th is still announced, and all are in a
+call that a policy learns from.
+
 Tags follow from the number of the call, so that stray messages of a faulty peer are never received by a later
 call. The first message of a phase has the same tag in every collective, and its header says which call it
 belongs to (`CallId`). A rank that has no data for a peer sends it an empty header instead. So of any
@@ -21,28 +25,32 @@ import contextlib
 import math
 import threading
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 
-from dance.codecs import HEADER_NBYTES, Uncompressed
-from dance.codecs.header import Header, parse_header
+from dance.codecs import HEADER_NBYTES, Uncompressed, _native
+from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.call_id import CallId, difference, is_same_call
 from dance.distributed.gloo.wire import (
     FLAGS,
+    MARK_NBYTES,
     NONFINITE,
     RECEIVE_FRAMING_NBYTES,
     REFUSED,
     SEND_FRAMING_NBYTES,
+    WHOLE_NBYTES,
+    Fields,
     Incoming,
+    Layout,
     Outgoing,
     PacketSpec,
     Wire,
-    layout,
+    layout_of,
 )
 from dance.distributed.lifetime import LOOK_S
 from dance.distributed.timeouts import drains
@@ -54,7 +62,8 @@ _TAGS_PER_CALL = 1 << 11
 _TAGS_PER_PHASE = 1 << 10
 _CALLS = 1 << 18
 MAX_MESSAGES = _TAGS_PER_PHASE // 2  # per phase and source
-_EMPTY = PacketSpec(Uncompressed(), 0)
+_EMPTY = layout_of(PacketSpec(Uncompressed(), 0))
+_METERED = 16  # one of so many repetitions of a message is announced
 _ENDED = RuntimeError("the process group has ended")
 
 
@@ -66,14 +75,16 @@ class WireCall:
     the packets in order and None for a refused one.
     """
 
-    def __init__(self, wire: Wire, call: CallId, stats: CallStats, nonfinite: str) -> None:
-        self._wire = wire
+    def __init__(
+        self, wire: Wire, call: CallId, stats: CallStats, nonfinite: str, *, meters: bool = True
+    ) -> None:
+        self._wire, self._meters = wire, meters
         self._stats = stats
         self._call = call
         self._raises_nonfinite = nonfinite == "raise"
         self._name = call.collective
         self.rank, self.world = wire.rank, wire.world
-        self.peers = [rank for rank in range(wire.world) if rank != wire.rank]
+        self.peers = wire.peers
         if wire.broken is not None:
             raise PeerError(wire.broken)
         self._number = call.number
@@ -87,10 +98,12 @@ class WireCall:
         self._failure: Exception | None = None  # the group is unusable
         self._left_behind = False  # threads that wait in gloo for a group that is gone
         self._under_way = False  # from `start` until everything is received and sent
-        self._condition = threading.Condition()
+        self._lock = threading.RLock()
+        self._changed: threading.Condition | None = None  # only if threads receive
         self._receiving = 0
+        self._accept: Callable[[Incoming], None] = _ignore
         self._accepting = 0  # threads that are inside `accept`
-        self._inline: list[Callable[[], None]] = []
+        self._inline: list[list[Incoming]] = []  # the messages of sources that this thread receives from
         self._intervals: list[tuple[float, float]] = []  # when payloads were on the wire, in seconds
         self._deliveries: list[tuple[int, int, float]] = []  # for the meters: source, bytes, seconds
         self._announced_s: dict[int, float] = {}  # by target: when this rank announced its own payload
@@ -106,7 +119,8 @@ class WireCall:
     def _begin_window(self) -> None:
         self._wire.receiving.reset()
         self._wire.sending.reset()
-        self._deadline_s = time.monotonic() + self._wire.timeout_s
+        self._begun_s = time.monotonic()
+        self._deadline_s = self._begun_s + self._wire.timeout_s
         self._sends: list[tuple[Any, int]] = []
         self._announced: set[tuple[int, int]] = set()  # (phase, target)
         self._expected: dict[int, list[Incoming]] = {}
@@ -120,19 +134,19 @@ class WireCall:
             self._raise_first()
         self._begin_window()
 
-    @contextlib.contextmanager
-    def running(self, buffers: Sequence[EncodeBuffer]) -> Iterator[None]:
-        """Context of the whole collective, which encodes ``buffers``: waits for messages still in flight at
-        its end, and fills in the statistics however it ends.
+    def run(self, body: Callable[[], object], buffers: Sequence[EncodeBuffer]) -> None:
+        """Calls ``body``, the whole collective, which encodes ``buffers``. Waits for messages still in flight
+        at its end, and fills in the statistics however it ends.
 
         Raises PeerError or FrameError, and NonFiniteError at all ranks if any rank's input was non-finite and
         ``nonfinite`` is "raise".
         """
         stats = self._stats
         try:
-            yield
+            body()
             self._finish()
-            self._raise_first()
+            if self._flags & REFUSED:
+                self._raise_first()
             for buffer in buffers:
                 if buffer.residual is not None:
                     buffer.residual.drop_spike(buffer.codec)
@@ -140,12 +154,14 @@ class WireCall:
             self._abort(error)
             raise
         finally:
+            check_s = sum(self._check_s)
             stats.bytes_sent += self._bytes_sent
             stats.bytes_received += sum(self._bytes_received)
-            stats.encode_s += sum(buffer.encode_s for buffer in buffers) + self._finalize_s
-            stats.decode_s += sum(self.decode_s) + sum(self._check_s)
-            stats.check_s += self._finalize_s + sum(self._check_s)
+            stats.encode_s += sum([buffer.encode_s for buffer in buffers], self._finalize_s)
+            stats.decode_s += sum(self.decode_s, check_s)
+            stats.check_s += self._finalize_s + check_s
             stats.wire_s = (stats.wire_s or 0.0) + _union_s(self._intervals)
+            self._accept = _ignore  # it refers to the collective, which refers to this
             stats.nonfinite = bool(self._flags & NONFINITE)
             self._wire.deliveries += self._deliveries
         if stats.nonfinite and self._raises_nonfinite:
@@ -165,17 +181,17 @@ class WireCall:
 
     # ---------------------------------------------------------------------------------------- receiving
 
-    def expect(self, source: int, phase: int, index: int, specs: Sequence[PacketSpec]) -> None:
+    def expect(self, source: int, phase: int, index: int, layout: Layout) -> None:
         """Registers a message to receive; called for all sources and phases, in order, before `start`."""
         if index >= MAX_MESSAGES:
             raise ValueError(f"{self._name}: more than {MAX_MESSAGES} messages per phase; send less at once")
         messages = self._expected.setdefault(source, [])
         first = not messages or messages[-1].phase != phase
-        announced = first or not specs[0].codec.fixed_size
-        messages.append(Incoming(source, phase, index, specs, self._tag_at(phase, index, first), announced))
+        inbox, tag = self._wire.receiving.take(layout), self._tag_at(phase, index, first)
+        messages.append(Incoming(source, phase, index, inbox, tag, first or not layout.is_fixed))
 
     def start(
-        self, accept: Callable[[Incoming], None], targets: Sequence[int] | None, number: int = 0
+        self, accept: Callable[[Incoming], None], targets: Container[int] | None, number: int = 0
     ) -> None:
         """Starts to receive.
 
@@ -183,51 +199,55 @@ class WireCall:
         header, and one is expected from every rank that sends no message in phase 0. None: this collective
         uses no empty headers. They carry the 64 bits of ``number``, which receivers find in `numbers`.
         """
-        self._under_way = True
-        if targets is not None:
-            for source in self.peers:
-                messages = self._expected.setdefault(source, [])
-                if not messages or messages[0].phase:
-                    messages.insert(
-                        0, Incoming(source, 0, 0, [_EMPTY], self._tag, announced=True, empty=True)
-                    )
-        for source, messages in self._expected.items():
-            # Later phases may depend on our payloads, and an empty header alone needs no receive that a
-            # payload could delay.
-            if messages[0].phase == 0 and not messages[-1].empty:
-                self._held_back[source] = []
-            for message in messages:
+        wire, expected = self._wire, self._expected
+        self._under_way, self._accept = True, accept
+        others = []
+        for peer in () if targets is None else self.peers:
+            messages = expected.setdefault(peer, [])
+            if not messages or messages[0].phase:
+                messages.insert(0, Incoming(peer, 0, 0, wire.receiving.take(_EMPTY), self._tag, True, True))
+            if targets is not None and peer not in targets:
+                others.append(peer)
+        filled = []
+        for source, messages in expected.items():
+            if messages[-1].empty:  # too short for a thread to pay off
+                self._inline.append(messages)
+            else:
+                filled.append(messages)
+                # Later phases may depend on our payloads, and an empty header alone needs no receive that a
+                # payload could delay.
+                if messages[0].phase == 0:
+                    self._held_back[source] = []
+            doorway = messages[0].doorway = wire.doorways[source]
+            messages[0].header_work = wire.post("recv", doorway.buffer, source, self._tag)
+            for message in messages[1:]:
                 if message.announced:
-                    # Separate memory: a receive that a faulty peer leaves open outlives the call.
-                    message.header = torch.empty(HEADER_NBYTES, dtype=torch.uint8, device="cpu")
-                    message.header_work = self._wire.receive(message.header, source, message.tag)
-                message.buffer = self._wire.receiving.take(layout(message.specs)[1])
-        others = [] if targets is None else [rank for rank in self.peers if rank not in targets]
+                    message.header_work = wire.post("recv", message.inbox.header, source, message.tag)
         if others:
-            empty = self.outgoing([_EMPTY])
+            empty = self.outgoing(_EMPTY)
             empty.packets[0].seed = number
             header = empty.finalize(self.rank, self._call_bits | self._flags)
             for target in others:
                 self._announced.add((0, target))
-                self._sends.append((self._wire.send(header, target, self._tag), target))
-                self._bytes_sent += header.numel()
-        self._receiving = len(self._expected)
-        filled = [messages for messages in self._expected.values() if not messages[-1].empty]
-        alone = len(filled) == 1 and len(filled[0]) == 1 and not self._wire.waiters.may_end
-        for source, messages in self._expected.items():
-            task = partial(self._receive_all, source, messages, accept)
-            if messages[-1].empty:  # too short for a thread to pay off
-                self._inline.append(task)
-            elif alone:
-                self._inline.insert(0, task)
-            else:
-                self._wire.waiters.submit(source, task)
+                self._send(header, target, self._tag)
+                self._bytes_sent += HEADER_NBYTES
+        self._receiving = len(expected)
+        if len(filled) == 1 and len(filled[0]) == 1 and not wire.waiters.may_end:
+            self._inline.insert(0, filled[0])
+        elif filled:
+            self._changed = self._changed or threading.Condition(self._lock)
+            for messages in filled:
+                wire.waiters.submit(messages[0].source, partial(self._receive_all, messages))
+
+    def has_arrived(self, phase: int, index: int, count: int) -> bool:
+        """Returns whether message ``index`` of ``phase`` came from ``count`` sources, refused or not."""
+        return self._arrived.get((phase, index), 0) >= count
 
     def wait_for(self, phase: int, index: int, count: int) -> None:
-        """Waits until message ``index`` of ``phase`` came from ``count`` sources, refused or not."""
+        """Waits until the message `has_arrived`."""
         self._run_inline()
-        with self._condition:
-            while self._arrived.get((phase, index), 0) < count and self._failure is None:
+        with self._lock:
+            while not self.has_arrived(phase, index, count) and self._failure is None:
                 self._look()
         if self._failure is not None:
             raise self._failure
@@ -235,27 +255,24 @@ class WireCall:
     def _finish(self) -> None:
         """Waits until everything is received and sent."""
         self._run_inline()
-        with self._condition:
+        with self._lock:
             while self._accepting or (self._receiving and not self._left_behind):
                 self._look()
-        refused = []
-        sends: dict[int, list[Any]] = {}
-        for work, target in self._sends:
-            if target in self._mismatched_peers or target in self._errors_reported_by_peers:
-                refused.append(work)  # the peer may never receive it
-            else:
-                sends.setdefault(target, []).append(work)
+        # A peer that is in another call, or has refused a packet, may never receive what it was sent.
+        deaf = self._mismatched_peers | self._errors_reported_by_peers.keys()
+        sends = [each for each in self._sends if each[1] not in deaf] if deaf else self._sends
         if self._failure is None:
             self._wait_for_sends(sends)
-        if refused or self._failure is not None:
-            self._keep([*refused, *self._sends, *self._wire.sending.abandon()])
+        if len(sends) < len(self._sends) or self._failure is not None:
+            self._keep([*self._sends, *self._wire.sending.abandon()])
         if self._failure is not None:
             raise self._failure
         self._under_way = False
-        received = (each for messages in self._expected.values() for each in messages)
-        receives = sum(each.announced + (each.work is not None) for each in received)
-        self._stats.framing_bytes += (
-            SEND_FRAMING_NBYTES * len(self._sends) + RECEIVE_FRAMING_NBYTES * receives
+        receives = [
+            each.announced + (each.work is not None) for some in self._expected.values() for each in some
+        ]
+        self._stats.framing_bytes += SEND_FRAMING_NBYTES * len(self._sends) + RECEIVE_FRAMING_NBYTES * sum(
+            receives
         )
 
     def _raise_first(self) -> None:
@@ -264,27 +281,40 @@ class WireCall:
                 raise errors[source]
 
     def _look(self) -> None:
-        """Waits for a change, or until the group is gone, which ends the call. The condition must be held."""
+        """Waits for a change, or until the group is gone, which ends the call. The lock must be held."""
         waiters = self._wire.waiters
-        self._condition.wait(LOOK_S if waiters.may_end else None)
+        assert self._changed is not None
+        self._changed.wait(LOOK_S if waiters.may_end else None)
         if waiters.is_gone() and not self._left_behind:
             self._left_behind = True
             self._failure = self._failure or self._wire.fail(self._name, _ENDED)
-            self._condition.notify_all()
+            self._notify()
 
-    def _wait_for_sends(self, sends: Mapping[int, Sequence[Any]]) -> None:
-        def wait(target: int) -> None:
-            try:
-                for work in sends[target]:
-                    self._wire.wait(work, self._deadline_s, f"{self._name}: message to rank {target}")
-            except PeerError as error:
-                self._failure = self._failure or error
+    def _notify(self) -> None:
+        if self._changed is not None:
+            self._changed.notify_all()
 
+    def _wait_for_sends(self, sends: Sequence[tuple[Any, int]]) -> None:
         if not self._wire.waiters.may_end:
-            for target in sends:
-                wait(target)
-        elif not self._wire.waiters.run({target: partial(wait, target) for target in sends}):
+            self._wait_for_each(sends)
+            return
+        tasks = {
+            peer: partial(self._wait_for_each, [each for each in sends if each[1] == peer])
+            for peer in {target for _, target in sends}
+        }
+        if not self._wire.waiters.run(tasks):
             self._failure = self._failure or self._wire.fail(self._name, _ENDED)
+
+    def _wait_for_each(self, sends: Sequence[tuple[Any, int]]) -> None:
+        failed: set[int] = set()
+        for work, target in sends:
+            if target in failed:
+                continue
+            try:
+                self._wire.wait(work, self._deadline_s, self._name, "message to", target)
+            except PeerError as error:
+                failed.add(target)
+                self._failure = self._failure or error
 
     def _abort(self, error: BaseException) -> None:
         """Accepts nothing more and marks the group as unusable, if anything is still in flight.
@@ -295,108 +325,141 @@ class WireCall:
         if not self._under_way:
             return
         broken = self._wire.fail(f"{self._name}: call {self._number}", error)
-        with self._condition:
+        with self._lock:
             self._failure = self._failure or broken
-            self._condition.notify_all()
+            self._notify()
         received = [message for messages in self._expected.values() for message in messages]
         memory = [*self._wire.receiving.abandon(), *self._wire.sending.abandon()]
         self._keep([*received, *self._sends, *memory])
 
     def _run_inline(self) -> None:
-        tasks, self._inline = self._inline, []
-        for task in tasks:
-            task()
+        while self._inline:
+            self._receive_all(self._inline.pop(0))
 
-    def _receive_all(self, source: int, messages: list[Incoming], accept: Callable[[Incoming], None]) -> None:
+    def _receive_all(self, messages: list[Incoming]) -> None:
         failure = None
         try:
-            self._receive(source, messages, accept)
+            self._receive(messages[0].source, messages)
         except Exception as error:  # from a lost peer: the call cannot continue
             failure = error
-        with self._condition:
+        with self._lock:
             self._failure = self._failure or failure
             self._receiving -= 1
-            self._condition.notify_all()
+            self._notify()
 
-    def _receive(self, source: int, messages: list[Incoming], accept: Callable[[Incoming], None]) -> None:
-        start_s, num_bytes = 0.0, 0
-        who = f"{self._name}: message from rank {source}"
+    def _receive(self, source: int, messages: list[Incoming]) -> None:
+        wire, start_s, num_bytes = self._wire, 0.0, 0
         for k, message in enumerate(messages):
-            head: Header | None = None
+            head, arrived = None, message.inbox.layout.nbytes
             if message.announced:
-                self._wire.wait(message.header_work, self._deadline_s, who)
+                wire.wait(message.header_work, self._deadline_s, self._name, "message from", source)
                 self._bytes_received.append(HEADER_NBYTES)
-                start_s, num_bytes = time.monotonic(), 0
-                if message.work is None:
-                    fixed = message.specs[0].codec.fixed_size
-                    head, same = self._checked_header(message.header, message.specs[0], source)
-                    if head is None and not (same and fixed):  # the size of what follows is unknown
-                        self._mismatched_peers.add(source)
-                        self._drain(message)
-                        self._skip(messages[k:], accept, posted=k > 0)
-                        return
-                    if message.empty:
-                        if head is not None:
-                            self._note_flags(head)
-                            self.numbers[source] = head.seed
-                        self._post(messages[1:])
-                        self._release(source)
-                        continue
-                    if head is not None and len(message.specs) == 1:
-                        message.buffer = message.buffer[: HEADER_NBYTES + head.payload_nbytes]
-                    if message.buffer.numel() > HEADER_NBYTES:
-                        rest = message.buffer[HEADER_NBYTES:]
-                        message.work = self._wire.receive(rest, source, message.tag + 1)
-                if head is None:
-                    message.buffer[:HEADER_NBYTES] = message.header
+                start_s, num_bytes, arrived = time.monotonic(), 0, arrived - HEADER_NBYTES
+                if message.work is not None:  # posted with the others of fixed size
+                    message.inbox.bytes[:HEADER_NBYTES] = message.inbox.header_bytes
+                elif (opened := self._open(message)) is None:
+                    self._skip(messages[k:], posted=k > 0)
+                    return
+                else:
+                    head, arrived = opened
                 if k == 0:
                     self._post(messages[1:])
                     self._release(source)
+                if message.empty:
+                    if head is not None:
+                        self._note_flags(head)
+                        self.numbers[source] = head["seed"]
+                    continue
             if message.work is not None:
-                self._wire.wait(message.work, self._deadline_s, f"{self._name}: payload from rank {source}")
-            end_s = time.monotonic()
-            self._check(message, head)
-            arrived = message.buffer.numel() - (HEADER_NBYTES if message.announced else 0)
+                wire.wait(message.work, self._deadline_s, self._name, "payload from", source)
+                end_s, num_bytes = time.monotonic(), num_bytes + arrived
+                if (
+                    message.phase == 0
+                ):  # an early peer holds its payload back until this rank has sent a header
+                    start_s = min(max(start_s, self._announced_s.get(source, 0.0)), end_s)
+                last = k + 1 == len(messages) or messages[k + 1].announced
+                if last:
+                    self._intervals.append((start_s, end_s))
+                    message.inbox.wire_s = end_s - start_s
+                # In later phases only the first message is metered: the next may wait for a third rank.
+                if last if message.phase == 0 else message.announced:
+                    self._deliveries.append((source, num_bytes, end_s - start_s))
             self._bytes_received.append(arrived)
-            num_bytes += arrived
-            if message.phase == 0:  # an early peer holds its payload back until this rank has sent a header
-                start_s = min(max(start_s, self._announced_s.get(source, 0.0)), end_s)
-            last = k + 1 == len(messages) or messages[k + 1].announced
-            if last and num_bytes:
-                self._intervals.append((start_s, end_s))
-            # In later phases only the first message is metered: the next may wait for a third rank.
-            if num_bytes and (last if message.phase == 0 else message.announced):
-                self._deliveries.append((source, num_bytes, end_s - start_s))
-            with self._condition:
+            self._check(message, head)
+            with self._lock:
                 if self._failure is not None:
                     return  # the results belong to the caller again
                 self._accepting += 1
-            try:
-                accept(message)
-            finally:
-                with self._condition:
-                    self._accepting -= 1
-                    self._condition.notify_all()
-            self._arrive(message)
+            self._hand_over(message)
+
+    def _open(self, message: Incoming) -> tuple[Fields | None, int] | None:
+        """Checks the header of ``message``, which has arrived, and posts the receive of the rest if any.
+
+        Returns the header, None for a refused one, and the size of the rest. None if that size is unknown.
+        """
+        inbox, source, doorway = message.inbox, message.source, message.doorway
+        layout = inbox.layout
+        raw, whole_nbytes = (bytes(inbox.header_bytes), None) if doorway is None else doorway.read()
+        head, same = self._checked_header(raw, layout.specs[0], source)
+        if whole_nbytes not in (None, layout.nbytes):
+            self._refuse(
+                source, PeerError, f"expected {layout.nbytes} bytes, got {whole_nbytes}; pass equal sizes"
+            )
+            head, same = None, False
+        if head is None and not (same and layout.is_fixed):
+            self._mismatched_peers.add(source)
+            self._drain(message, raw if whole_nbytes is None else None)
+            return None
+        num_bytes = layout.nbytes - HEADER_NBYTES
+        if doorway is not None and whole_nbytes is not None:
+            now_s = time.monotonic()  # it is taken to have been as long on the wire as when last measured
+            self._intervals.append((max(now_s - inbox.wire_s, self._begun_s), now_s))
+            message.inbox = doorway.inbox(layout)
+            return head, num_bytes
+        rest = inbox.rest
+        if head is None:
+            inbox.bytes[:HEADER_NBYTES] = raw
+        elif not layout.is_fixed:
+            rest = rest[: (num_bytes := head["payload_nbytes"])]
+        if num_bytes:
+            message.work = self._wire.post("recv", rest, source, message.tag + 1)
+        return head, num_bytes
+
+    def _hand_over(self, message: Incoming) -> None:
+        """Passes ``message`` to the collective; the caller has counted this thread as accepting."""
+        at, is_taken = (message.phase, message.index), False
+        try:
+            self._accept(message)
+            is_taken = True
+        finally:
+            with self._lock:
+                self._accepting -= 1
+                self._arrived[at] = self._arrived.get(at, 0) + is_taken
+                self._notify()
 
     def _post(self, messages: Sequence[Incoming]) -> None:
         """Posts the receives of all messages of fixed size, after the first header has been checked."""
         for message in messages:
-            if message.specs[0].codec.fixed_size:
-                skip, tag = (HEADER_NBYTES, message.tag + 1) if message.announced else (0, message.tag)
-                message.work = self._wire.receive(message.buffer[skip:], message.source, tag)
+            inbox = message.inbox
+            if inbox.layout.is_fixed:
+                buffer, tag = (
+                    (inbox.rest, message.tag + 1) if message.announced else (inbox.buffer, message.tag)
+                )
+                message.work = self._wire.post("recv", buffer, message.source, tag)
 
-    def _checked_header(
-        self, data: torch.Tensor, spec: PacketSpec, source: int
-    ) -> tuple[Header | None, bool]:
-        """Returns the header in ``data``, None if it was refused, and whether its sender still seems to send
-        what is expected: also after a header that was only damaged.
+    def _checked_header(self, raw: bytes, spec: PacketSpec, source: int) -> tuple[Fields | None, bool]:
+        """Returns the header ``raw``, None if it was refused, and whether its sender still seems to send what
+        is expected: also after a header that was only damaged.
         """
-        who = f"{self._name}: message from rank {source}"
         try:
-            header = parse_header(data.numpy())
+            fields: Fields = _native.header_parse(raw)
+            fields["raw"] = raw
+            is_ours = fields["round"] & ~FLAGS == self._call_bits and fields["sender"] == source
+            if is_ours and spec.codec.fixed_size and spec.describes(fields):
+                return fields, True
+            header = parse_header(raw)
         except FrameError as error:
-            self._refuse(source, FrameError(f"{who}: {error}"))
+            self._refuse(source, FrameError, error)
             return None, True
         other = difference(self._call_bits, header.round)
         try:
@@ -405,7 +468,7 @@ class WireCall:
             other = other or str(error)
         if other:
             self._mismatched_peers.add(source)
-            self._refuse(source, PeerError(f"{who}: {other}"))
+            self._refuse(source, PeerError, other)
             return None, False
         if header.sender != source:
             other = f"the packet says that it is from rank {header.sender}"
@@ -415,122 +478,132 @@ class WireCall:
                 "do all ranks make the same calls?"
             )
         if other:
-            self._refuse(source, PeerError(f"{who}: {other}"))
-        return None if other else header, True
+            self._refuse(source, PeerError, other)
+        return None if other else fields, True
 
-    def _drain(self, message: Incoming) -> None:
+    def _drain(self, message: Incoming, raw: bytes | None) -> None:
         """Receives and drops the payload of a refused message, so that its sender is not blocked, if the size
         is plausible. A peer in another call notices that by itself, and its message may be longer than the
-        header says.
+        header says. ``raw`` is that header; None if the payload came with it.
         """
-        work, announced = None, 0
+        work, announced, specs = None, 0, message.inbox.layout.specs
         with contextlib.suppress(FrameError):
-            header = parse_header(message.header)
-            if not difference(self._call_bits, header.round):
+            header = None if raw is None else parse_header(raw)
+            if header is not None and not difference(self._call_bits, header.round):
                 announced = header.payload_nbytes
-        if len(message.specs) == 1 and announced > 0 and drains(announced, message.specs[0].numel):
+        if len(specs) == 1 and announced > 0 and drains(announced, specs[0].numel):
             buffer = torch.empty(announced, dtype=torch.uint8, device="cpu")
-            work = self._wire.receive(buffer, message.source, message.tag + 1)
+            work = self._wire.post("recv", buffer, message.source, message.tag + 1)
         self._release(message.source)
         if work is not None:
-            self._wire.wait(work, self._deadline_s, f"{self._name}: payload from rank {message.source}")
+            self._wire.wait(work, self._deadline_s, self._name, "payload from", message.source)
             self._bytes_received.append(announced)
 
-    def _check(self, message: Incoming, head: Header | None) -> None:
+    def _check(self, message: Incoming, head: Fields | None) -> None:
         """Checks the packets of a received message; ``head`` is the first header if that was checked."""
-        start_s = time.perf_counter()
-        for k, (spec, (offset, _)) in enumerate(zip(message.specs, layout(message.specs)[0], strict=True)):
-            packet: Packet | None = None
-            start = offset + HEADER_NBYTES
-            header = head if k == 0 else None
-            if header is None:
-                header, _ = self._checked_header(message.buffer[offset:start], spec, message.source)
-            if header is not None:
-                payload = message.buffer[start : start + header.payload_nbytes]
+        start_s, inbox = time.perf_counter(), message.inbox
+        packets: list[Packet | None] = []
+        for k, (offset, _) in enumerate(inbox.layout.places):
+            packet = None
+            if k or head is None:
+                raw = bytes(inbox.bytes[offset : offset + HEADER_NBYTES])
+                head, _ = self._checked_header(raw, inbox.layout.specs[k], message.source)
+            if head is not None:
                 try:
-                    packet = Packet.of_header(header, payload, spec.codec, (spec.numel,))
-                    self._note_flags(header)
+                    packet = inbox.packet(k, head)
+                    self._note_flags(head)
                 except FrameError as error:
-                    who = f"{self._name}: message from rank {message.source}"
-                    self._refuse(message.source, FrameError(f"{who}: {error}"))
-            message.packets.append(packet)
+                    self._refuse(message.source, FrameError, error)
+            packets.append(packet)
+        message.packets = packets
         self._check_s.append(time.perf_counter() - start_s)
 
-    def _note_flags(self, header: Header) -> None:
-        if header.round & FLAGS:
-            with self._condition:
-                self._flags |= header.round & FLAGS
-                if header.round & NONFINITE:
-                    self._nonfinite_ranks.append(header.sender)
-            if header.round & REFUSED:
-                what = f"{self._name}: rank {header.sender} had to refuse what a peer sent it"
-                self._errors_reported_by_peers.setdefault(header.sender, PeerError(what))
+    def _note_flags(self, header: Fields) -> None:
+        if flags := header["round"] & FLAGS:
+            sender = header["sender"]
+            with self._lock:
+                self._flags |= flags
+                if flags & NONFINITE:
+                    self._nonfinite_ranks.append(sender)
+            if flags & REFUSED:
+                what = f"{self._name}: rank {sender} had to refuse what a peer sent it"
+                self._errors_reported_by_peers.setdefault(sender, PeerError(what))
 
-    def _refuse(self, source: int, error: Exception) -> None:
-        with self._condition:
-            self._errors.setdefault(source, error)
+    def _refuse(self, source: int, kind: type[Exception], why: object) -> None:
+        with self._lock:
+            self._errors.setdefault(source, kind(f"{self._name}: message from rank {source}: {why}"))
             self._flags |= REFUSED
 
-    def _skip(
-        self, messages: Sequence[Incoming], accept: Callable[[Incoming], None], *, posted: bool
-    ) -> None:
+    def _skip(self, messages: Sequence[Incoming], *, posted: bool) -> None:
         if posted:
             self._keep(self._wire.receiving.abandon())
         works = [work for message in messages for work in (message.header_work, message.work)]
         self._keep([work for work in works if work is not None])
         for message in messages:
             if not message.empty:
-                message.packets = [None] * len(message.specs)
-                accept(message)
-                self._arrive(message)
+                message.packets = [None] * len(message.inbox.packets)
+                with self._lock:
+                    self._accepting += 1
+                self._hand_over(message)
 
     def _keep(self, what: Sequence[Any]) -> None:
         if what:
-            with self._condition:
+            with self._lock:
                 self._wire.keep(self._number, what)
-
-    def _arrive(self, message: Incoming) -> None:
-        with self._condition:
-            at = (message.phase, message.index)
-            self._arrived[at] = self._arrived.get(at, 0) + 1
-            self._condition.notify_all()
 
     # ------------------------------------------------------------------------------------------ sending
 
-    def outgoing(self, specs: Sequence[PacketSpec]) -> Outgoing:
+    def outgoing(self, layout: Layout) -> Outgoing:
         """Returns a message to encode into."""
-        return Outgoing(specs, self._wire.sending)
+        return self._wire.sending.take(layout)
 
-    def scratch(self, specs: Sequence[PacketSpec]) -> list[Packet]:
+    def scratch(self, layout: Layout) -> list[Packet]:
         """Returns packets that are not sent, valid until the next call of this method."""
         self._wire.scratch.reset()
-        return Outgoing(specs, self._wire.scratch).packets
+        return self._wire.scratch.take(layout).packets
 
     def flag_nonfinite(self, buffer: EncodeBuffer) -> None:
         """Sets `NONFINITE` in all headers sent from now on, if an element of ``buffer`` was not finite."""
         if buffer.nonfinite_at >= 0:
-            with self._condition:
+            with self._lock:
                 self._flags |= NONFINITE
 
-    def send(self, message: Outgoing, targets: Sequence[int], phase: int, index: int) -> None:
-        """Sends ``message``, with the flags set so far, to ``targets`` without waiting."""
+    def send(
+        self, message: Outgoing, targets: Sequence[int], phase: int, index: int, *, is_only: bool = False
+    ) -> None:
+        """Sends ``message``, with the flags set so far, to ``targets`` without waiting.
+
+        ``is_only``: they are sent no other message in the first phase.
+        """
         start_s = time.perf_counter()
         buffer = message.finalize(self.rank, self._call_bits | self._flags)
         self._finalize_s += time.perf_counter() - start_s
-        varies = not message.specs[0].codec.fixed_size
+        num_bytes = buffer.numel()
+        message.uses += 1
+        is_small = is_only and buffer is message.buffer and num_bytes <= WHOLE_NBYTES
+        if is_small and not self._meters and message.uses % _METERED != 1:
+            for target in targets:
+                self._send(message.whole(), target, self._tag)
+            self._bytes_sent += num_bytes * len(targets)
+            self._stats.framing_bytes += MARK_NBYTES * len(targets)
+            return
         for target in targets:
             first = (phase, target) not in self._announced
             tag = self._tag_at(phase, index, first)
-            if varies or first:
+            if first or not message.layout.is_fixed:
                 self._announced.add((phase, target))
                 if phase == 0:
                     self._announced_s[target] = time.monotonic()
-                self._sends.append((self._wire.send(buffer[:HEADER_NBYTES], target, tag), target))
-                if buffer.numel() > HEADER_NBYTES:
-                    self._send_or_hold(buffer[HEADER_NBYTES:], target, tag + 1)
+                header, rest = message.split(buffer)
+                self._send(header, target, tag)
+                if num_bytes > HEADER_NBYTES:
+                    self._send_or_hold(rest, target, tag + 1)
             else:
                 self._send_or_hold(buffer, target, tag)
-            self._bytes_sent += buffer.numel()
+            self._bytes_sent += num_bytes
+
+    def _send(self, buffer: torch.Tensor, target: int, tag: int) -> None:
+        self._sends.append((self._wire.post("send", buffer, target, tag), target))
 
     def _send_or_hold(self, buffer: torch.Tensor, target: int, tag: int) -> None:
         """Sends ``buffer`` at once, or after the receives from ``target`` have been posted.
@@ -538,21 +611,25 @@ class WireCall:
         Two ranks share one connection. Behind a payload gloo's notice of a posted receive would be late, and
         the peer could send only after that payload: half duplex.
         """
-        with self._condition:
+        with self._lock:
             waiting = self._held_back.get(target)
             if waiting is not None:
                 waiting.append((buffer, tag))
                 return
-        self._sends.append((self._wire.send(buffer, target, tag), target))
+        self._send(buffer, target, tag)
 
     def _release(self, target: int) -> None:
         """Sends the payloads that `_send_or_hold` held back."""
-        with self._condition:  # so that later messages cannot overtake them
+        with self._lock:  # so that later messages cannot overtake them
             for buffer, tag in self._held_back.pop(target, ()):
-                self._sends.append((self._wire.send(buffer, target, tag), target))
+                self._send(buffer, target, tag)
 
     def _tag_at(self, phase: int, index: int, first: bool) -> int:
         return self._tag + phase * _TAGS_PER_PHASE + (0 if first else 2 * index)
+
+
+def _ignore(message: Incoming) -> None:
+    pass
 
 
 def _union_s(intervals: Sequence[tuple[float, float]]) -> float:

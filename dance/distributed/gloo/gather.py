@@ -12,7 +12,7 @@ from dance.codecs.coding import decode
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.call import WireCall
-from dance.distributed.gloo.wire import Incoming, PacketSpec
+from dance.distributed.gloo.wire import Incoming, Layout, PacketSpec, layout_of
 from dance.plan import Span, chunks
 
 
@@ -42,32 +42,38 @@ class Gather:
     empty_headers: bool = True
 
     def run(self) -> None:
+        self.call.run(self._run, [self.buffer])
+
+    def _run(self) -> None:
         call, buffer = self.call, self.buffer
-        with call.running([buffer]):
-            for source, place in self.places.items():
-                for index, span in enumerate(chunks(buffer.codec, (0, place.numel()))):
-                    call.expect(source, 0, index, [PacketSpec.of(buffer, span)])
-            parts = [
-                (index, plan, span)
-                for plan in self.plans
-                for index, span in enumerate(chunks(buffer.codec, plan.span))
-            ]
-            parts.sort(key=lambda part: part[0])
-            targets = [rank for index, plan, _ in parts if index == 0 for rank in plan.targets]
-            call.start(self._accept, targets if self.empty_headers else None)
-            buffer.begin()
-            for some in [parts] if self.encode_first else [[part] for part in parts]:
-                self._send(some)
+        for source, place in self.places.items():
+            for index, span in enumerate(chunks(buffer.codec, (0, place.numel()))):
+                call.expect(source, 0, index, self._layout(span))
+        parts = [
+            (index, plan, span)
+            for plan in self.plans
+            for index, span in enumerate(chunks(buffer.codec, plan.span))
+        ]
+        parts.sort(key=lambda part: part[0])
+        targets = [rank for index, plan, _ in parts if index == 0 for rank in plan.targets]
+        call.start(self._accept, targets if self.empty_headers else None)
+        buffer.begin()
+        for some in [parts] if self.encode_first else [[part] for part in parts]:
+            self._send(some)
+
+    def _layout(self, span: Span) -> Layout:
+        return layout_of(PacketSpec(self.buffer.codec, span[1] - span[0], self.buffer.dtype))
 
     def _send(self, parts: Sequence[tuple[int, SendPlan, Span]]) -> None:
         call, messages = self.call, []
         for index, plan, span in parts:
-            message = call.outgoing([PacketSpec.of(self.buffer, span)])
+            message = call.outgoing(self._layout(span))
             self.buffer.encode(span, message.packets[0])
             messages.append((index, plan, span, message))
         call.flag_nonfinite(self.buffer)
         for index, plan, (start, stop), message in messages:
-            call.send(message, plan.targets, 0, index)
+            is_only = self.empty_headers and (start, stop) == plan.span  # `probe` needs all messages timed
+            call.send(message, plan.targets, 0, index, is_only=is_only)
             if self.own is not None and plan is self.plans[0]:
                 offset = plan.span[0]
                 self._decode(message.packets[0], self.own[start - offset : stop - offset])

@@ -20,16 +20,19 @@ from dance.distributed.work import CallStats
 
 
 class Gloo(Transport):
-    """Sends and receives packets, and returns when all have arrived. It holds no reference to the group."""
+    """Sends and receives packets, and returns when all have arrived. It holds no reference to the group.
 
-    def __init__(self, wire: Wire, call: CallId, stats: CallStats) -> None:
-        self._wire, self._call, self.stats = wire, call, stats
+    ``meters``: whether the call must measure its time on the wire, even if it repeats an earlier one.
+    """
+
+    def __init__(self, wire: Wire, call: CallId, stats: CallStats, *, meters: bool = False) -> None:
+        self._wire, self._call, self.stats, self._meters = wire, call, stats, meters
 
     def over(self, group: dist.ProcessGroup) -> Gloo:
-        return Gloo(group_and_state(group)[1].wire, self._call, self.stats)
+        return Gloo(group_and_state(group)[1].wire, self._call, self.stats, meters=self._meters)
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
-        call = WireCall(self._wire, self._call, self.stats, request.nonfinite)
+        call = WireCall(self._wire, self._call, self.stats, request.nonfinite, meters=self._meters)
         if request.op is not None:
             AllReduce(call, request, buffers, None if request.outputs is None else out).run()
             return
@@ -51,6 +54,5 @@ class Gloo(Transport):
 
     def gather_number(self, own: int) -> list[int]:
         call = WireCall(self._wire, self._call, self.stats, "zero")
-        with call.running(()):
-            call.start(lambda message: None, [], own)
+        call.run(lambda: call.start(lambda message: None, [], own), ())
         return [call.numbers.get(rank, own) for rank in range(call.world)]

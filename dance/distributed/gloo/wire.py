@@ -6,30 +6,27 @@ A message is one or more packets, back to back. The `round` field of every packe
 
 from __future__ import annotations
 
+import math
 import time
 import weakref
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from functools import lru_cache
+from typing import Any, Generic, NamedTuple, TypeVar
 
-import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES, HEADER_NBYTES, Codec
+from dance.codecs import DTYPES, HEADER_NBYTES, Codec, _native
 from dance.codecs.arrays import CPU, kind_of
-from dance.codecs.header import Header
+from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
-from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.threads import Waiters
 from dance.distributed.timeouts import lost, why_lost
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import PeerError
-from dance.plan import (
-    Span,
-)
 
 NONFINITE = 1 << 31  # flag: the input of a rank held NaN or infinity; its blocks count as zeros
 REFUSED = 1 << 30  # flag: the sender refused a packet that this one depends on
@@ -38,124 +35,225 @@ FLAGS = NONFINITE | REFUSED
 # What gloo adds on the wire: a sender's offer and the preamble of the data; a receiver's request.
 SEND_FRAMING_NBYTES, RECEIVE_FRAMING_NBYTES = 96, 48
 _ALIGN = 8  # packets within a message start at multiples of it: kernels read words
-_NOTHING = torch.empty(0, dtype=torch.uint8, device="cpu")
 _MAX_DELIVERIES = 256  # kept until the meters are read; a meter uses the last 24 of its link
 _MAX_KEPT_CALLS = 16
+_MAX_MESSAGES = 4096  # that an arena remembers
+# A message of up to this size may be sent whole, without an announcement; it holds a chunk of int8.
+WHOLE_NBYTES = 640 << 10
+_WHOLE = b"\xffall"  # precedes such a message, with its size; a header begins with other bytes
+MARK_NBYTES = 8
+_LEAD = 64  # bytes before each message: room for that mark, which keeps payloads aligned
+Fields = dict[str, Any]  # of a header, as the core parses them, and its bytes as "raw"
 
 
 # ----------------------------------------------------------------------------------------------- messages
 
 
-class Arena:
-    """Memory that every call reuses, because allocating fresh memory takes longer than any codec."""
-
-    def __init__(self) -> None:
-        self._memory = torch.empty(0, dtype=torch.uint8, device="cpu")
-        self._used = 0
-
-    def reset(self) -> None:
-        """Makes all memory available again, and grows it to the amount used since the last reset."""
-        if self._used > self._memory.numel():
-            with torch.inference_mode(False):  # tensors made in inference mode cannot be written outside it
-                self._memory = torch.empty(self._used, dtype=torch.uint8, device="cpu")
-        self._used = 0
-
-    def abandon(self) -> list[torch.Tensor]:
-        """Returns all memory for the caller to keep, because a peer may still write to it."""
-        memory, self._memory = [self._memory], torch.empty(0, dtype=torch.uint8, device="cpu")
-        return memory
-
-    def take(self, num_bytes: int) -> torch.Tensor:
-        """Returns uint8 memory, valid until the next reset."""
-        start = self._used
-        self._used = start + -(-num_bytes // 64) * 64
-        if self._used > self._memory.numel():
-            return torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
-        return self._memory[start : start + num_bytes]
-
-
-@dataclass(frozen=True)
-class PacketSpec:
+class PacketSpec(NamedTuple):
     """Codec, number of elements and dtype (its index in `DTYPES`) of one packet in a message."""
 
     codec: Codec
     numel: int
     dtype: int = 0
 
-    @classmethod
-    def of(cls, buffer: EncodeBuffer, span: Span) -> PacketSpec:
-        return cls(buffer.codec, span[1] - span[0], buffer.dtype)
+    def describes(self, fields: Fields) -> bool:
+        """Returns whether a header is that of this packet."""
+        codec, numel, dtype = self
+        same = fields["numel"] == numel and fields["dtype"] == dtype and fields["spec"].id == codec.id
+        return same and codec.accepts(fields["spec"], numel)
 
     def check(self, header: Header) -> None:
-        """Raises FrameError if ``header`` describes another packet."""
-        same = header.numel == self.numel and header.codec.id == self.codec.id
-        if not (same and header.dtype == DTYPES[self.dtype] and self.codec.accepts(header.spec, self.numel)):
-            header.check((self.codec, (self.numel,), DTYPES[self.dtype]))  # its error names the difference
-
-    def __str__(self) -> str:
-        return f"{self.numel} {DTYPES[self.dtype]} as {self.codec}"
+        """Raises FrameError, which names the difference, if ``header`` describes another packet."""
+        header.check((self.codec, (self.numel,), DTYPES[self.dtype]))
 
 
-def layout(specs: Sequence[PacketSpec]) -> tuple[list[tuple[int, int]], int]:
-    """Returns the offset and the largest payload of each packet of a message, and the message's bytes."""
-    places = []
-    end = 0
-    for spec in specs:
-        offset = -(-end // _ALIGN) * _ALIGN
-        num_bytes = spec.codec.layout(spec.numel, spec.dtype)[1]
-        places.append((offset, num_bytes))
-        end = offset + HEADER_NBYTES + num_bytes
-    return places, end
+class Layout:
+    """The packets ``specs`` of a message: the offset and largest payload of each, and their total size."""
+
+    def __init__(self, specs: Sequence[PacketSpec]) -> None:
+        self.specs, self.is_fixed = specs, specs[0].codec.fixed_size
+        self.places: list[tuple[int, int]] = []
+        self.nbytes = 0
+        for codec, numel, dtype in specs:
+            offset, num_bytes = -(-self.nbytes // _ALIGN) * _ALIGN, codec.layout(numel, dtype)[1]
+            self.places.append((offset, num_bytes))
+            self.nbytes = offset + HEADER_NBYTES + num_bytes
 
 
-class Outgoing:
-    """Message to send: ``packets`` to encode into, which share one piece of memory."""
+@lru_cache(maxsize=_MAX_MESSAGES)
+def layout_of(*specs: PacketSpec) -> Layout:
+    """Returns the same object for equal packets, by which an `Arena` recognises their message."""
+    return Layout(specs)
 
-    def __init__(self, specs: Sequence[PacketSpec], arena: Arena) -> None:
-        self.specs = specs
-        places, num_bytes = layout(specs)
-        self._buffer = arena.take(num_bytes)
-        self._bytes = self._buffer.numpy()
-        self._offsets = [offset for offset, _ in places]
-        kind, address = kind_of(self._buffer, "wire"), self._buffer.data_ptr()
+
+class Message:
+    """The bytes ``buffer`` of a message, at the end of ``memory``, and the ``packets`` that lie in it."""
+
+    def __init__(self, layout: Layout, memory: torch.Tensor) -> None:
+        buffer = memory[_LEAD:]
+        self.layout, self.buffer, self.rest = layout, buffer, buffer[HEADER_NBYTES:]
+        self.bytes = buffer.numpy().data
+        self._address, kind = buffer.data_ptr(), kind_of(buffer, "wire")
         self.packets: list[Packet] = []
-        for spec, (offset, payload_nbytes) in zip(specs, places, strict=True):
+        for (codec, numel, dtype), (offset, num_bytes) in zip(layout.specs, layout.places, strict=True):
             start = offset + HEADER_NBYTES
-            payload = self._buffer[start : start + payload_nbytes]
-            memory = (address + start, payload_nbytes, CPU, payload, 0)
-            parameters = spec.codec.layout(spec.numel, spec.dtype)[0]
-            packet = Packet(spec.codec, (spec.numel,), parameters, kind, memory, spec.numel)
-            packet._dtype = spec.dtype
+            memory = (self._address + start, num_bytes, CPU, buffer[start : start + num_bytes], 0)
+            packet = Packet(codec, (numel,), codec.layout(numel, dtype)[0], kind, memory, numel)
+            packet._dtype = dtype
             self.packets.append(packet)
+
+
+class Outgoing(Message):
+    """A message to encode into and send."""
+
+    def __init__(self, layout: Layout, memory: torch.Tensor) -> None:
+        super().__init__(layout, memory)
+        self.uses = 0  # how often it was sent
+        self._parts = self.buffer[:HEADER_NBYTES], self.rest
+        self._whole = memory[_LEAD - MARK_NBYTES :]
+        self._mark = self._whole[:MARK_NBYTES].numpy().data
+
+    def whole(self) -> torch.Tensor:
+        """Returns the finalized message behind the mark by which a `Doorway` recognises a whole one."""
+        self._mark[:] = _WHOLE + self.layout.nbytes.to_bytes(4, "little")
+        return self._whole
 
     def finalize(self, rank: int, call_bits: int) -> torch.Tensor:
         """Writes the headers of all packets and returns the bytes of the message."""
-        for offset, packet in zip(self._offsets, self.packets, strict=True):
+        for (offset, _), packet in zip(self.layout.places, self.packets, strict=True):
             packet.sender, packet.round = rank, call_bits
-            self._bytes[offset : offset + HEADER_NBYTES] = np.frombuffer(packet.header(), np.uint8)
-        return self._buffer[: self._offsets[-1] + self.packets[-1].nbytes]
+            self.bytes[offset : offset + HEADER_NBYTES] = packet.header()
+        return self.buffer if self.layout.is_fixed else self.buffer[: offset + packet.nbytes]
+
+    def split(self, data: torch.Tensor) -> tuple[torch.Tensor, torch.Tensor]:
+        """Returns the first header and the rest of the ``data`` that `finalize` returned."""
+        return self._parts if data is self.buffer else (data[:HEADER_NBYTES], data[HEADER_NBYTES:])
 
 
-@dataclass
+class Inbox(Message):
+    """A message to receive into. Its first header, if it is sent alone, arrives in ``header``."""
+
+    def __init__(self, layout: Layout, memory: torch.Tensor) -> None:
+        super().__init__(layout, memory)
+        self.wire_s = math.inf  # how long the message was on the wire when that was last measured
+        # Separate memory: a receive that a faulty peer leaves open outlives the call.
+        self.header = torch.empty(HEADER_NBYTES, dtype=torch.uint8, device="cpu")
+        self.header_bytes = self.header.numpy().data
+
+    def packet(self, k: int, fields: Fields) -> Packet:
+        """Returns packet ``k``, whose header has been checked; FrameError if its payload is invalid."""
+        packet, start = self.packets[k], self.layout.places[k][0] + HEADER_NBYTES
+        if not self.layout.is_fixed:
+            payload = self.buffer[start : start + fields["payload_nbytes"]]
+            return Packet.of_header(parse_header(fields["raw"]), payload, packet.codec, packet.shape)
+        if packet.numel >= packet.codec.parallel_numel:
+            _native.sync_threads_with_torch(packet.numel)
+        _native.payload_check(fields["raw"], self._address + start, self.layout.places[k][1])
+        packet.seed = fields["seed"]
+        return packet
+
+
+class Doorway:
+    """Receives the first thing that a peer sends in a call: a header, or a whole message.
+
+    gloo aborts the receiver of an over-long message, and the peer may be in any call. So ``buffer`` always
+    has room for the largest whole message.
+    """
+
+    def __init__(self) -> None:
+        self._memory = torch.empty(_LEAD + WHOLE_NBYTES, dtype=torch.uint8, device="cpu")
+        self.buffer = self._memory[_LEAD - MARK_NBYTES :]
+        self._bytes = self.buffer.numpy().data
+        self._inboxes: dict[Layout, Inbox] = {}
+
+    def read(self) -> tuple[bytes, int | None]:
+        """Returns the header that has arrived, and the size of its message if that came whole."""
+        first = bytes(self._bytes[: MARK_NBYTES + HEADER_NBYTES])
+        if first[:4] != _WHOLE:
+            return first[:HEADER_NBYTES], None
+        return first[MARK_NBYTES:], int.from_bytes(first[4:MARK_NBYTES], "little")
+
+    def inbox(self, layout: Layout) -> Inbox:
+        """Returns the whole message that has arrived."""
+        if layout not in self._inboxes:
+            if len(self._inboxes) >= _MAX_MESSAGES:
+                self._inboxes.clear()
+            self._inboxes[layout] = Inbox(layout, self._memory[: _LEAD + layout.nbytes])
+        return self._inboxes[layout]
+
+
+M = TypeVar("M", bound=Message)
+
+
+class Arena(Generic[M]):
+    """Memory for messages of one ``kind`` that every call reuses.
+
+    Allocating fresh memory takes longer than any codec, and making the views and packets of a message longer
+    than a small call. So a message that lies where it did in an earlier call is the same object.
+    """
+
+    def __init__(self, kind: type[M]) -> None:
+        self._kind, self._used = kind, 0
+        self._allocate(0)
+
+    def _allocate(self, num_bytes: int) -> None:
+        with torch.inference_mode(False):  # tensors made in inference mode cannot be written outside it
+            self._memory = torch.empty(num_bytes, dtype=torch.uint8, device="cpu")
+        self._nbytes = num_bytes
+        self._known: dict[tuple[int, Layout], M] = {}
+
+    def reset(self) -> None:
+        """Makes all memory available again, and grows it to the amount used since the last reset."""
+        if self._used > self._nbytes:
+            self._allocate(self._used)
+        self._used = 0
+
+    def forget(self) -> None:
+        """Makes later messages new objects, because a peer may still write to the headers of these."""
+        self._known = {}
+
+    def abandon(self) -> list[torch.Tensor]:
+        """Returns all memory for the caller to keep, because a peer may still write to it."""
+        memory = self._memory
+        self._allocate(0)
+        return [memory]
+
+    def take(self, layout: Layout) -> M:
+        """Returns a message, valid until the next reset."""
+        start = self._used
+        self._used = start + _LEAD + -(-layout.nbytes // 64) * 64
+        message = self._known.get((start, layout))
+        if message is not None:
+            return message
+        if self._used > self._nbytes:
+            return self._kind(layout, torch.empty(_LEAD + layout.nbytes, dtype=torch.uint8, device="cpu"))
+        if len(self._known) >= _MAX_MESSAGES:
+            self.forget()
+        memory = self._memory[start : start + _LEAD + layout.nbytes]
+        message = self._known[start, layout] = self._kind(layout, memory)
+        return message
+
+
+@dataclass(slots=True)
 class Incoming:
-    """Message number ``index`` that ``source`` sends in a phase, received into ``buffer``.
+    """Message number ``index`` that ``source`` sends in a phase, received into ``inbox``.
 
     ``announced``: its first header is sent alone, with ``tag``, and the rest with the next tag. ``empty``:
-    there is no rest; the header only says which call its sender is in.
+    there is no rest; the header only says which call its sender is in. ``packets``: those that have arrived,
+    in order, with None for a refused one.
     """
 
     source: int
     phase: int
     index: int
-    specs: Sequence[PacketSpec]
+    inbox: Inbox
     tag: int
     announced: bool
     empty: bool = False
-    header: torch.Tensor = _NOTHING
+    doorway: Doorway | None = None  # receives the header of a source's first message
     header_work: Any = None
-    buffer: torch.Tensor = _NOTHING
     work: Any = None
-    packets: list[Packet | None] = field(default_factory=list)
+    packets: Sequence[Packet | None] = ()
 
 
 # --------------------------------------------------------------------------------------------- the group
@@ -170,21 +268,18 @@ class Wire:
     def __init__(self, group: dist.ProcessGroup) -> None:
         self.rank = group.rank()
         self.world = group.size()
+        self.peers = [rank for rank in range(self.world) if rank != self.rank]
         self._group = weakref.ref(group)
         self.timeout_s = timeout_of(group).total_seconds()
         self.broken: str | None = None  # why the group cannot be used any more
         self.deliveries: deque[tuple[int, int, float]] = deque(maxlen=_MAX_DELIVERIES)
-        self.sending, self.receiving, self.scratch = Arena(), Arena(), Arena()
+        self.sending, self.receiving, self.scratch = Arena(Outgoing), Arena(Inbox), Arena(Message)
+        self.doorways: defaultdict[int, Doorway] = defaultdict(Doorway)  # by peer
         self.waiters = Waiters(group)
         self._kept: dict[int, list[Any]] = {}  # by call: buffers that gloo may still read or write
 
-    def send(self, buffer: torch.Tensor, target: int, tag: int) -> Any:
-        return self._post("send", buffer, target, tag)
-
-    def receive(self, buffer: torch.Tensor, source: int, tag: int) -> Any:
-        return self._post("recv", buffer, source, tag)
-
-    def _post(self, what: str, buffer: torch.Tensor, peer: int, tag: int) -> Any:
+    def post(self, what: str, buffer: torch.Tensor, peer: int, tag: int) -> Any:
+        """Starts to "send" ``buffer`` to ``peer`` or to "recv" it from there; returns gloo's work."""
         group = self._group()
         if group is None:
             raise PeerError("collective: the process group is gone; destroy it only after all calls are done")
@@ -193,13 +288,13 @@ class Wire:
         except RuntimeError as error:
             raise self.fail(f"rank {peer}", error) from error
 
-    def wait(self, work: Any, deadline_s: float, what: str) -> None:
+    def wait(self, work: Any, deadline_s: float, collective: str, what: str, peer: int) -> None:
         """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable."""
         try:
             # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
-            work.wait(timedelta(seconds=max(0.001, deadline_s - time.monotonic())))
+            work.wait(timedelta(0, max(0.001, deadline_s - time.monotonic())))
         except RuntimeError as error:
-            raise self.fail(what, error) from error
+            raise self.fail(f"{collective}: {what} rank {peer}", error) from error
 
     def fail(self, what: str, error: BaseException) -> PeerError:
         """Marks the group as unusable because of ``error``; returns the error to raise."""
@@ -210,6 +305,8 @@ class Wire:
 
     def keep(self, number: int, what: Sequence[Any]) -> None:
         """Keeps works and buffers of call ``number`` forever; after 16 such calls the group is unusable."""
+        self.receiving.forget()
+        self.doorways = defaultdict(Doorway)
         self._kept.setdefault(number, []).extend(what)
         if len(self._kept) >= _MAX_KEPT_CALLS and self.broken is None:
             self.broken = (

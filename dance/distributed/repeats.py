@@ -1,0 +1,110 @@
+"""The one fast path: a synchronous all-reduce that repeats an earlier one reuses its checks and decisions.
+
+Checking a call and choosing its codec and transport take as long as all-reducing 64 KiB on a fast link.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Hashable
+from dataclasses import asdict, replace
+from functools import partial
+
+import torch
+import torch.distributed as dist
+
+from dance.codecs import Codec
+from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.direct import Direct
+from dance.distributed.execution import Execution, levels_of
+from dance.distributed.gloo.transport import Gloo
+from dance.distributed.group import GroupState, group_and_state
+from dance.distributed.hierarchy import GroupLike, process_group
+from dance.distributed.request import Request, is_policy, one_bundle
+from dance.distributed.timeouts import add_reason
+from dance.distributed.work import CallStats
+
+_MAX_REPEATS = 1024  # of a group
+
+
+def repeat(tensor: torch.Tensor, group: GroupLike, arguments: Hashable) -> bool:
+    """All-reduces ``tensor`` if a call with these ``arguments`` was remembered; returns whether it did."""
+    if not _is_plain(tensor, group):
+        return False
+    of, state = group_and_state(process_group(group))
+    try:
+        known = state.repeats.get((arguments, tensor.numel(), tensor.dtype))
+    except TypeError:  # an argument cannot be hashed
+        return False
+    if known is None or not state.over_host:
+        return False
+    known.run(tensor if tensor.dim() == 1 else tensor.view(-1), of, state)
+    return True
+
+
+def remember(request: Request, group: GroupLike, arguments: Hashable) -> None:
+    """Prepares `repeat` for a synchronous all-reduce without feedback that has just succeeded."""
+    [bundle], tensor = request.inputs, request.first
+    named = bundle.codec is None or (isinstance(bundle.codec, (str, Codec)) and not is_policy(bundle.codec))
+    if (
+        not (named and request.compressible and _is_plain(tensor, group))
+        or levels_of(request, group) is not None
+    ):
+        return
+    state = group_and_state(process_group(group))[1]
+    if state.over_host:
+        if len(state.repeats) >= _MAX_REPEATS:
+            state.repeats.clear()
+        vector = placeholder(tensor.numel(), tensor.dtype, tensor.device)
+        request = replace(request, inputs=[one_bundle(vector, bundle.codec, bundle.keys[0])])
+        state.repeats[arguments, tensor.numel(), tensor.dtype] = _Repeat(Execution(request, state))
+
+
+def _is_plain(tensor: torch.Tensor, group: GroupLike) -> bool:
+    """Returns whether a transport can work on ``tensor`` in place, and ``group`` is a process group."""
+    if type(tensor) is not torch.Tensor or not (group is None or isinstance(group, dist.ProcessGroup)):
+        return False
+    is_dense = tensor.is_cpu and tensor.layout is torch.strided and tensor.is_contiguous()
+    return is_dense and not (tensor.requires_grad or tensor.is_neg())
+
+
+class _Repeat:
+    """What an `Execution` has decided; it holds no tensor of the caller."""
+
+    def __init__(self, execution: Execution) -> None:
+        self._request, self._is_direct = execution.request, execution.is_direct
+        self._codec, self._keys = execution.bundles[0].codec, execution.bundles[0].keys
+        self._stats = asdict(execution.stats)
+
+    def run(self, x: torch.Tensor, group: dist.ProcessGroup, state: GroupState) -> None:
+        stats, buffer = CallStats(**self._stats), EncodeBuffer(self._codec, x)
+        if not self._is_direct:
+            call = state.next_call(self._request, self._keys)
+            buffer.key, buffer.seed = self._keys[0] or "", self._request.seed or 0
+            buffer.step, buffer.rank = call.number, state.rank
+            errors: list[BaseException] = []
+            state.worker.run(partial(self._send, Gloo(state.wire, call, stats), buffer, errors))
+            state.totals.add(stats, failed=bool(errors))
+            if errors:
+                raise errors.pop()
+            return
+        start_s = time.monotonic()
+        try:
+            Direct(group, stats, x.device).run(self._request, [buffer], x).wait()
+        except BaseException as error:
+            add_reason(error)
+            raise
+        if self._request.mean:
+            with torch.inference_mode(x.is_inference()):
+                x.div_(state.world)
+        stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
+        state.totals.add(stats, failed=False)
+
+    def _send(self, transport: Gloo, buffer: EncodeBuffer, errors: list[BaseException]) -> None:
+        """Runs on the group's thread if earlier calls are still there, so it hands its error back."""
+        start_s = time.monotonic()
+        try:
+            transport.run(self._request, [buffer], buffer.values)
+        except BaseException as error:
+            errors.append(error)
+        transport.stats.seconds = time.monotonic() - start_s

@@ -1,0 +1,137 @@
+"""Calls that repeat an earlier one take a shorter path and are sent whole; results and errors stay the same."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from datetime import timedelta
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+
+import dance
+import dance.distributed as dd
+from dance.distributed.gloo.wire import Outgoing
+from dance.errors import FrameError, NonFiniteError, PeerError
+from dance.policy import Policy
+
+pytestmark = pytest.mark.processes
+NUMEL = 20000
+
+
+def _group() -> Any:
+    return dist.new_group(timeout=timedelta(seconds=30))
+
+
+def _results(rank: int, world: int) -> None:
+    """Asynchronous calls never take the fast path, and a policy's calls are never sent whole."""
+    for codec in ("int8", "int4:rounding=stochastic", "topk:ratio=0.1", "none"):
+        short, long = _group(), _group()
+        other = codec if codec == "none" else _Always(codec)
+        for step in range(20):
+            x = torch.randn(100, 200, generator=torch.Generator().manual_seed(world * step + rank))
+            y, options = x.clone(), {"op": dist.ReduceOp.AVG, "seed": 3, "key": "w"}
+            dd.all_reduce(x, group=short, codec=codec, **options)
+            dd.all_reduce(y, group=long, codec=other, async_op=True, **options).wait()
+            assert torch.equal(x, y), (codec, step)
+        for name in ("calls", "compressed", "bytes_sent", "bytes_received", "raw_bytes", "by_codec"):
+            assert dd.stats(short)[name] == dd.stats(long)[name], (codec, name)
+        if codec == "topk:ratio=0.1":  # one-shot: a message from each peer in each call
+            timed = [
+                len(dd.links(each)[(rank + 1) % world].state_dict()["seconds"]) for each in (short, long)
+            ]
+            assert timed == [3, 20]
+            assert 0.0 < dd.stats(short)["wire_s"] <= dd.stats(short)["seconds"]
+
+
+class _Always(Policy):
+    def __init__(self, codec: str) -> None:
+        super().__init__()
+        self._codec = dance.codec(codec)
+
+    def choose(self, send: Any) -> dance.Codec:
+        return self._codec
+
+
+def _mismatches(rank: int, world: int) -> None:
+    def reduce(*sizes: int, codecs: tuple[str, ...] = ("int8", "bf16")) -> Callable[[Any], object]:
+        if len(sizes) == 1:
+            return lambda group: dd.all_reduce(torch.ones(sizes[0]), group=group, codec=codecs[0])
+        return lambda group: dd.all_reduce_coalesced([*map(torch.ones, sizes)], group=group, codec=codecs)
+
+    def exchange(group: Any) -> None:
+        others = [each for each in range(world) if each != rank]
+        dd.neighbor_exchange([torch.empty(NUMEL) for _ in others], torch.ones(NUMEL), others, group=group)
+
+    pairs = [
+        (reduce(NUMEL), reduce(20 * NUMEL)),
+        (reduce(NUMEL), reduce(100 * NUMEL)),  # too large to be sent whole
+        (reduce(NUMEL), reduce(NUMEL, codecs=("int4",))),
+        (reduce(NUMEL), reduce(NUMEL, codecs=("dgc:ratio=0.1",))),
+        (reduce(NUMEL), lambda group: dd.broadcast(torch.ones(NUMEL), 0, group)),
+        (reduce(NUMEL), exchange),
+    ]
+    if world == 2:  # the first packets are equal
+        pairs.append((reduce(NUMEL, 256), reduce(NUMEL, 512)))
+    for pair in pairs:
+        group = _group()
+        for call in 3 * pair:
+            call(group)
+        with pytest.raises(PeerError, match=r"expected|it calls|refuse"):
+            pair[rank == 1](group)
+        for _ in range(3):
+            dd.all_reduce(x := torch.ones(NUMEL), group=group, codec="bf16")
+            assert torch.equal(x, torch.full_like(x, world))
+
+
+def _bad_packets(rank: int, world: int) -> None:
+    group, finalize, options = _group(), Outgoing.finalize, {"codec": "topk:ratio=0.5"}
+    for _ in range(3):
+        dd.all_reduce(torch.ones(NUMEL), group=group, **options)
+    x = torch.ones(NUMEL)
+    x[7] = torch.nan if rank == 1 else 1.0
+    with pytest.raises(NonFiniteError, match="rank 1"):
+        dd.all_reduce(x, group=group, **options)
+    for at in (20, 5000):  # in the header, in the payload
+
+        def flipped(*given: Any, at: int = at) -> torch.Tensor:
+            data = finalize(*given)
+            data[at] ^= 1
+            return data
+
+        if rank == 1:
+            Outgoing.finalize = flipped  # type: ignore[method-assign]
+            dd.all_reduce(torch.ones(NUMEL), group=group, **options)
+            Outgoing.finalize = finalize  # type: ignore[method-assign]
+        else:
+            with pytest.raises(FrameError, match=r"from rank 1.*checksum"):
+                dd.all_reduce(torch.ones(NUMEL), group=group, **options)
+    dd.all_reduce(torch.ones(NUMEL), group=group, **options)
+    assert dd.stats(group)["failed"] == (1 if rank == 1 else 3)
+
+
+def _other_tensors(rank: int, world: int) -> None:
+    """A remembered call does not excuse a later one from its checks, nor overtake an asynchronous one."""
+    for _ in range(2):
+        dd.all_reduce(torch.ones(NUMEL), codec="bf16")
+    with pytest.raises(ValueError, match="float64"):
+        dd.all_reduce(torch.ones(NUMEL, dtype=torch.float64), codec="bf16")
+    with pytest.raises(ValueError, match="nonfinite"):
+        dd.all_reduce(torch.ones(NUMEL), codec="bf16", nonfinite=[])
+    earlier = dd.all_reduce(torch.ones(1 << 21), async_op=True)
+    for x in (torch.ones(NUMEL), torch.ones(NUMEL, 2)[:, 0], torch.ones(NUMEL, requires_grad=True)):
+        dd.all_reduce(x, codec="bf16")
+        assert earlier.is_completed()
+        assert torch.equal(x, torch.full_like(x, world))
+
+
+def _work(rank: int, world: int) -> None:
+    for case in (_results, _mismatches, _bad_packets, _other_tensors):
+        case(rank, world)
+
+
+@pytest.mark.parametrize("world", [2, 3])
+def test_repeated_calls_keep_their_results_statistics_and_errors(world: int) -> None:
+    run_ranks(_work, world, world)
