@@ -7,7 +7,7 @@ from dance.errors import needed_by
 
 with needed_by(__name__):
     from dance.ddp.hook import attach, compress_hook
-    from dance.ddp.powersgd import PowerSGD
+    from dance.ddp.powersgd_settings import PowerSGD
     from dance.ddp.state import CompressionState, reshard
 
 __all__ = ["CompressionState", "PowerSGD", "attach", "compress_hook", "reshard"]

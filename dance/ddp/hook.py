@@ -17,7 +17,7 @@ from dance.codecs import DTYPES, Codec
 from dance.ddp.buckets import Batch, Bucket, BucketPart, strides_in_bucket
 from dance.ddp.futures import after
 from dance.ddp.parameters import ddp_in
-from dance.ddp.powersgd import Matrices, PowerSGD
+from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
 from dance.distributed.toolkit import (
     Bundle,
@@ -151,7 +151,8 @@ def _reduce_bucket(state: CompressionState, bucket: Any, known: Bucket | None) -
         if state.layout.holds:
             futures = [each for batch in state.layout.batches() for each in _reduce(state, batch)]
             state.layout.release(futures)
-        state.factors.finish()
+        if state.has_factors():
+            state.factors.finish()
         state.end_step()
     return future
 
@@ -249,6 +250,7 @@ def _end(
 
 def _factor(state: CompressionState, batch: Batch, settings: PowerSGD) -> list[Future[Any]]:
     """Reduces matrices by PowerSGD, vectors in the same messages, and parameters with a rule by `_encode`."""
+    from dance.ddp.powersgd import Matrices
 
     def choose(name: str, shape: torch.Size) -> Any:
         codec = state.codec_of(name, len(shape))

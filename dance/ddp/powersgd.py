@@ -20,10 +20,9 @@ import threading
 import time
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import dataclass, fields
+from dataclasses import dataclass
 from typing import Any, ClassVar
 
-from dance.distributed.toolkit import working_device
 from dance.errors import PeerError, needed_by
 
 with needed_by(__name__):
@@ -32,12 +31,12 @@ with needed_by(__name__):
     from torch.futures import Future
 
 from dance.base.snapshot import Copyable
-from dance.codecs.base import parse
 from dance.codecs.packet import derive_seed
 from dance.ddp.parameters import GroupRef
+from dance.ddp.powersgd_settings import PowerSGD as PowerSGD
 from dance.ddp.stacks import Stacks
 from dance.distributed.hierarchy import Sites, place_between_sites
-from dance.distributed.toolkit import Download, Request, Spikes, one_bundle, submit
+from dance.distributed.toolkit import Download, Request, Spikes, one_bundle, submit, working_device
 from dance.plan import plan
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
@@ -45,52 +44,6 @@ _STATS = ("bytes_sent", "bytes_received", "seconds", "encode_s", "decode_s", "no
 _EXPONENT = 0x7F800000  # these bits of a float32 are the power of two below its magnitude
 _LARGEST = 2.0**120  # in Q: with larger values the product P Q' might not be finite
 _DEGENERATE = 1e-14  # of the norm of a float64 row: a smaller remainder after projection is rounding error
-
-
-@dataclass(frozen=True, kw_only=True)
-class PowerSGD:
-    """Settings of PowerSGD, as text for example ``"powersgd:rank=4"``.
-
-    ``rank`` is the number of directions per matrix. A tensor of shape (n, ...) is a matrix of n rows. It is
-    sent uncompressed, as vectors are, if its factors would not be smaller by a factor of ``min_compression``.
-    """
-
-    name: ClassVar[str] = "powersgd"
-    examples: ClassVar[tuple[str, ...]] = ("powersgd:rank=4",)
-
-    rank: int = 4
-    min_compression: float = 2.0
-
-    def __post_init__(self) -> None:
-        if isinstance(self.rank, bool) or not isinstance(self.rank, int) or self.rank < 1:
-            raise ValueError(f"powersgd: expected a rank of at least 1, got {self.rank!r}")
-        if not self.min_compression > 0.0:
-            raise ValueError(f"powersgd: expected min_compression above 0, got {self.min_compression!r}")
-
-    @classmethod
-    def parse(cls, text: str) -> PowerSGD:
-        """Returns the settings that ``text`` describes, such as "powersgd" or "powersgd:rank=2"."""
-        kinds: Any = {cls.name: cls}  # not a codec, but written like one
-        settings: Any = parse(text, kinds)
-        assert isinstance(settings, cls)
-        return settings
-
-    def __str__(self) -> str:
-        shown = [
-            f"{each.name}={getattr(self, each.name):g}"
-            for each in fields(self)
-            if each.name == "rank" or getattr(self, each.name) != each.default
-        ]
-        return f"powersgd:{','.join(shown)}"
-
-    def rank_of(self, shape: Sequence[int]) -> int:
-        """Returns the number of directions for a tensor of ``shape``; 0: it is sent uncompressed."""
-        if len(shape) < 2 or 0 in shape:
-            return 0
-        n = shape[0]
-        m = torch.Size(shape[1:]).numel()
-        rank = min(self.rank, n, m)
-        return rank if n * m >= self.min_compression * rank * (n + m) else 0
 
 
 @dataclass(kw_only=True)

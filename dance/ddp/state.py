@@ -7,7 +7,8 @@ import warnings
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from functools import cached_property
+from typing import TYPE_CHECKING, Any, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -23,12 +24,15 @@ from dance.codecs.base import unknown_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.ddp.buckets import Layout, strides_in_bucket
 from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_parameters
-from dance.ddp.powersgd import LowRank, PowerSGD
+from dance.ddp.powersgd_settings import PowerSGD
 from dance.distributed import CallStats, Work
 from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.toolkit import NonFiniteCalls, Totals, codec_in_words
 
 NONE = to_codec("none")
+
+if TYPE_CHECKING:
+    from dance.ddp.powersgd import LowRank
 
 # A codec (text or value), "auto" or another policy, or PowerSGD (text or settings).
 Algorithm: TypeAlias = "Like | PowerSGD | Any"
@@ -93,7 +97,6 @@ class CompressionState(HasRankState):
         self.step = 0
         self.module = ModuleRef()
         self.layout = Layout()
-        self.factors = LowRank(PowerSGD())
         self._rank = self._world = 0  # of the residuals; world 0: there are none yet
         self._unchecked: _Snapshot | None = None  # loaded before there was a module to check it
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
@@ -134,6 +137,16 @@ class CompressionState(HasRankState):
         residuals = {name: each.cpu() for name, each in snapshot["residuals"]["residuals"].items()}
         snapshot["residuals"] = {**snapshot["residuals"], "residuals": residuals}
         return _copied, (type(self), options, snapshot)
+
+    @cached_property
+    def factors(self) -> LowRank:
+        """The state of PowerSGD, which is made by its first use."""
+        from dance.ddp.powersgd import LowRank
+
+        return LowRank(PowerSGD())
+
+    def has_factors(self) -> bool:
+        return "factors" in vars(self)
 
     @property
     def codec(self) -> Any:
@@ -255,7 +268,8 @@ class CompressionState(HasRankState):
             self._forget_nonfinite_step()
             if parameter is None or self._accumulation.starts_cleared(parameter):
                 self.residuals.begin_step()
-                self.factors.begin_step()
+                if self.has_factors():
+                    self.factors.begin_step()
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Restores the residuals from before the last step.
@@ -274,7 +288,9 @@ class CompressionState(HasRankState):
         self._nonfinite.clear()
 
     def _forget_nonfinite_step(self) -> None:
-        before, self._nonfinite_factors = self._nonfinite_factors, self.factors.stats()["nonfinite"]
+        before = self._nonfinite_factors
+        if self.has_factors():
+            self._nonfinite_factors = self.factors.stats()["nonfinite"]
         if self._nonfinite or self._nonfinite_factors > before:
             self.forget_step()
 

@@ -11,8 +11,9 @@ ARCHITECTURE.md follows that call through these modules:
     buffers       tensors as vectors, which encode their spans and take the sums
     transport     the interface of `direct` (torch's own collectives), `gloo` (packets) and `nccl` (payloads)
 
-`group` keeps the state of a process group. `nccl`, `two_level` and `policies` are imported by the first call
-that needs them. Training methods build on `toolkit`.
+`gathers` and `pairwise` have the other public collectives, and `group` the state of a process group. `nccl`,
+`two_level`, `policies` and `residuals` are imported by the first call that needs them.
+Training methods build on `toolkit`.
 
 CONTRIBUTING.md says what a new collective needs.
 """
@@ -25,13 +26,11 @@ with needed_by(__name__):
     import torch.distributed
 
     from dance.distributed.collectives import (
-        all_gather,
-        all_gather_into_tensor,
         all_reduce,
         all_reduce_coalesced,
-        broadcast,
         reduce_scatter_tensor,
     )
+    from dance.distributed.gathers import all_gather, all_gather_into_tensor, broadcast
     from dance.distributed.pairwise import all_to_all_single, neighbor_exchange
     from dance.distributed.stats import links, policy, probe, stats
     from dance.distributed.work import CallStats, Work

@@ -9,27 +9,23 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
-from functools import lru_cache, partial
+from functools import partial
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from dance.codecs import Codec
 from dance.distributed.buffers import EXACT, EncodeBuffer, FlatBuffer, ScatteredBuffer
-from dance.distributed.call_id import CallId
 from dance.distributed.direct import Direct
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, hierarchy_of, process_group
-from dance.distributed.request import Request, choose_codecs, join
-from dance.distributed.residuals import Residual, add_residuals, check_shapes
+from dance.distributed.request import CallId, Request, choose_codecs, join
 from dance.distributed.staging import is_staged, working_device
 from dance.distributed.streams import Download, Enqueued, Stopwatch
 from dance.distributed.timeouts import add_reason
 from dance.distributed.transport import Transport
-from dance.distributed.work import CallStats, Work, capture_exception
-from dance.plan import direct_nbytes, plan
+from dance.distributed.work import CallStats, Work, capture_exception, describe
 
 
 def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = None) -> Work | None:
@@ -82,7 +78,7 @@ class Execution:
         if not self.is_direct:
             self.device, self.over_wire = state.route(request.first.device, [each.codec for each in bundles])
         parts = tuple([(each.codec, each.numel) for each in bundles])
-        numel, raw_bytes, codec, algorithm = _describe(
+        numel, raw_bytes, codec, algorithm = describe(
             request.collective, parts, state.world, request.first.dtype, request.two_hops
         )
         if self.is_direct:  # that transport counts its own bytes
@@ -100,6 +96,11 @@ class Execution:
         self.work.codecs = [(each.keys, each.codec) for each in bundles]
         self._choices = [each.choice for each in bundles if each.choice is not None]
         self._unshared = self._choices
+        self._feedback = None
+        if request.feedback is not None:
+            from dance.distributed.residuals import CallFeedback
+
+            self._feedback = CallFeedback(request.feedback, request, state, self.device)
 
     def select(self, group: dist.ProcessGroup, call: CallId | None) -> Transport:
         """Returns the transport of this call; an enqueued one is timed from here on."""
@@ -119,18 +120,11 @@ class Execution:
     def run_encoded(self, group: dist.ProcessGroup) -> None:
         """Encodes the inputs and executes the collective in packets, over the host or on the device."""
         request, state, bundles, device = self.request, self.state, self.bundles, self.device
-        feedback, keys = request.feedback, [key for each in bundles for key in each.keys]
-        call = state.next_call(request, keys)
+        call = state.next_call(request, [key for each in bundles for key in each.keys])
         if request.num_targets is not None:
             self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
-        steps = [call.number] * len(bundles)
-        if feedback is not None:
-            if not self.over_wire:
-                state.wait_for_residuals(feedback, keys)
-            steps = [feedback.step(each.keys[0]) for each in bundles]
-            for each in bundles:
-                check_shapes(feedback, each.keys, each.shapes, device)  # before anything is sent
-                feedback.count_all(each.keys)
+        feedback = self._feedback
+        steps = [call.number] * len(bundles) if feedback is None else feedback.begin(bundles, self.over_wire)
         # A call that saves memory reads and writes CPU tensors in place, without a concatenated copy.
         in_place = request.window_nbytes and self.over_wire and request.first.is_cpu and self._levels is None
         inputs = [] if in_place else [FlatBuffer(each.tensors, device) for each in bundles]
@@ -147,7 +141,7 @@ class Execution:
             return transport.findings(buffers)
 
         if feedback is not None and self.over_wire:
-            state.encoding[self] = feedback, keys
+            state.encoding[self] = feedback.residuals, [key for each in bundles for key in each.keys]
         elif request.nonfinite == "raise" and not self.over_wire:
             self.work.check = self.stats.check_finite
         self.start(group, call, body, inputs=inputs, held=(inputs, results))
@@ -158,8 +152,8 @@ class Execution:
             buffer = EncodeBuffer(bundle.codec, inputs[k].values)
         else:
             buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
-        if request.feedback is not None and request.num_targets != 0:
-            buffer.residual = Residual(request.feedback, bundle.keys, bundle.shapes, self.device)
+        if self._feedback is not None:
+            buffer.residual = self._feedback.residual(bundle)
         buffer.key, buffer.seed = bundle.keys[0] or "", request.seed or 0
         buffer.step, buffer.rank = step, self.state.rank
         return buffer
@@ -194,18 +188,8 @@ class Execution:
     def run_direct(self, group: dist.ProcessGroup) -> None:
         """Executes torch's own collective, with the residuals added to its input."""
         request, state, stats, device = self.request, self.state, self.stats, self.device
-        whole, feedback = join(self.bundles, EXACT), request.feedback
-        tensors, adds = whole.tensors, False
-        if feedback is not None:
-            state.wait_for_residuals(feedback, whole.keys)
-            adds = request.num_targets != 0 and feedback.has_any_residual(whole.keys)
-        if adds and request.outputs is not None:  # the caller's input must not change
-            tensors = [each.detach().clone(memory_format=torch.contiguous_format) for each in tensors]
-        given = FlatBuffer(tensors, device)
-        if feedback is not None:
-            if adds:
-                add_residuals(feedback, whole.keys, whole.shapes, given.values)
-            feedback.count_all(whole.keys)
+        whole = join(self.bundles, EXACT)
+        given = FlatBuffer(whole.tensors, device) if self._feedback is None else self._feedback.added(whole)
         result = given if request.outputs is None else FlatBuffer(request.outputs, device, read=False)
         transport, buffers = self.select(group, None), [EncodeBuffer(EXACT, given.values)]
         divisor = state.world if request.mean and self._levels is None else 1  # two levels divide themselves
@@ -289,17 +273,3 @@ class Execution:
         for each in self._choices if self.is_typical else ():
             error = error or capture_exception(partial(stats.then, partial(each.report, stats)))
         self.work.finish(error, event)
-
-
-@lru_cache(maxsize=1024)
-def _describe(
-    collective: str, parts: tuple[tuple[Codec, int], ...], world: int, dtype: torch.dtype, two_hops: bool
-) -> tuple[int, int, str, str]:
-    """Returns elements, uncompressed bytes, codecs and algorithm of a call, given its codecs and sizes."""
-    numel = sum(each for _, each in parts)
-    raw_bytes = direct_nbytes(collective, numel * dtype.itemsize, world)
-    algorithms = {"one-shot"}
-    if collective == "all_reduce":
-        algorithms = {plan(collective, *each, world, two_hops=two_hops).algorithm for each in parts}
-    codecs = " + ".join(dict.fromkeys(str(codec) for codec, _ in parts))
-    return numel, raw_bytes, codecs, algorithms.pop() if len(algorithms) == 1 else "mixed"

@@ -15,9 +15,8 @@ import torch.distributed as dist
 from dance.codecs import Codec, Lossless, _native
 from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.call_id import CallId
 from dance.distributed.gloo.wire import Wire
-from dance.distributed.request import Request
+from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import gather_over, gather_settings, has_gloo, has_nccl
 from dance.distributed.sockets import keep_alive
 from dance.distributed.streams import SideStream

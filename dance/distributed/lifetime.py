@@ -70,6 +70,11 @@ def _global_ranks(nodes: Sequence[int], node: int, own: int) -> dict[int, int]:
     return {names.get(each, each): rank for rank, each in enumerate(nodes)}
 
 
+def wait_for_nothing(group: Any, peer: int, timeout: timedelta) -> None:
+    """Waits for a message that ``peer`` never sends: RuntimeError when it is lost, or at the timeout."""
+    group.recv([torch.zeros(1, dtype=torch.float32, device="cpu")], peer, _UNUSED_TAG).wait(timeout)
+
+
 def interrupt(group: Any) -> None:
     """Ends the operations of ``group`` with an error, here and, as connections close, at its other ranks.
 
@@ -81,7 +86,7 @@ def interrupt(group: Any) -> None:
         if peer == group.rank():
             continue
         try:
-            group.recv([torch.zeros(1, dtype=torch.float32, device="cpu")], peer, _UNUSED_TAG).wait(_AT_ONCE)
+            wait_for_nothing(group, peer, _AT_ONCE)
         except RuntimeError as error:
             if "timed out" in str(error).lower():
                 break  # any other error is that of one connection, which was closed before

@@ -16,7 +16,7 @@ import torch.distributed as dist
 from dance.codecs import DTYPES, _native
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
-from dance.distributed.collectives import broadcast
+from dance.distributed.gathers import broadcast
 from dance.distributed.hierarchy import GroupLike, place_between_sites, process_group
 from dance.distributed.pieces import Pieces
 from dance.distributed.settings_check import Gather, by_value, gather_over, gather_settings

@@ -24,11 +24,10 @@ from dance.codecs.dense import Eden
 from dance.codecs.packet import Packet
 from dance.codecs.sparse import RandK, Sparse
 from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.call_id import CallId
 from dance.distributed.direct import torch_all_gather
-from dance.distributed.request import Request
+from dance.distributed.request import CallId, Request
 from dance.distributed.streams import Stopwatch, upload
-from dance.distributed.transport import PlainCall, Transport
+from dance.distributed.transport import PlainCall, Transport, places_of
 from dance.distributed.work import CallStats
 from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
 
@@ -77,11 +76,11 @@ class Nccl(Transport):
                 assert request.source is not None
                 self._broadcast(buffers[0], request.source)
             case "all_to_all":
-                places = request.places(out, self.world)
+                places = places_of(request, out, self.world)
                 self._all_to_all(buffers[0], [*request.given.values()], places)
                 places[self.rank].copy_(buffers[0].values[slice(*request.given[self.rank])])
             case "neighbor_exchange":
-                self._neighbors(buffers[0], [*request.given], request.places(out, self.world))
+                self._neighbors(buffers[0], [*request.given], places_of(request, out, self.world))
 
     def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
         for start, tensor in calls:
@@ -185,7 +184,9 @@ class Nccl(Transport):
             if buffer.residual is not None:
                 buffer.residual.drop_spike(buffer.codec)
         seeds = [(int(each.seed), each.step) for each in buffers if _decodes_by_seed(each.codec)]
-        call = zlib.crc32(repr((self._call.bits(), self.stats.codec, seeds)).encode())
+        call = zlib.crc32(
+            repr((self._call[:-1], [key or "" for key in self._call.keys], self.stats.codec, seeds)).encode()
+        )
         found = any(buffer.nonfinite_at >= 0 for buffer in buffers)  # known at once on the CPU
         most = upload(
             torch.tensor([found, call, -call], dtype=torch.int64, device="cpu"), buffers[0].values.device

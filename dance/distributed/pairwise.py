@@ -7,10 +7,11 @@ from collections.abc import Sequence
 import torch
 
 from dance.codecs.feedback import ErrorFeedback
+from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, check_tensors, is_policy, one_bundle
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, is_policy, one_bundle
 from dance.distributed.work import Work
 
 

@@ -6,7 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from operator import index
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 
 import torch
 import torch.distributed as dist
@@ -27,7 +27,6 @@ NONE = Uncompressed()
 MIN_BYTES = 65536
 _DEFAULT = to_codec("int8")
 _SUM, _AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
-_OPS = type(_SUM), dist.ReduceOp
 _FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
 _NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and float8
 
@@ -122,14 +121,6 @@ class Request:
         """Returns the tensors that the call writes."""
         return [t for each in self.inputs for t in each.tensors] if self.outputs is None else self.outputs
 
-    def places(self, out: torch.Tensor, world: int) -> dict[int, torch.Tensor]:
-        """Returns the part of ``out`` that the data of each rank goes to, if nothing is reduced."""
-        if self.source is not None:
-            return {self.source: out}
-        if self.collective == "all_gather":
-            return dict(enumerate(out.view(world, len(out) // world)))
-        return {rank: out[start:stop] for rank, (start, stop) in self.taken.items()}
-
     def may_have_levels(self) -> bool:
         """Returns whether the call runs in two levels if its group has sites."""
         dtype = self.first.dtype
@@ -191,6 +182,19 @@ class Request:
             )
 
 
+class CallId(NamedTuple):
+    """Identity of a call: its number in the group and the arguments that all ranks must share.
+
+    ``source`` is the root of a broadcast, ``keys`` name the residuals.
+    """
+
+    number: int
+    collective: str
+    mean: bool = False
+    source: int | None = None
+    keys: Sequence[str | None] = ()
+
+
 def choose_codecs(request: Request, state: GroupState, num_shares: int) -> tuple[list[Bundle], str]:
     """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
 
@@ -249,37 +253,6 @@ def is_policy(given: CodecLike) -> bool:
     if isinstance(given, str):
         return given.strip().partition(":")[0].lower() == "auto"
     return hasattr(given, "choose")
-
-
-def check_tensors(caller: str, *tensors: Any) -> None:
-    """Raises ValueError for anything but dense torch tensors with elements in memory."""
-    for tensor in tensors:
-        if not isinstance(tensor, torch.Tensor):
-            kind = f"{type(tensor).__module__.partition('.')[0]}.{type(tensor).__name__}".removeprefix(
-                "builtins."
-            )
-            remedy = {
-                "numpy.ndarray": "; pass torch.from_numpy(x), which shares its memory",
-                "list": "; make a call for each, or one all_reduce_coalesced",
-            }.get(kind, "")
-            raise ValueError(f"{caller}: expected a torch tensor, got {kind}{remedy}")
-        if tensor.layout is not torch.strided:
-            layout = str(tensor.layout).removeprefix("torch.")
-            raise ValueError(
-                f"{caller}: expected a dense tensor, got layout {layout}; pass tensor.to_dense()"
-            )
-        if tensor.is_meta:
-            raise ValueError(
-                f"{caller}: a tensor on the meta device has no elements to send; make it on the CPU or a GPU"
-            )
-
-
-def check_op(caller: str, op: Any) -> None:
-    """Raises ValueError for anything but a reduction of torch, such as a codec passed in its place."""
-    if not isinstance(op, _OPS):
-        codec = isinstance(op, (str, Codec)) or hasattr(op, "choose")
-        remedy = f"; a codec is passed by name: codec={op!r}" if codec else ""
-        raise ValueError(f"{caller}: expected an op such as ReduceOp.SUM, got {op!r}{remedy}")
 
 
 def _is_count(value: Any) -> bool:

@@ -20,11 +20,52 @@ from dance.codecs import Codec
 from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.packet import Packet
-from dance.distributed.buffers import as_vector
+from dance.distributed.buffers import FlatBuffer, as_vector
+from dance.distributed.group import GroupState
+from dance.distributed.request import Bundle, Request
 from dance.plan import CHUNK_NUMEL, Span
 
 Keys = Sequence["str | None"]
 Shapes = Sequence[torch.Size]
+
+
+class CallFeedback:
+    """The error feedback of one call, whose ``residuals`` are on ``device``."""
+
+    def __init__(
+        self, residuals: ErrorFeedback, request: Request, state: GroupState, device: torch.device
+    ) -> None:
+        self.residuals, self._state, self._device = residuals, state, device
+        self._sends, self._is_in_place = request.num_targets != 0, request.outputs is None
+
+    def begin(self, bundles: Sequence[Bundle], in_order: bool) -> list[int]:
+        """Checks and counts an encoded call before anything is sent; returns the step of each bundle.
+
+        ``in_order``: the call runs after the earlier ones of the group's thread anyway.
+        """
+        if not in_order:
+            self._state.wait_for_residuals(self.residuals, [key for each in bundles for key in each.keys])
+        steps = [self.residuals.step(each.keys[0]) for each in bundles]
+        for each in bundles:
+            check_shapes(self.residuals, each.keys, each.shapes, self._device)
+            self.residuals.count_all(each.keys)
+        return steps
+
+    def residual(self, bundle: Bundle) -> Residual | None:
+        """Returns the residual to encode ``bundle`` with; None at a rank that sends nothing."""
+        return Residual(self.residuals, bundle.keys, bundle.shapes, self._device) if self._sends else None
+
+    def added(self, bundle: Bundle) -> FlatBuffer:
+        """Counts an uncompressed call, and returns its input plus the residuals."""
+        self._state.wait_for_residuals(self.residuals, bundle.keys)
+        tensors, adds = bundle.tensors, self._sends and self.residuals.has_any_residual(bundle.keys)
+        if adds and not self._is_in_place:  # the caller's input must not change
+            tensors = [each.detach().clone(memory_format=torch.contiguous_format) for each in tensors]
+        given = FlatBuffer(tensors, self._device)
+        if adds:
+            add_residuals(self.residuals, bundle.keys, bundle.shapes, given.values)
+        self.residuals.count_all(bundle.keys)
+        return given
 
 
 class Residual:

@@ -11,8 +11,6 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
 
-from dance.base.launch import loopback_interface
-
 NO_ROUTE = (
     ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "
     "or use `dance invite`, which needs one"
@@ -43,6 +41,8 @@ def choose_interface(addresses: Iterable[str]) -> None:
     Takes loopback if all are on one machine, else the interface that leads to the others. gloo's default is
     the address of the host name, which Debian and Ubuntu resolve to 127.0.1.1.
     """
+    from dance.base.launch import loopback_interface  # collectives import this module, and launch nothing
+
     global _chosen
     known = sorted({address for address in addresses if address})
     if not known or os.environ.get(_VARIABLE) not in (None, _chosen):

@@ -5,13 +5,12 @@ A method describes a call as a `Request` and passes it to `submit`. One that mak
 """
 
 from dance.distributed.buffers import EXACT, EncodeBuffer, placeholder
-from dance.distributed.call_id import CallId
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.execution import Execution, submit
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.pieces import Pieces, blocks, shaped
-from dance.distributed.request import MIN_BYTES, Bundle, CodecLike, Request, one_bundle
+from dance.distributed.request import MIN_BYTES, Bundle, CallId, CodecLike, Request, one_bundle
 from dance.distributed.residuals import Residual, Spikes, add_keeping_rounding_error, is_used_up
 from dance.distributed.settings_check import (
     Gather,

@@ -60,3 +60,12 @@ class Transport:
         finite, and whether the ranks made different calls. None if the transport does not check.
         """
         return None
+
+
+def places_of(request: Request, out: torch.Tensor, world: int) -> dict[int, torch.Tensor]:
+    """Returns the part of ``out`` that the data of each rank goes to, if nothing is reduced."""
+    if request.source is not None:
+        return {request.source: out}
+    if request.collective == "all_gather":
+        return dict(enumerate(out.view(world, len(out) // world)))
+    return {rank: out[start:stop] for rank, (start, stop) in request.taken.items()}

@@ -8,13 +8,15 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from datetime import timedelta
-from functools import partial
+from functools import lru_cache, partial
 from typing import Any
 
 import torch
 
+from dance.codecs import Codec
 from dance.distributed.streams import Download, Enqueued, Stopwatch
 from dance.errors import DanceError, NonFiniteError, PeerError
+from dance.plan import direct_nbytes, plan
 
 
 @dataclass(kw_only=True)
@@ -108,6 +110,20 @@ class CallStats:
             tensor.fill_(torch.nan)
 
     spoil = fill_nan_if_nonfinite
+
+
+@lru_cache(maxsize=1024)
+def describe(
+    collective: str, parts: tuple[tuple[Codec, int], ...], world: int, dtype: torch.dtype, two_hops: bool
+) -> tuple[int, int, str, str]:
+    """Returns elements, uncompressed bytes, codecs and algorithm of a call, given its codecs and sizes."""
+    numel = sum(each for _, each in parts)
+    raw_bytes = direct_nbytes(collective, numel * dtype.itemsize, world)
+    algorithms = {"one-shot"}
+    if collective == "all_reduce":
+        algorithms = {plan(collective, *each, world, two_hops=two_hops).algorithm for each in parts}
+    codecs = " + ".join(dict.fromkeys(str(codec) for codec, _ in parts))
+    return numel, raw_bytes, codecs, algorithms.pop() if len(algorithms) == 1 else "mixed"
 
 
 _BYTES = ("bytes_sent", "bytes_received", "raw_bytes")

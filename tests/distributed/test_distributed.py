@@ -18,8 +18,8 @@ import dance
 import dance.distributed as dd
 from dance import plan as plans
 from dance.codecs import CODECS
-from dance.distributed import execution
 from dance.distributed.gloo.schedule import schedule
+from dance.distributed.work import describe
 
 pytestmark = pytest.mark.processes
 
@@ -50,7 +50,7 @@ def _raw(tensor: torch.Tensor) -> np.ndarray:
 def _small_rules() -> None:
     """Makes what decides between algorithms small, so that small tensors take all of them."""
     plans.ONE_SHOT_NBYTES, plans.CHUNK_NUMEL = RULES.one_shot_nbytes, RULES.chunk_numel
-    for cached in (plans._plan, schedule, execution._describe):
+    for cached in (plans._plan, schedule, describe):
         cached.cache_clear()
 
 

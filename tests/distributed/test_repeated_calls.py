@@ -1,4 +1,4 @@
-"""Calls that repeat an earlier one take a shorter path and are sent whole; results and errors stay the same."""
+"""Repeated calls take a shorter path and are sent whole; results and errors stay the same."""
 
 from __future__ import annotations
 

@@ -16,8 +16,8 @@ from test_distributed import _small_rules
 
 import dance.distributed as dd
 from dance import ErrorFeedback
-from dance.distributed.call_id import CallId, difference, is_same_call
-from dance.distributed.gloo.wire import FLAGS
+from dance.distributed.gloo.wire import FLAGS, bits_of, difference, is_same_call
+from dance.distributed.request import CallId
 from dance.errors import PeerError
 from dance.plan import COLLECTIVES
 
@@ -185,20 +185,20 @@ def test_those_with_nothing_to_say_greet_each_other_and_all_bytes_are_counted_on
 
 def test_stamps_tell_calls_apart() -> None:
     """Tags of calls repeat every 2^18; flags are nothing of the call."""
-    first = CallId(number=5, collective="all_reduce").bits()
+    first = bits_of(CallId(number=5, collective="all_reduce"))
     assert first & FLAGS == 0
     for number in (4, 6, 5 + 512, 5 + (1 << 18), 5 + (1 << 19), 5 + 1000 * (1 << 18)):
-        assert not is_same_call(first, CallId(number=number, collective="all_reduce").bits())
+        assert not is_same_call(first, bits_of(CallId(number=number, collective="all_reduce")))
     assert is_same_call(first, first | FLAGS)
     assert difference(first, first | FLAGS) == ""
     for verb in COLLECTIVES[1:]:
-        other = CallId(number=5, collective=verb, mean=True, source=3, keys=["w"]).bits()
+        other = bits_of(CallId(number=5, collective=verb, mean=True, source=3, keys=["w"]))
         assert 0 <= other < 1 << 32
         assert is_same_call(first, other)
         assert f"it calls {verb}, this rank all_reduce" in difference(first, other)
     assert "another collective" in difference(first, first | 7 << 10)
     named = [
-        CallId(number=5, collective="broadcast", source=0, keys=keys).bits()
+        bits_of(CallId(number=5, collective="broadcast", source=0, keys=keys))
         for keys in (["ab"], ["a", "b"], [])
     ]
     assert all("src or key" in difference(one, two) for one, two in itertools.permutations(named, 2))

@@ -12,8 +12,6 @@ from typing import Any
 
 import numpy as np
 
-from dance.codecs.arrays.cupy import CupyKind
-from dance.codecs.arrays.dlpack import DlpackKind
 from dance.codecs.arrays.errors import check_cuda
 from dance.codecs.arrays.kind import CPU, SMALL_PAYLOAD, Kind, Memory
 from dance.codecs.arrays.numpy import NumpyKind
@@ -52,11 +50,16 @@ def _library_of(x: Any) -> Kind | None:
         return kind
     cupy = sys.modules.get("cupy")
     if cupy is not None and isinstance(x, cupy.ndarray):
+        from dance.codecs.arrays.cupy import CupyKind
+
         return CupyKind(cupy)
     return None
 
 
 def _protocol_of(x: Any, who: str) -> Kind:
+    from dance.codecs.arrays.cupy import CupyKind
+    from dance.codecs.arrays.dlpack import DlpackKind
+
     # Check the array, not its class: the property may raise AttributeError for arrays on the CPU.
     if hasattr(x, "__cuda_array_interface__"):
         check_cuda(who)

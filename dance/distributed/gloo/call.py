@@ -35,7 +35,6 @@ from dance.codecs import HEADER_NBYTES, Uncompressed, _native
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.call_id import CallId, difference, is_same_call
 from dance.distributed.gloo.wire import (
     FLAGS,
     MARK_NBYTES,
@@ -50,9 +49,13 @@ from dance.distributed.gloo.wire import (
     Outgoing,
     PacketSpec,
     Wire,
+    bits_of,
+    difference,
+    is_same_call,
     layout_of,
 )
 from dance.distributed.lifetime import LOOK_S
+from dance.distributed.request import CallId
 from dance.distributed.timeouts import drains
 from dance.distributed.work import CallStats
 from dance.errors import FrameError, NonFiniteError, PeerError
@@ -88,7 +91,7 @@ class WireCall:
         if wire.broken is not None:
             raise PeerError(wire.broken)
         self._number = call.number
-        self._call_bits = call.bits()
+        self._call_bits = bits_of(call)
         self._tag = _FIRST_TAG + self._number % _CALLS * _TAGS_PER_CALL
         self._flags = 0  # NONFINITE, REFUSED: of this rank and of all headers that it has received
         self._nonfinite_ranks: list[int] = []  # ranks whose packets have that flag

@@ -8,14 +8,13 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.call_id import CallId
 from dance.distributed.gloo.all_reduce import AllReduce
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.gather import Gather, SendPlan
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
-from dance.distributed.request import Request
-from dance.distributed.transport import Transport
+from dance.distributed.request import CallId, Request
+from dance.distributed.transport import Transport, places_of
 from dance.distributed.work import CallStats
 
 
@@ -36,7 +35,7 @@ class Gloo(Transport):
         if request.op is not None:
             AllReduce(call, request, buffers, None if request.outputs is None else out).run()
             return
-        buffer, places = buffers[0], request.places(out, call.world)
+        buffer, places = buffers[0], places_of(request, out, call.world)
         whole = 0, len(buffer.values)
         own = places.pop(call.rank, None)
         match request.collective:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import time
 import weakref
+import zlib
 from collections import defaultdict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -23,15 +24,21 @@ from dance.codecs import DTYPES, HEADER_NBYTES, Codec, _native
 from dance.codecs.arrays import CPU, kind_of
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
+from dance.distributed.request import CallId
 from dance.distributed.threads import Waiters
 from dance.distributed.timeouts import lost, why_lost
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import PeerError
+from dance.plan import COLLECTIVES  # headers hold positions in it
 
 NONFINITE = 1 << 31  # flag: the input of a rank held NaN or infinity; its blocks count as zeros
 REFUSED = 1 << 30  # flag: the sender refused a packet that this one depends on
 FLAGS = NONFINITE | REFUSED
 
+# Bits 0 to 9: number of the call; 10 to 12: collective; 13: average; 14 to 29: digest of source and keys.
+_COLLECTIVE, _MEAN, _DIGEST = 10, 13, 14
+# A prime, because tags repeat after a power of two of calls: two calls with equal tags differ in number.
+_NUMBERS = 1021
 # What gloo adds on the wire: a sender's offer and the preamble of the data; a receiver's request.
 SEND_FRAMING_NBYTES, RECEIVE_FRAMING_NBYTES = 96, 48
 _ALIGN = 8  # packets within a message start at multiples of it: kernels read words
@@ -47,6 +54,43 @@ Fields = dict[str, Any]  # of a header, as the core parses them, and its bytes a
 
 
 # ----------------------------------------------------------------------------------------------- messages
+
+
+def bits_of(call: CallId) -> int:
+    """Returns the identity of a call as 30 bits."""
+    names = "\0".join([str(call.source), *[key or "" for key in call.keys]])
+    digest = zlib.crc32(names.encode()) & 0xFFFF
+    collective = COLLECTIVES.index(call.collective)
+    return call.number % _NUMBERS | collective << _COLLECTIVE | call.mean << _MEAN | digest << _DIGEST
+
+
+def is_same_call(mine: int, theirs: int) -> bool:
+    """Returns whether the bits of two calls have the same number; `difference` compares the rest."""
+    return (mine ^ theirs) & ((1 << _COLLECTIVE) - 1) == 0
+
+
+def difference(mine: int, theirs: int) -> str:
+    """Returns how the call of a sender (bits ``theirs``) differs from this rank's, "" if it does not."""
+    ours, other = mine >> _COLLECTIVE & 7, theirs >> _COLLECTIVE & 7
+    if ours != other:
+        name = COLLECTIVES[other] if other < len(COLLECTIVES) else "another collective"
+        return (
+            f"it calls {name}, this rank {COLLECTIVES[ours]}; do all ranks make the same calls in the same "
+            "order?"
+        )
+    if (mine ^ theirs) >> _MEAN & 1:
+        mean = mine >> _MEAN & 1
+        return (
+            f"it asks for {('AVG', 'SUM')[mean]}, this rank for {('SUM', 'AVG')[mean]}; "
+            "pass the same op at all ranks"
+        )
+    if (mine ^ theirs) >> _DIGEST & 0xFFFF:
+        what = "src or key" if COLLECTIVES[ours] == "broadcast" else "key"
+        return (
+            f"it passes another {what} than this rank, or another number of tensors; pass the same, in the "
+            "same order, at all ranks"
+        )
+    return ""
 
 
 class PacketSpec(NamedTuple):

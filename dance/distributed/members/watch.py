@@ -9,14 +9,11 @@ from datetime import timedelta
 from functools import partial
 from typing import Any
 
-import torch
 import torch.distributed as dist
 
-from dance.distributed.lifetime import interrupt
+from dance.distributed.lifetime import interrupt, wait_for_nothing
 from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.torch_internals import Store
-
-_TAG = 1
 
 
 class Watch:
@@ -60,9 +57,7 @@ class Watch:
 
     def _wait(self, rank: int, node: int) -> None:
         try:
-            self._group.recv([torch.zeros(1, dtype=torch.float32, device="cpu")], rank, _TAG).wait(
-                timedelta(days=365)
-            )
+            wait_for_nothing(self._group, rank, timedelta(days=365))
         except RuntimeError:
             if not self._closed and not self._announced(node):
                 self._ended(node)
