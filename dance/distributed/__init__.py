@@ -6,9 +6,9 @@
 ARCHITECTURE.md follows that call through these modules:
 
     collectives   `all_reduce` checks its arguments and makes a `Request`
-    request       the call as data; `choose_codecs` groups its tensors by codec
-    execution     makes the buffers, selects the transport and runs it, and ends with statistics in a `Work`
-    buffers       tensors as vectors, which encode their spans and take the sums
+    request       the call as data
+    execution     chooses codecs and transport, makes the buffers, and ends with statistics in a `Work`
+    buffers       supply the spans to encode, and take the sums
     transport     the interface of `direct` (torch's own collectives), `gloo` (packets) and `nccl` (payloads)
 
 `gathers` and `pairwise` have the other public collectives, and `group` the state of a process group. `nccl`,

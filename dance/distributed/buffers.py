@@ -1,4 +1,4 @@
-"""Buffers: the tensors of a call as vectors, which supply spans to encode and take the results."""
+"""Buffers: they supply the spans of a call's input, encode them with their residuals, and take the sums."""
 
 from __future__ import annotations
 
@@ -20,92 +20,6 @@ if TYPE_CHECKING:
 
 EXACT = Uncompressed()
 _DTYPES = {getattr(torch, name): number for number, name in enumerate(DTYPES)}
-
-
-class FlatBuffer:
-    """One or more tensors of one dtype as the vector ``values`` on ``device``, without a copy if possible.
-
-    Read ``values`` after `wait_for_copy`; `copy_back` writes it to the tensors. Tensors on a GPU are copied
-    to pinned host memory in the current stream, and back in a separate stream. Copies of other
-    accelerators block.
-    """
-
-    def __init__(self, tensors: Sequence[torch.Tensor], device: torch.device, *, read: bool = True) -> None:
-        self._tensors = [tensor.detach() for tensor in tensors]
-        self._event: torch.cuda.Event | None = None
-        first = self._tensors[0]
-        view = as_vector(self._tensors) if first.device == device else None
-        self._copied = view is None
-        if view is not None:
-            self.values = view
-            return
-        total = sum(tensor.numel() for tensor in self._tensors)
-        self._staged = first.is_cuda and device.type == "cpu"
-        self.values = torch.empty(total, dtype=first.dtype, device=device, pin_memory=self._staged)
-        if read:
-            for part, tensor in zip(self._parts(), self._tensors, strict=True):
-                part.copy_(tensor, non_blocking=tensor.is_cuda)
-        if self._staged:  # results are written after the work that the caller has enqueued
-            self._event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-            self._event.record(torch.cuda.current_stream(first.device))
-
-    def wait_for_copy(self) -> None:
-        """Waits until ``values`` holds the elements of the tensors."""
-        if self._event is not None:
-            self._event.synchronize()
-
-    def divide(self, divisor: int) -> None:
-        """Divides ``values`` in place, on any thread."""
-        if divisor != 1:
-            with torch.inference_mode(self.values.is_inference()):
-                self.values.div_(divisor)
-
-    def copy_back(self) -> torch.cuda.Event | None:
-        """Writes ``values`` to the tensors; returns the event of a copy from the host to a GPU."""
-        if not self._copied:
-            return None
-        if not self._staged:
-            self._write()
-            return None
-        device = self._tensors[0].device
-        # A thread begins on GPU 0, and returning to it would cost half a gigabyte there.
-        with torch.cuda.device(device):
-            stream = torch.cuda.Stream(device)  # type: ignore[no-untyped-call]
-            assert self._event is not None
-            stream.wait_event(self._event)
-            with torch.cuda.stream(stream):
-                self._write()
-                event = torch.cuda.Event()  # type: ignore[no-untyped-call]
-                event.record(stream)
-            event.synchronize()  # before the pinned memory is freed
-        return event
-
-    def _write(self) -> None:
-        # Inference mode belongs to the caller's thread; outside of it torch refuses to write to its tensors.
-        with torch.inference_mode(any(tensor.is_inference() for tensor in self._tensors)):
-            for part, tensor in zip(self._parts(), self._tensors, strict=True):
-                tensor.copy_(part, non_blocking=tensor.is_cuda)
-
-    def _parts(self) -> list[torch.Tensor]:
-        parts = torch.split(self.values, [tensor.numel() for tensor in self._tensors])
-        return [part.view(tensor.shape) for part, tensor in zip(parts, self._tensors, strict=True)]
-
-
-def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
-    """Returns a view of all tensors as one vector; None unless they are adjacent in memory."""
-    first = tensors[0]
-    if len(tensors) == 1:
-        if not first.is_contiguous() or first.is_neg():
-            return None
-        return first if first.dim() == 1 else first.view(-1)
-    end, storage = first.data_ptr(), first.untyped_storage().data_ptr()
-    for tensor in tensors:
-        if not tensor.is_contiguous() or tensor.is_neg() or tensor.data_ptr() != end:
-            return None
-        if tensor.untyped_storage().data_ptr() != storage:
-            return None  # adjacent by chance
-        end += tensor.numel() * tensor.element_size()
-    return first.as_strided((sum(tensor.numel() for tensor in tensors),), (1,))
 
 
 @dataclass

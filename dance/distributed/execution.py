@@ -10,22 +10,30 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 import torch
 import torch.distributed as dist
 
-from dance.distributed.buffers import EXACT, EncodeBuffer, FlatBuffer, ScatteredBuffer
+from dance.codecs import Codec, Uncompressed
+from dance.codecs import codec as to_codec
+from dance.distributed.buffers import EXACT, EncodeBuffer, ScatteredBuffer
 from dance.distributed.direct import Direct
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, hierarchy_of, process_group
-from dance.distributed.request import CallId, Request, choose_codecs, join
+from dance.distributed.pieces import FlatBuffer
+from dance.distributed.request import FLOATS, Bundle, CallId, Request, is_policy, join
 from dance.distributed.staging import is_staged, working_device
 from dance.distributed.streams import Download, Enqueued, Stopwatch
 from dance.distributed.timeouts import add_reason
 from dance.distributed.transport import Transport
 from dance.distributed.work import CallStats, Work, capture_exception, describe
+
+if TYPE_CHECKING:
+    from dance.distributed.policies import Choice
+
+_DEFAULT = to_codec("int8")
 
 
 def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = None) -> Work | None:
@@ -71,7 +79,7 @@ class Execution:
     def __init__(self, request: Request, state: GroupState, levels: Hierarchy | None = None) -> None:
         self.request, self.state, self._levels = request, state, levels
         served, shares = (1, 1) if levels is None else levels.shares(request.collective, request.source)
-        bundles, reason = choose_codecs(request, state, shares)
+        bundles, reason, self._choices = choose_codecs(request, state, shares)
         self.bundles, self.is_typical = bundles, True
         self.is_direct = request.has_direct and bool(reason or all(each.uncompressed for each in bundles))
         self.device, self.over_wire = working_device(request.first.device), False
@@ -94,7 +102,6 @@ class Execution:
         )
         self.work = Work(self.stats, request.results())
         self.work.codecs = [(each.keys, each.codec) for each in bundles]
-        self._choices = [each.choice for each in bundles if each.choice is not None]
         self._unshared = self._choices
         self._feedback = None
         if request.feedback is not None:
@@ -273,3 +280,60 @@ class Execution:
         for each in self._choices if self.is_typical else ():
             error = error or capture_exception(partial(stats.then, partial(each.report, stats)))
         self.work.finish(error, event)
+
+
+def choose_codecs(
+    request: Request, state: GroupState, num_shares: int
+) -> tuple[list[Bundle], str, list[Choice]]:
+    """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
+
+    Also returns why the call goes uncompressed although a codec or a policy was given, or "", and what
+    policies chose. A policy is only asked if it has a choice, about one of ``num_shares`` parts of the input.
+    """
+    name, feedback = request.collective, request.feedback
+    named: dict[Codec, list[Bundle]] = {}
+    asked: list[Bundle] = []
+    for bundle in request.inputs:
+        given = bundle.codec
+        if given is None:
+            given = _DEFAULT if feedback is None else feedback.codec_of(bundle.keys[0])
+        if is_policy(given):
+            from dance.distributed import policies
+
+            given = policies.resolve(given, bundle.keys[0] or "", state, feedback=feedback is not None)
+        if hasattr(given, "choose"):
+            asked.append(join([bundle], given))
+        else:
+            named.setdefault(to_codec(given), []).append(bundle)
+    compressed: list[Bundle] = []
+    for codec, bundles in named.items():
+        if not isinstance(codec, Uncompressed):
+            request.check_codec(codec)
+            compressed += bundles
+    reason = ""
+    if (compressed or asked) and request.has_direct:
+        reason = _reason_uncompressed(request, compressed + asked, state.world, named=bool(compressed))
+    if compressed and not request.compressible and (not reason or name == "reduce_scatter"):
+        raise ValueError(f"{name}: only SUM and AVG can be compressed, got {request.op}; pass codec='none'")
+    if reason and asked:
+        named.setdefault(EXACT, []).extend(asked)
+    chosen = [join(bundles, codec) for codec, bundles in named.items()]
+    return (
+        policies.ask(request, state, chosen, asked, num_shares)
+        if asked and not reason
+        else (chosen, reason, [])
+    )
+
+
+def _reason_uncompressed(request: Request, wanted: Sequence[Bundle], world: int, *, named: bool) -> str:
+    """Returns why ``wanted`` go uncompressed whatever their codecs are, or "". ``named``: the caller named a
+    codec, so that another op than SUM and AVG is an error instead.
+    """
+    if world == 1:
+        return "one rank"
+    if not request.compressible and not named:
+        return "op"
+    if request.first.dtype not in FLOATS:
+        return "dtype"
+    num_bytes = sum([bundle.numel for bundle in wanted]) * request.first.element_size()
+    return "under min_bytes" if num_bytes < request.min_bytes else ""

@@ -42,7 +42,7 @@ def resolve(given: Any, key: str, state: GroupState, *, feedback: bool) -> Any:
 
 def ask(
     request: Request, state: GroupState, named: list[Bundle], asked: Sequence[Bundle], num_shares: int
-) -> tuple[list[Bundle], str]:
+) -> tuple[list[Bundle], str, list[Choice]]:
     """Asks the policies of the bundles ``asked``, and returns the result of `choose_codecs`.
 
     ``named`` are the other bundles of the call. A rank sends one of ``num_shares`` parts of its input.
@@ -51,7 +51,7 @@ def ask(
     for bundle in asked:
         by_policy.setdefault(id(bundle.codec), []).append(bundle)
     name, dtype, two_hops = request.collective, dtype_text(request.first.dtype), request.two_hops
-    chosen, reason = [*named], ""
+    chosen, reason, choices = [*named], "", []
     for bundles in by_policy.values():
         policy, bundle = bundles[0].codec, join(bundles, None)
         if policy not in state.agreements:
@@ -69,7 +69,7 @@ def ask(
         )
         bundle.codec = policy.choose(send)
         request.check_codec(bundle.codec)
-        bundle.choice = Choice(policy, send, bundle.codec)
+        choices.append(Choice(policy, send, bundle.codec))
         chosen.append(bundle)
         if bundle.uncompressed and request.has_direct:
             reason = "policy"  # for all bundles: if large ones gain nothing, a second message won't pay
@@ -81,10 +81,9 @@ def ask(
             for each in chosen
         ]
         total = max(1, sum(each.bytes_sent for each in sizes))
-        for bundle, size in zip(chosen, sizes, strict=True):
-            if bundle.choice is not None:
-                bundle.choice.share = size.bytes_sent / total
-    return chosen, reason
+        for choice, size in zip(choices, sizes[len(named) :], strict=True):
+            choice.share = size.bytes_sent / total
+    return chosen, reason, choices
 
 
 @dataclass

@@ -1,4 +1,4 @@
-"""`Request`, one call of a collective, and the choice of its codecs."""
+"""`Request`, one call of a collective as data, and `CallId`, by which ranks recognise it."""
 
 from __future__ import annotations
 
@@ -6,28 +6,22 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import chain
 from operator import index
-from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple, TypeAlias
 
 import torch
 import torch.distributed as dist
 
 from dance.codecs import DTYPES, Codec, Lossless, Uncompressed
-from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.plan import Span
-
-if TYPE_CHECKING:
-    from dance.distributed.group import GroupState
-    from dance.distributed.policies import Choice
 
 # A string, a codec or a policy (`dance.policy`); "auto" is one Auto policy per group. None: the codec of the
 # feedback, with its warm-up, or int8 without feedback.
 CodecLike: TypeAlias = "str | Codec | Any | None"
 NONE = Uncompressed()
 MIN_BYTES = 65536
-_DEFAULT = to_codec("int8")
 _SUM, _AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
-_FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
+FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
 _NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and float8
 
 
@@ -35,16 +29,14 @@ _NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and fl
 class Bundle:
     """Tensors that are encoded as one vector, and the ``keys`` and ``shapes`` of their residuals.
 
-    ``codec`` is the caller's argument; in the bundles that `choose_codecs` returns it is a `Codec`, and
-    ``choice`` is set if a policy chose it. A tensor may hold several arrays, back to back, each with a key
-    and a shape.
+    ``codec`` is the caller's argument; in the bundles that `choose_codecs` returns it is a `Codec`. A
+    tensor may hold several arrays, back to back, each with a key and a shape.
     """
 
     codec: Any
     tensors: Sequence[torch.Tensor]
     keys: tuple[str | None, ...]
     shapes: tuple[torch.Size, ...]
-    choice: Choice | None = None
 
     def __post_init__(self) -> None:
         self.numel = sum(map(torch.Tensor.numel, self.tensors))
@@ -170,7 +162,7 @@ class Request:
             raise ValueError(
                 f"{self.collective}: lossless is for broadcast and gathers; for exact sums pass 'none'"
             )
-        if dtype not in _FLOATS and not (isinstance(codec, Lossless) and self.has_direct):
+        if dtype not in FLOATS and not (isinstance(codec, Lossless) and self.has_direct):
             raise ValueError(
                 f"{self.collective}: {codec} takes float32, float16 or bfloat16, got "
                 f"{dtype_text(dtype)}; cast first or pass codec='none'"
@@ -193,59 +185,6 @@ class CallId(NamedTuple):
     mean: bool = False
     source: int | None = None
     keys: Sequence[str | None] = ()
-
-
-def choose_codecs(request: Request, state: GroupState, num_shares: int) -> tuple[list[Bundle], str]:
-    """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
-
-    Also returns why the call goes uncompressed although a codec or a policy was given, or "". A policy is
-    only asked if it has a choice, about one of ``num_shares`` parts of the input.
-    """
-    name, feedback = request.collective, request.feedback
-    named: dict[Codec, list[Bundle]] = {}
-    asked: list[Bundle] = []
-    for bundle in request.inputs:
-        given = bundle.codec
-        if given is None:
-            given = _DEFAULT if feedback is None else feedback.codec_of(bundle.keys[0])
-        if is_policy(given):
-            from dance.distributed import policies
-
-            given = policies.resolve(given, bundle.keys[0] or "", state, feedback=feedback is not None)
-        if hasattr(given, "choose"):
-            asked.append(join([bundle], given))
-        else:
-            named.setdefault(to_codec(given), []).append(bundle)
-    compressed: list[Bundle] = []
-    for codec, bundles in named.items():
-        if not isinstance(codec, Uncompressed):
-            request.check_codec(codec)
-            compressed += bundles
-    reason = ""
-    if (compressed or asked) and request.has_direct:
-        reason = _reason_uncompressed(request, compressed + asked, state.world, named=bool(compressed))
-    if compressed and not request.compressible and (not reason or name == "reduce_scatter"):
-        raise ValueError(f"{name}: only SUM and AVG can be compressed, got {request.op}; pass codec='none'")
-    if reason and asked:
-        named.setdefault(NONE, []).extend(asked)
-    chosen = [join(bundles, codec) for codec, bundles in named.items()]
-    return (
-        policies.ask(request, state, chosen, asked, num_shares) if asked and not reason else (chosen, reason)
-    )
-
-
-def _reason_uncompressed(request: Request, wanted: Sequence[Bundle], world: int, *, named: bool) -> str:
-    """Returns why ``wanted`` go uncompressed whatever their codecs are, or "". ``named``: the caller named a
-    codec, so that another op than SUM and AVG is an error instead.
-    """
-    if world == 1:
-        return "one rank"
-    if not request.compressible and not named:
-        return "op"
-    if request.first.dtype not in _FLOATS:
-        return "dtype"
-    num_bytes = sum([bundle.numel for bundle in wanted]) * request.first.element_size()
-    return "under min_bytes" if num_bytes < request.min_bytes else ""
 
 
 def is_policy(given: CodecLike) -> bool:

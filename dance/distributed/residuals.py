@@ -20,8 +20,8 @@ from dance.codecs import Codec
 from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.packet import Packet
-from dance.distributed.buffers import FlatBuffer, as_vector
 from dance.distributed.group import GroupState
+from dance.distributed.pieces import FlatBuffer, as_vector
 from dance.distributed.request import Bundle, Request
 from dance.plan import CHUNK_NUMEL, Span
 

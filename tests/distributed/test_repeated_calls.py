@@ -42,7 +42,7 @@ def _results(rank: int, world: int) -> None:
             timed = [
                 len(dd.links(each)[(rank + 1) % world].state_dict()["seconds"]) for each in (short, long)
             ]
-            assert timed == [3, 20]
+            assert timed == [3, 20], timed
             assert 0.0 < dd.stats(short)["wire_s"] <= dd.stats(short)["seconds"]
 
 
