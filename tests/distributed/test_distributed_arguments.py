@@ -95,7 +95,7 @@ def test_each_error_names_the_value_and_the_remedy() -> None:
 
 
 def _as_torch(rank: int) -> list[str]:
-    """The verbs that differ from torch's of the same name when called with torch's arguments."""
+    """The collectives that differ from torch's of the same name when called with torch's arguments."""
     group = dist.new_group([1, 0])
     x = torch.arange(6.0) + 10 * rank
     most = dist.ReduceOp.MAX
@@ -117,9 +117,9 @@ def _as_torch(rank: int) -> list[str]:
         theirs = getattr(dist, name)
         names = list(inspect.signature(theirs).parameters)
         results = []
-        for verb, by_name in ((theirs, False), (getattr(dd, name), False), (getattr(dd, name), True)):
+        for collective, by_name in ((theirs, False), (getattr(dd, name), False), (getattr(dd, name), True)):
             given = [*deepcopy(values), group, True]
-            work = verb(**dict(zip(names, given, strict=False))) if by_name else verb(*given)
+            work = collective(**dict(zip(names, given, strict=False))) if by_name else collective(*given)
             work.wait()
             results.append(torch.cat(given[0]) if isinstance(given[0], list) else given[0])
         if not all(torch.equal(each, results[0]) for each in results):
@@ -130,7 +130,7 @@ def _as_torch(rank: int) -> list[str]:
     return wrong + ([] if torch.equal(given, torch.arange(6.0) + 10 * first) else ["group_src"])
 
 
-def test_verbs_take_the_arguments_of_torch_by_name_and_position() -> None:
+def test_collectives_take_the_arguments_of_torch_by_name_and_position() -> None:
     assert run_ranks(_as_torch, 2) == [[], []]
 
 
@@ -151,7 +151,7 @@ def test_a_timeout_says_that_ranks_may_differ() -> None:
         assert "differ in codec, min_bytes, or the size" in direct
 
 
-def test_the_names_are_those_of_the_verbs() -> None:
+def test_the_names_are_those_of_the_collectives() -> None:
     assert dir(dd) == sorted(dd.__all__)
     assert not hasattr(dd, "reduce_scatter")
     for name, text in (

@@ -14,6 +14,7 @@ from processes import run_ranks
 import dance
 import dance.distributed as dd
 from dance.distributed.gloo.wire import Outgoing
+from dance.distributed.group import group_and_state
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Policy
 
@@ -39,10 +40,8 @@ def _results(rank: int, world: int) -> None:
         for name in ("calls", "compressed", "bytes_sent", "bytes_received", "raw_bytes", "by_codec"):
             assert dd.stats(short)[name] == dd.stats(long)[name], (codec, name)
         if codec == "topk:ratio=0.1":  # one-shot: a message from each peer in each call
-            timed = [
-                len(dd.links(each)[(rank + 1) % world].state_dict()["seconds"]) for each in (short, long)
-            ]
-            assert timed == [3, 20], timed
+            timed = [len(group_and_state(each)[1].wire.deliveries) for each in (short, long)]
+            assert timed == [3 * (world - 1), 20 * (world - 1)], timed  # calls 1, 2 and 18, or all
             assert 0.0 < dd.stats(short)["wire_s"] <= dd.stats(short)["seconds"]
 
 

@@ -79,7 +79,7 @@ def _faulty(rank: int, world: int, policy: bool) -> None:
     for name, (seal, error, text) in FAULTS.items():
         if rank == 1:
             Outgoing.finalize = seal  # type: ignore[method-assign]
-        x = torch.ones(NUMEL)
+        x = torch.randn(NUMEL)  # new values, or the previous packet would complete a truncated one
         if rank != 1:
             with pytest.raises((FrameError, PeerError)) as caught:
                 dd.all_reduce(x, codec=codec, min_bytes=0)
@@ -113,10 +113,10 @@ def test_in_two_shots_all_ranks_learn_of_what_one_refused(policy: bool) -> None:
     run_ranks(_faulty, 3, 3, policy)
 
 
-def _every_verb(rank: int) -> None:
+def _every_collective(rank: int) -> None:
     kept: dict[str, Any] = {"codec": "int8", "min_bytes": 0}
     x, wide, share = torch.ones(NUMEL), torch.ones(2 * NUMEL), torch.empty(NUMEL)
-    verbs: dict[str, Callable[[], object]] = {
+    collectives: dict[str, Callable[[], object]] = {
         "all_gather_into_tensor": lambda: dd.all_gather_into_tensor(torch.empty(2 * NUMEL), x, **kept),
         "all_gather": lambda: dd.all_gather([torch.empty(NUMEL), torch.empty(NUMEL)], x, **kept),
         "reduce_scatter_tensor": lambda: dd.reduce_scatter_tensor(share, wide, **kept),
@@ -125,20 +125,21 @@ def _every_verb(rank: int) -> None:
         "neighbor_exchange": lambda: dd.neighbor_exchange([share], x, [1 - rank], codec="int8"),
         "all_reduce_coalesced": lambda: dd.all_reduce_coalesced([x, wide], **kept),
     }
-    for verb, call in verbs.items():
+    for collective, call in collectives.items():
         for name in ("garbage", "an altered payload", "a truncated payload", "another call"):
+            x.normal_(), wide.normal_()
             if rank == 1:
                 Outgoing.finalize = FAULTS[name][0]  # type: ignore[method-assign]
                 call()
                 Outgoing.finalize = _SEAL  # type: ignore[method-assign]
             else:
-                with pytest.raises(FAULTS[name][1], match=f"{verb.split('_coa')[0][:10]}.*from rank 1"):
+                with pytest.raises(FAULTS[name][1], match=f"{collective.split('_coa')[0][:10]}.*from rank 1"):
                     call()
             _works(2)
 
 
-def test_every_verb_refuses_what_a_peer_should_not_send_and_goes_on() -> None:
-    run_ranks(_every_verb, 2)
+def test_every_collective_refuses_what_a_peer_should_not_send_and_goes_on() -> None:
+    run_ranks(_every_collective, 2)
 
 
 class Sharing(Fixed):

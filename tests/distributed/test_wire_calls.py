@@ -28,7 +28,7 @@ SUM, AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 Call = Callable[[dist.ProcessGroup], object]
 
 
-def _verbs(world: int, numel: int) -> dict[str, Call]:
+def _collectives(world: int, numel: int) -> dict[str, Call]:
     """Calls whose packets, but for what they say of the call, are the same; keys are the words of errors."""
     kept: dict[str, Any] = {"codec": "int8", "min_bytes": 0}
 
@@ -61,8 +61,8 @@ def _groups() -> Iterator[dist.ProcessGroup]:
             yield group
 
 
-def _other_verb(rank: int, world: int, numel: int) -> None:
-    groups, calls = _groups(), _verbs(world, numel)
+def _other_collective(rank: int, world: int, numel: int) -> None:
+    groups, calls = _groups(), _collectives(world, numel)
     for mine, theirs in itertools.permutations(calls, 2):
         last = rank == world - 1
         text = f"it calls {theirs}, this rank {mine}"
@@ -70,12 +70,12 @@ def _other_verb(rank: int, world: int, numel: int) -> None:
 
 
 @pytest.mark.parametrize("world", [2, 3])
-def test_another_verb_is_refused_at_all_ranks(world: int) -> None:
-    run_ranks(_other_verb, world, world, NUMEL)
+def test_another_collective_is_refused_at_all_ranks(world: int) -> None:
+    run_ranks(_other_collective, world, world, NUMEL)
 
 
-def test_another_verb_with_payloads_too_large_to_be_taken_in_vain_is_refused() -> None:
-    run_ranks(_other_verb, 2, 2, 1 << 20)
+def test_another_collective_with_payloads_too_large_to_be_taken_in_vain_is_refused() -> None:
+    run_ranks(_other_collective, 2, 2, 1 << 20)
 
 
 def _other_arguments(rank: int, world: int) -> None:
@@ -157,7 +157,7 @@ def _nothing_to_say(rank: int, world: int) -> dict[str, tuple[int, int]]:
     count("broadcast", lambda: dd.broadcast(y, group_src=1, codec="bf16", min_bytes=0))
     assert torch.equal(y, torch.ones(NUMEL))
     none = torch.empty(0)
-    for name, call in _verbs(world, 0).items():
+    for name, call in _collectives(world, 0).items():
         count(f"{name} of nothing", partial(call, dist.group.WORLD))
     given = [[0, 5, 0], [0, 0, 0], [7, 0, 0]][rank]
     taken = [[0, 0, 7], [5, 0, 0], [0, 0, 0]][rank]
@@ -191,11 +191,11 @@ def test_stamps_tell_calls_apart() -> None:
         assert not is_same_call(first, bits_of(CallId(number=number, collective="all_reduce")))
     assert is_same_call(first, first | FLAGS)
     assert difference(first, first | FLAGS) == ""
-    for verb in COLLECTIVES[1:]:
-        other = bits_of(CallId(number=5, collective=verb, mean=True, source=3, keys=["w"]))
+    for collective in COLLECTIVES[1:]:
+        other = bits_of(CallId(number=5, collective=collective, mean=True, source=3, keys=["w"]))
         assert 0 <= other < 1 << 32
         assert is_same_call(first, other)
-        assert f"it calls {verb}, this rank all_reduce" in difference(first, other)
+        assert f"it calls {collective}, this rank all_reduce" in difference(first, other)
     assert "another collective" in difference(first, first | 7 << 10)
     named = [
         bits_of(CallId(number=5, collective="broadcast", source=0, keys=keys))

@@ -12,7 +12,7 @@ import torch
 import torch.distributed as dist
 from processes import run_once
 from test_hierarchy import MACHINES, WORLD, on_machines
-from test_simulated_gpu import CPU, GPU, Found, bad_gradient, chosen, ddp, local_sgd, upset, verbs
+from test_simulated_gpu import CPU, GPU, Found, bad_gradient, chosen, collectives, ddp, local_sgd, upset
 from torch.distributed.device_mesh import DeviceMesh
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -72,7 +72,9 @@ def beside_the_host(rank: int, device: torch.device, group: Any) -> Found:
 
 
 JOBS: dict[str, Any] = {
-    **{f"collectives {codec}": partial(verbs, codec=codec) for codec in ("none", "int8", "eden:bits=4")},
+    **{
+        f"collectives {codec}": partial(collectives, codec=codec) for codec in ("none", "int8", "eden:bits=4")
+    },
     **{f"ddp {codec}": partial(ddp, codec=codec) for codec in ("topk:ratio=0.1", "powersgd:rank=2")},
     "ddp with a bad gradient": bad_gradient,
     "a policy": chosen,

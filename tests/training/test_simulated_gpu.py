@@ -66,7 +66,7 @@ def bad_gradient(rank: int, device: torch.device, group: Any) -> Found:
     return [model.weight.grad.isnan().cpu()]
 
 
-def verbs(rank: int, device: torch.device, group: Any, codec: str) -> Found:
+def collectives(rank: int, device: torch.device, group: Any, codec: str) -> Found:
     """What each collective returns."""
     import dance.distributed as dd
     from dance import ErrorFeedback
@@ -210,7 +210,10 @@ def fsdp(rank: int, device: torch.device, group: Any) -> Found:
 JOBS: dict[str, Callable[[int, torch.device, Any], Found]] = {
     **{f"ddp {codec}": partial(ddp, codec=codec) for codec in CODECS},
     "ddp with a bad gradient": bad_gradient,
-    **{f"collectives {codec}": partial(verbs, codec=codec) for codec in ("none", "int8", "topk:ratio=0.1")},
+    **{
+        f"collectives {codec}": partial(collectives, codec=codec)
+        for codec in ("none", "int8", "topk:ratio=0.1")
+    },
     **{
         f"local SGD {options}{where}": partial(local_sgd, **options)
         for options in (
@@ -232,7 +235,7 @@ JOBS: dict[str, Callable[[int, torch.device, Any], Found]] = {
             "torch's optimizer": {"outer_optimizer": partial(torch.optim.SGD, lr=1.0)},
         }.items()
     },
-    "collectives int8 over the host": partial(verbs, codec="int8"),
+    "collectives int8 over the host": partial(collectives, codec="int8"),
     "codecs that a policy chooses": chosen,
     "fsdp": fsdp,
     "packets on two streams": packets,

@@ -26,7 +26,7 @@ CODECS = ("int8", "int4:block=64", "sign:block=64", "bf16", "topk:ratio=0.1", "m
 NUMEL = 2777
 
 
-def _verbs(rank: int, world: int, codec: str, feedback: Any) -> list[torch.Tensor]:
+def _collectives(rank: int, world: int, codec: str, feedback: Any) -> list[torch.Tensor]:
     kept: dict[str, Any] = {"codec": codec, "min_bytes": 0}
     found = []
     for step, numel in enumerate((NUMEL, NUMEL, 1, 257)):
@@ -57,7 +57,7 @@ def _both_ways(rank: int, world: int) -> None:
         for over_host in (True, False):
             member.over_host = over_host
             feedback = dance.ErrorFeedback(codec)
-            results.append(_verbs(rank, world, codec, feedback))
+            results.append(_collectives(rank, world, codec, feedback))
             residuals.append(feedback.state_dict()["residuals"])
         for k, (host, device) in enumerate(zip(*results, strict=True)):
             assert torch.equal(host, device), (codec, k)

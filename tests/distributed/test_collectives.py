@@ -1,4 +1,4 @@
-"""Every verb against the oracle, over worlds, sizes, dtypes, layouts and sub-groups, at once and later."""
+"""Every collective against the oracle, over worlds, sizes, dtypes, layouts and sub-groups, at once and later."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ FEW_RANKS = (
     ),
     *((text, 1111, dtype) for text in ("int8", "topk:ratio=0.1") for dtype in ("float16", "bfloat16")),
 )
-VERBS = (
+COLLECTIVES = (
     "all_reduce",
     "all_gather_into_tensor",
     "all_gather",
@@ -57,8 +57,8 @@ def _gapped(tensor: torch.Tensor) -> torch.Tensor:
     return wide
 
 
-def _verbs(rank: int, world: int, case: tuple[str, int, str], **options: Any) -> list[np.ndarray]:
-    """What each of `VERBS` leaves at ``rank`` of a group; with ``async_op`` all are under way at once, and
+def _collectives(rank: int, world: int, case: tuple[str, int, str], **options: Any) -> list[np.ndarray]:
+    """What each of `COLLECTIVES` leaves at ``rank`` of a group; with ``async_op`` all are under way at once, and
     no tensor is contiguous.
     """
     text, numel, dtype = case
@@ -137,29 +137,31 @@ def _sum(text: str, parts: Sequence[np.ndarray], own: int, span: tuple[int, int]
 
 
 def _check(found: Sequence[np.ndarray], expected: Sequence[np.ndarray], case: Any, world: int) -> None:
-    for verb, ours, theirs in zip(VERBS, found, expected, strict=True):
+    for collective, ours, theirs in zip(COLLECTIVES, found, expected, strict=True):
         if case[0] == "none":  # torch adds up in an order of its own
-            np.testing.assert_allclose(ours, theirs, rtol=0, atol=world * 2.0**-21, err_msg=f"{verb} {case}")
+            np.testing.assert_allclose(
+                ours, theirs, rtol=0, atol=world * 2.0**-21, err_msg=f"{collective} {case}"
+            )
         else:
             assert ours.dtype == theirs.dtype
             np.testing.assert_array_equal(
-                ours.view(np.uint8), theirs.view(np.uint8), f"{verb} {case} world {world}"
+                ours.view(np.uint8), theirs.view(np.uint8), f"{collective} {case} world {world}"
             )
 
 
 def _at_each_rank(rank: int, world: int) -> tuple[list[Any], list[Any], tuple[int, list[Any]] | None]:
     _small_rules()
-    at_once = [_verbs(rank, world, case) for case in _cases(world)]
-    later = [_verbs(rank, world, case, async_op=True) for case in _cases(world)]
+    at_once = [_collectives(rank, world, case) for case in _cases(world)]
+    later = [_collectives(rank, world, case, async_op=True) for case in _cases(world)]
     without_first = dist.new_group(list(range(min(1, world - 1), world)))
     if rank == 0 and world > 1:
         return at_once, later, None
     me, size = without_first.rank(), without_first.size()
-    return at_once, later, (me, [_verbs(me, size, case, group=without_first) for case in ANY_WORLD])
+    return at_once, later, (me, [_collectives(me, size, case, group=without_first) for case in ANY_WORLD])
 
 
 @pytest.mark.parametrize("world", range(1, 10))
-def test_every_verb_has_the_bits_of_the_oracle(world: int) -> None:
+def test_every_collective_has_the_bits_of_the_oracle(world: int) -> None:
     ranks = run_ranks(_at_each_rank, world, world)
     for k, case in enumerate(_cases(world)):
         for rank, (at_once, later, _) in enumerate(ranks):
