@@ -30,7 +30,6 @@ MOVED = {
     "dance.distributed.measured": "dance.distributed.stats",
     "dance.distributed.members.beats": "dance.distributed.members.heartbeats",
     "dance.distributed.members.groups": "dance.distributed.lifetime",
-    "dance.distributed.members.interface": "dance.distributed.sockets",
     "dance.distributed.members.quiet": "dance.distributed.members.store_logging",
     "dance.distributed.same": "dance.distributed.settings_check",
     "dance.distributed.spread": "dance.distributed.gloo.gather",

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from dance.codecs import Uncompressed, _native, lossless, lossless_cuda
+from dance.codecs import Uncompressed, _native, lossless
 from dance.codecs.arrays import CPU, Kind
 from dance.codecs.checks import SIZES, meet
 from dance.codecs.packet import Packet, nonfinite_error
@@ -20,6 +20,8 @@ def write_lossless(packet: Packet, address: int) -> Packet:
     if device == CPU:
         packet._cut(_native.lossless_encode(jobs, *payload, digests=False)[0][0])
     else:
+        from dance.codecs import lossless_cuda
+
         packet._cut(lossless_cuda.encode(jobs[0], payload[0], packet._kind, device)[0])
     return packet
 
@@ -30,7 +32,10 @@ def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
     if device == CPU:
         lossless.check(*described)
         _native.lossless_decode(lossless.job(address, *described), digests=False)
-    elif lossless_cuda.decode(lossless.job(address, *described)[0], kind, device) is None:
+        return
+    from dance.codecs import lossless_cuda
+
+    if lossless_cuda.decode(lossless.job(address, *described)[0], kind, device) is None:
         raise FrameError(f"lossless: the payload is not one of {packet.numel} elements")
 
 

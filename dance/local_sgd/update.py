@@ -176,7 +176,8 @@ class Segment(EncodeBuffer):
         self._momenta = None if update.momenta is None else pieces_of(update.momenta, spans)
         self._folds = carries and update.folds
         self._dtypes = {each.dtype for each in self._weights.tensors}
-        super().__init__(codec, placeholder(self._start.numel, _FLOAT, device), None, *seeds)
+        super().__init__(codec, placeholder(self._start.numel, _FLOAT, device))
+        self.key, self.seed, self.step, self.rank = seeds
         self.is_one_chunk = self._dtypes | {update.start.values.dtype} == {_FLOAT}
         # Whether the core can work on the tensors in place.
         vectors = filter(None, (self._before or self._weights, self._start, self._residuals))

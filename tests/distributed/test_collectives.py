@@ -1,4 +1,4 @@
-"""Every collective against the oracle, over worlds, sizes, dtypes, layouts and sub-groups, at once and later."""
+"""Each collective against the oracle: world sizes, dtypes, layouts, subgroups, synchronous and not."""
 
 from __future__ import annotations
 
@@ -58,7 +58,7 @@ def _gapped(tensor: torch.Tensor) -> torch.Tensor:
 
 
 def _collectives(rank: int, world: int, case: tuple[str, int, str], **options: Any) -> list[np.ndarray]:
-    """What each of `COLLECTIVES` leaves at ``rank`` of a group; with ``async_op`` all are under way at once, and
+    """What each of `COLLECTIVES` leaves at ``rank`` of a group; with ``async_op`` all run at once, and
     no tensor is contiguous.
     """
     text, numel, dtype = case

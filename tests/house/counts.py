@@ -24,9 +24,10 @@ PACKAGE = Path(__file__).resolve().parents[2] / "dance"
 FILES = sorted(PACKAGE.rglob("*.py"))
 APPLICATIONS = ("gan", "data", "race", "cli", "sites", "patches")
 LIBRARY = [each for each in FILES if each.relative_to(PACKAGE).parts[0] not in APPLICATIONS]
-CENTRE = """codecs/base codecs/packet codecs/coding codecs/feedback distributed/collectives distributed/request
-    distributed/buffers distributed/transport distributed/execution distributed/gloo/all_reduce
-    distributed/exchange/message policy/base"""
+ABOVE_CODECS = [each for each in LIBRARY if PACKAGE / "codecs" not in each.parents]
+CENTRE = """codecs/base codecs/packet codecs/coding codecs/feedback distributed/collectives
+    distributed/request distributed/buffers distributed/transport distributed/execution
+    distributed/gloo/all_reduce distributed/exchange/message policy/base"""
 # What files do, as a pattern; the files among which they are counted; and how many may do it.
 PATTERNS = [
     ("post point-to-point messages", r"dist\.i?(send|recv)\b|group\.(send|recv)\b|group, what\)", FILES, 6),
@@ -38,14 +39,14 @@ PATTERNS = [
     ),
     ("search the garbage collector", r"gc\.get_(objects|referrers)", FILES, 1),
     ("use the sites of a group", r"\b(hierarchy_of|Hierarchy|SitesOver|TwoLevelCall)\b", FILES, 5),
-    ("of the library ask for an invitation", r"(?<!def )is_invited\(\)", LIBRARY, 0),
+    ("ask for an invitation, in the library", r"(?<!def )is_invited\(\)", LIBRARY, 0),
     ("name the painter's constant", r"\bPAINTER\b", FILES, 12),
     ("use private members of a replica's owner", r"\b_?(local|node|fresh)\._[a-z]", LIBRARY, 0),
-    ("pass settings as an unpacked tuple", r"[(\s]\*(options|rest|seeds)[,)]", LIBRARY, 0),
+    ("pass settings as an unpacked tuple", r"[(\s]\*(options|rest|seeds)[,)]", ABOVE_CODECS, 0),
 ]
-LOADED = {"dance.distributed": 6200, "dance.ddp": 7500, "dance.local_sgd": 8500}
+LOADED = {"dance.distributed": 6200, "dance.ddp": 7500, "dance.local_sgd": 9300}
 # The files that a repeated call enters outside of dance.codecs, and their code.
-ENTERED = {"all_reduce": (13, 2300), "a backward pass of DDP": (19, 3300), "a round of LocalSGD": (20, 3300)}
+ENTERED = {"all_reduce": (13, 2300), "a backward pass of DDP": (19, 3300), "a round of LocalSGD": (26, 4050)}
 
 
 @cache

@@ -6,6 +6,7 @@ arrivals       data received from a node whose heartbeats are late
 watch          idle connections that show at once when a process ends
 generation     the membership, decided by one compare_set in the store
 connection     separate connections to the store
+interface      the network interface on which groups listen
 spares         stores that replace a lost one
 store_logging  suppresses C++ stack traces of calls to a lost store
 """

@@ -22,9 +22,10 @@ from dance.distributed.members import generation
 from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
 from dance.distributed.members.heartbeats import Heartbeats, Process, read_ready, write_ready
+from dance.distributed.members.interface import NO_ROUTE, choose_interface
 from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.members.watch import Watch
-from dance.distributed.sockets import NETWORK, NO_ROUTE, choose_interface, keep_alive
+from dance.distributed.sockets import NETWORK, keep_alive
 from dance.distributed.torch_internals import PrefixStore, Store
 from dance.errors import DanceError, PeerError
 
