@@ -209,6 +209,8 @@ class Execution:
         def done(pending: Any) -> None:
             error = capture_exception(partial(complete, pending))
             add_reason(error)
+            if error is not None:  # its frames may lead back to the caller's, which hold the group
+                error.__traceback__ = None
             stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
             self._end(error)
 

@@ -455,8 +455,7 @@ class WireCall:
         is expected: also after a header that was only damaged.
         """
         try:
-            fields: Fields = _native.header_parse(raw)
-            fields["raw"] = raw
+            fields: Fields = {**_native.header_parse(raw), "raw": raw}
             is_ours = fields["round"] & ~FLAGS == self._call_bits and fields["sender"] == source
             if is_ours and spec.codec.fixed_size and spec.describes(fields):
                 return fields, True

@@ -141,8 +141,8 @@ class Message:
         self.packets: list[Packet] = []
         for (codec, numel, dtype), (offset, num_bytes) in zip(layout.specs, layout.places, strict=True):
             start = offset + HEADER_NBYTES
-            memory = (self._address + start, num_bytes, CPU, buffer[start : start + num_bytes], 0)
-            packet = Packet(codec, (numel,), codec.layout(numel, dtype)[0], kind, memory, numel)
+            payload = (self._address + start, num_bytes, CPU, buffer[start : start + num_bytes], 0)
+            packet = Packet(codec, (numel,), codec.layout(numel, dtype)[0], kind, payload, numel)
             packet._dtype = dtype
             self.packets.append(packet)
 
