@@ -14,8 +14,7 @@ from itertools import pairwise
 import torch
 
 from dance.distributed.toolkit import EncodeBuffer, placeholder, upload
-from dance.local_sgd.streamed import Derived
-from dance.local_sgd.update import Segment
+from dance.local_sgd.update import Derived, Segment
 from dance.local_sgd.vectors import Spans, cut
 from dance.plan import CHUNK_NUMEL, Span
 

@@ -79,17 +79,6 @@ def _digest(value: object) -> int:
     return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
-class Derived(EncodeBuffer):
-    """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
-
-    gathers = True
-    source: EncodeBuffer
-
-    def over(self, share: EncodeBuffer) -> Derived:
-        """Returns this buffer for another source, whose values it replaces by the sum over all ranks."""
-        raise NotImplementedError
-
-
 class StreamedMean:
     """One call; the constructor chooses the codecs, and `start` sends the buffers made for them.
 

@@ -14,7 +14,7 @@ import torch.distributed as dist
 
 from dance.distributed.toolkit import EncodeBuffer, Request, Transport
 from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
-from dance.local_sgd.streamed import Derived
+from dance.local_sgd.update import Derived
 
 
 def gather_notes(transport: Transport, request: Request, own: int) -> list[int]:

@@ -146,6 +146,17 @@ class Update:
                 weights.scatter(span, values.add_(start.gather(span)))
 
 
+class Derived(EncodeBuffer):
+    """A buffer that sends a function of the whole buffer ``source``, such as its factors, to all ranks."""
+
+    gathers = True
+    source: EncodeBuffer
+
+    def over(self, share: EncodeBuffer) -> Derived:
+        """Returns this buffer for another source, whose values it replaces by the sum over all ranks."""
+        raise NotImplementedError
+
+
 class Segment(EncodeBuffer):
     """Spans of an `Update` that are encoded as one vector, on ``device``.
 

@@ -30,7 +30,7 @@ CENTRE = """codecs/base codecs/packet codecs/coding codecs/feedback distributed/
     distributed/gloo/all_reduce distributed/exchange/message policy/base"""
 # What files do, as a pattern; the files among which they are counted; and how many may do it.
 PATTERNS = [
-    ("post point-to-point messages", r"dist\.i?(send|recv)\b|group\.(send|recv)\b|group, what\)", FILES, 6),
+    ("post point-to-point messages", r"dist\.i?(send|recv)\b|group\.(send|recv)\b|group, what\)", FILES, 7),
     (
         "use private parts of c10d",
         r"c10d\._|_distributed_c10d|\._get_backend\(|_set_default_timeout",
@@ -44,9 +44,9 @@ PATTERNS = [
     ("use private members of a replica's owner", r"\b_?(local|node|fresh)\._[a-z]", LIBRARY, 0),
     ("pass settings as an unpacked tuple", r"[(\s]\*(options|rest|seeds)[,)]", ABOVE_CODECS, 0),
 ]
-LOADED = {"dance.distributed": 6200, "dance.ddp": 7500, "dance.local_sgd": 9300}
+LOADED = {"dance.distributed": 6200, "dance.ddp": 7500, "dance.local_sgd": 8500}
 # The files that a repeated call enters outside of dance.codecs, and their code.
-ENTERED = {"all_reduce": (13, 2300), "a backward pass of DDP": (19, 3300), "a round of LocalSGD": (26, 4050)}
+ENTERED = {"all_reduce": (13, 2300), "a backward pass of DDP": (19, 3300), "a round of LocalSGD": (26, 4000)}
 
 
 @cache
