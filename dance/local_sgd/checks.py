@@ -2,9 +2,6 @@
 
 from __future__ import annotations
 
-import inspect
-import os
-import warnings
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
@@ -15,20 +12,13 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.model_tensors import digest
 from dance.distributed.torch_internals import all_ddp_modules
+from dance.local_sgd.warning import warn
 
 if TYPE_CHECKING:
     from dance.local_sgd.shared_model import SharedModel
 
 _JUMP = 0.5  # relative to the weights' norm: no optimizer moves that far in one step
 _UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
-
-
-def warn(text: str) -> None:
-    """Issues a warning that points to the caller of this package."""
-    frame, level = inspect.currentframe(), 1
-    while frame is not None and os.path.dirname(frame.f_code.co_filename) == os.path.dirname(__file__):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(f"local_sgd: {text}", stacklevel=level)
 
 
 def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:

@@ -16,11 +16,11 @@ from dance.base.snapshot import restored
 from dance.codecs import DTYPES
 from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
 from dance.distributed.toolkit import GroupGather, Pieces, by_value, gather_settings, group_and_state
-from dance.local_sgd.checks import warn
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import copy
+from dance.local_sgd.warning import warn
 
 _REMEDIES = {
     "round": "resume all ranks from the same checkpoint",

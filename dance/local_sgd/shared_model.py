@@ -13,7 +13,6 @@ from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.toolkit import EXACT, EncodeBuffer, Residual
 from dance.errors import NonFiniteError
-from dance.local_sgd.checks import warn
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Survey
 from dance.local_sgd.outer import decay_of, is_elementwise, rate_of, rebind
@@ -22,6 +21,7 @@ from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.streamed import Note, StreamedMean
 from dance.local_sgd.update import Segment, Update
 from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, whole
+from dance.local_sgd.warning import warn
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
 

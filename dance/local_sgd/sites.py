@@ -16,6 +16,7 @@ from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, stor
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
+from dance.local_sgd.warning import warn
 
 _PATIENCE_S = 20.0  # wait for the other ranks of a site, which have just built their DDP modules together
 _MADE: Counter[Sites] = Counter()
@@ -78,7 +79,7 @@ def all_take_part(sites: Sites) -> bool:
         time.sleep(0.02)
     if store.compare_set("all", "", str(found)) == b"True":
         return True
-    checks.warn(
+    warn(
         f"not all ranks of the sites {sites} made a LocalSGD within {_PATIENCE_S:g} s, so each "
         "that did sends the whole model; make one at all ranks, or pass hierarchical=False"
     )
