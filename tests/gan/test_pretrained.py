@@ -17,7 +17,7 @@ import torch
 from huggingface_hub import constants
 
 from dance.errors import UnavailableError
-from dance.gan.models.pretrained import RESNET18, locate, resnet18
+from dance.gan.models.pretrained import RESNET18, REVISIONS, locate, resnet18
 
 
 @pytest.fixture
@@ -61,6 +61,18 @@ def test_missing_and_damaged_files_name_the_remedy(tmp_path: Path) -> None:
         resnet18()
 
 
+@pytest.mark.usefixtures("offline")
+def test_a_filled_cache_gives_the_pinned_revision_wherever_main_points(tmp_path: Path) -> None:
+    cache = tmp_path / "hub" / f"models--{RESNET18.replace('/', '--')}"
+    for revision in (REVISIONS[RESNET18], "b" * 40):
+        (cache / "snapshots" / revision).mkdir(parents=True)
+        (cache / "snapshots" / revision / "model.safetensors").touch()
+    assert locate(RESNET18).name == REVISIONS[RESNET18]
+    (cache / "refs").mkdir()
+    (cache / "refs" / "main").write_text("b" * 40)
+    assert locate(RESNET18).name == REVISIONS[RESNET18]
+
+
 @pytest.mark.processes
 def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Path) -> None:
     tiny_resnet.write(tmp_path)
@@ -69,9 +81,9 @@ def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Pa
 
     class Hub(BaseHTTPRequestHandler):
         def do_HEAD(self) -> None:
-            requests.append(f"{self.command} {self.path.rpartition('/')[2]}")
+            requests.append(f"{self.command} {self.path.partition('/resolve/')[2]}")
             self.send_response(200)
-            self.send_header("X-Repo-Commit", "a" * 40)
+            self.send_header("X-Repo-Commit", REVISIONS[RESNET18])
             self.send_header("ETag", hashlib.sha256(body).hexdigest())
             self.send_header("Content-Length", str(len(body)))
             self.end_headers()
@@ -102,5 +114,5 @@ def test_nodes_of_one_machine_download_once_and_then_need_no_server(tmp_path: Pa
         server.shutdown()
     assert printed.count("(4, 8, 16)") == 3, printed
     assert printed.count(f"downloading the pretrained network {RESNET18} (47 MB)") == 1
-    assert requests.count("GET model.safetensors") == 1
+    assert requests.count(f"GET {REVISIONS[RESNET18]}/model.safetensors") == 1
     assert len(requests) == asked

@@ -21,6 +21,11 @@ WEIGHTS = "model.safetensors"
 # This environment variable names a folder that has a subfolder for each network, such as `dinov2-small`.
 FOLDERS = "DANCE_PRETRAINED"
 _MEGABYTES = {RESNET18: 47, DINOV2: 88}
+# Commits, so that all sites hold the same weights whenever they have downloaded them.
+REVISIONS = {
+    RESNET18: "491b427b45c94c7fb0e78b5474cc919aff584bbf",
+    DINOV2: "ed25f3a31f01632728cabb09d1542f84ab7b0056",
+}
 _MEAN, _DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # of ImageNet's pixels
 
 
@@ -54,9 +59,10 @@ def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
         return _cached(name, files) or _downloaded(name, files)
     except Exception as error:  # the hub's client raises exceptions of several libraries
         cause = remedy("it", error) if isinstance(error, ImportError) else None
+        revision = f" --revision {REVISIONS[name]}" if name in REVISIONS else ""
         raise UnavailableError(
             f"{name} is not on this machine, and the download failed ({cause or _cause(error)}). Check the "
-            f"name and the connection, or run `hf download {name} {' '.join(files)} --local-dir "
+            f"name and the connection, or run `hf download {name} {' '.join(files)}{revision} --local-dir "
             f"networks/{folder.name}` on another machine, copy `networks` here, and set {FOLDERS} to its path"
         ) from error
 
@@ -64,7 +70,7 @@ def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
 def _cached(name: str, files: Sequence[str]) -> Path | None:
     from huggingface_hub import try_to_load_from_cache
 
-    found = [try_to_load_from_cache(name, file) for file in files]
+    found = [try_to_load_from_cache(name, file, revision=REVISIONS.get(name)) for file in files]
     return Path(str(found[0])).parent if all(isinstance(path, str) for path in found) else None
 
 
@@ -88,7 +94,7 @@ def _downloaded(name: str, files: Sequence[str]) -> Path:
                 file=sys.stderr,
                 flush=True,
             )
-        paths = [hf_hub_download(name, file) for file in files]
+        paths = [hf_hub_download(name, file, revision=REVISIONS.get(name)) for file in files]
     return Path(paths[0]).parent
 
 
