@@ -10,6 +10,7 @@ import socket
 import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -29,6 +30,7 @@ from dance.sites.tunnel import (
     PLANS,
     SSH,
     STORE,
+    Connection,
     End,
     Pipe,
     keep_open,
@@ -39,6 +41,7 @@ _LOOK_S = 0.25  # between checks of the hub's invitation file
 _LOGIN_S = 20.0
 _ANSWER_S = 3.0  # timeout for probing the old connection of a site that reconnects
 _ENDING_S = 60.0  # how long a run may continue after a site has finished; later that site may rejoin
+_MEMBERS_S = 10.0  # in which a program may still create `Members` after its process group
 _MOST_STRANGERS = 20  # rejected addresses that are reported, at most
 
 
@@ -69,7 +72,7 @@ class Hub(End):
             )
         except OSError as error:
             is_used = error.errno == errno.EADDRINUSE
-            remedy = "is it running already?" if is_used else f'edit "listen" in {self._path}'
+            remedy = "stop the program that listens there, or " * is_used + f'edit "listen" in {self._path}'
             raise DanceError(
                 f"the hub cannot listen on port {port}: {error.strerror or error}; {remedy}"
             ) from None
@@ -94,6 +97,9 @@ class Hub(End):
     def is_needed(self) -> bool:
         return bool(self.pipes or self.doors)
 
+    def links(self) -> list[tuple[str, Connection]]:
+        return [(door.name, door.connection) for door in self.doors.values()]
+
     def absent(self) -> list[str]:
         """Returns the sites that the start waits for."""
         plan = self.plan
@@ -113,7 +119,7 @@ class Hub(End):
             if earlier is None or not await earlier.answers():
                 self.enter(door)
                 self._adopt(running)
-                new = [name for name in self.invitation.keys if name == door.name and self.job.grows]
+                new = [name for name in self.invitation.keys if name == door.name and self._grows()]
                 ranks = [*self.plan.ranks, *self._ranks([] if door.name in self.plan.ranks else new)]
                 writer.write(Plan(settings=self.job.settings(ranks)).line())  # which the site may refuse
                 await reader.readline()  # its other connection is ready
@@ -145,6 +151,14 @@ class Hub(End):
                     self._listeners.pop(each, None)
                     each.connection.abort()
 
+    def _is_closed(self) -> bool:
+        """`dance train`, which has settings, starts all ranks again for a new site."""
+        is_formed = time.monotonic() - self.program.formed_s > _MEMBERS_S
+        return is_formed and not (self.program.regroups or self.plan.settings)
+
+    def _grows(self) -> bool:
+        return self.job.grows and not self._is_closed()
+
     def _present(self) -> list[str]:
         return [door.name for door in [*self._listeners]]
 
@@ -161,7 +175,7 @@ class Hub(End):
     def _replan(self, also: asyncssh.SSHWriter[bytes] | None = None) -> None:
         """Derives the plan from the invited and connected sites; sends it to ``also``, and to all if new."""
         invited, present = [*self.invitation.keys], self._present()
-        added = [name for name in present if name not in self._fixed and self.job.grows]
+        added = [name for name in present if name not in self._fixed and self._grows()]
         ranks = [*self._fixed, *self._ranks(added if self._fixed else invited)]
         gone = [name for name in dict.fromkeys(ranks) if name not in invited]
         if present and {*ranks} <= {HUB, *gone, *present}:
@@ -172,6 +186,7 @@ class Hub(End):
         # With other settings all ranks stop, and start again once those of the hub have ended.
         started = self._under_way and (running is None or running.settings == settings)
         plan = Plan(ranks=ranks, withdrawn=gone, settings=settings, resumes=self.job.resumes, started=started)
+        plan = replace(plan, closed=self._is_closed())
         writers = [*self._listeners.values()] if plan != self.plan else [also] if also else []
         if plan != self.plan:
             self.publish(plan)

@@ -13,6 +13,7 @@ import signal
 import socket
 import sys
 import threading
+import warnings
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import suppress
@@ -26,6 +27,7 @@ import torch.distributed as dist
 
 from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named, sites_of
 from dance.base.write_text import digest
+from dance.distributed.members import Members
 from dance.distributed.toolkit import NETWORK, tcp_sockets
 from dance.distributed.torch_internals import (
     PrefixStore,
@@ -36,6 +38,7 @@ from dance.distributed.torch_internals import (
 from dance.errors import DanceError
 
 _LOCK = threading.Lock()
+_DIRECT = ("nccl", "xccl", "ucc")  # backends that connect by themselves, past the tunnel
 _TIMEOUT = timedelta(minutes=30)  # torch's default
 
 
@@ -50,8 +53,13 @@ def tunnel_gloo(network: int, own: int) -> None:
             before = _listening(address)
             options, timeout = gloo_options(timeout, address)
             (port,) = _listening(address) - before
-        with socket.socket(socket.AF_UNIX) as tunnel:
-            tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
+        is_whole = str(size) == os.environ["WORLD_SIZE"]
+
+        def report(event: str) -> None:
+            _report(event if is_whole else "subgroup", timeout.total_seconds())
+
+        report("forming")
+        with _tunnel() as tunnel:
             _tell(tunnel, [own, port])
             store.set(f"port/{rank}", f"{own} {port}")
             store.wait(keys := [f"port/{other}" for other in range(size)], timeout)
@@ -60,6 +68,7 @@ def tunnel_gloo(network: int, own: int) -> None:
             fresh = PrefixStore(digest(str(ports)), store)
             ports[rank] = [own, port]
             _tell(tunnel, ports[:rank] + ports[rank + 1 :])
+            report("met")
             earlier = _connections()
             plain(self, fresh, rank, size, options)
             store.delete_key(f"port/{rank}")
@@ -67,6 +76,7 @@ def tunnel_gloo(network: int, own: int) -> None:
         ranks, called = [each for each, _ in ports], {peer for _, peer in _connections() - earlier}
         is_direct = {(address_of(network, each), port) for each, port in ports if each > own} <= called
         _check_ranks(self, ranks, is_direct and callers <= Counter(sites_of([r for r in ranks if r < own])))
+        report("formed")
 
     gloo.__init__ = tunnelled
 
@@ -75,16 +85,32 @@ def note_members() -> None:
     """Makes the ranks of each group known while it is formed; torch passes them to gloo only later."""
     world: list[int] = []  # the invited rank of each rank of the default group; none if they are unknown
 
-    def noted(plain: Any, size: int, rank: int, members: Sequence[int], *more: Any, **named: Any) -> Any:
+    def noted(
+        plain: Any, size: int, rank: int, members: Sequence[int], backend: str, *more: Any, **named: Any
+    ) -> Any:
         if not dist.is_initialized():
             world[:] = FORMING.get(range(size) if str(size) == os.environ["WORLD_SIZE"] else ())
         before = FORMING.set([world[each] for each in members if world] if members else FORMING.get(world))
         try:
-            return plain(size, rank, members, *more, **named)
+            _check_backend(backend, FORMING.get())
+            return plain(size, rank, members, backend, *more, **named)
         finally:
             FORMING.reset(before)
 
     intercept_new_groups(noted)
+
+
+def report_members() -> None:
+    """Tells the tunnel when the program creates `Members`, which can lose and admit sites."""
+    members: Any = Members
+    plain = members.__init__
+
+    @wraps(plain)
+    def reported(*arguments: Any, **options: Any) -> None:
+        _report("members")
+        plain(*arguments, **options)
+
+    members.__init__ = reported
 
 
 def meet_at_hub() -> None:
@@ -131,6 +157,35 @@ def _listening(address: str) -> set[int]:
     return {port for host, port, *_ in (each.getsockname() for each in listeners) if host == address}
 
 
+def _check_backend(backend: str, ranks: Sequence[int]) -> None:
+    """Refuses a group of several sites that has only NCCL, and warns of one that has it beside gloo."""
+    if len(sites := [*dict.fromkeys(sites_of(ranks))]) < 2:
+        return
+    by_device = dist.distributed_c10d.BackendConfig(dist.Backend(backend)).get_device_backend_map()
+    if foreign := {device: str(name) for device, name in by_device.items() if name in _DIRECT}:
+        text = (
+            f"a process group of {', '.join(sites)} would use {', '.join({*foreign.values()})} for tensors "
+            f"on {', '.join(foreign)}, and hang: only gloo passes between sites. Use "
+            'init_process_group("gloo"), or ddp_backend="gloo" with transformers; groups within one site '
+            "may have any backend"
+        )
+        if len(foreign) == len(by_device):
+            raise DanceError(text)
+        warnings.warn(text, stacklevel=2)
+
+
+def _tunnel() -> socket.socket:
+    tunnel = socket.socket(socket.AF_UNIX)
+    tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
+    return tunnel
+
+
+def _report(event: str, timeout_s: float = 0.0) -> None:
+    """Tells an event to `dance.sites.tunnel.Program`."""
+    with _tunnel() as tunnel:
+        _tell(tunnel, {"event": event, "timeout_s": timeout_s})
+
+
 def _tell(tunnel: socket.socket, ports: object) -> bytes:
     tunnel.sendall(json.dumps(ports).encode() + b"\n")
     with tunnel.makefile("rb") as answers:
@@ -148,6 +203,7 @@ def main(network: str, program: Sequence[str]) -> None:
     NETWORK.is_star = True
     tunnel_gloo(int(network), int(os.environ["RANK"]))
     note_members()
+    report_members()
     meet_at_hub()
     for name in ("members", "recovery", "elastic", "gossip", "gan"):
         logging.getLogger(f"dance.{name}").addFilter(_name_sites)

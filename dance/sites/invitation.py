@@ -6,7 +6,7 @@ import json
 import os
 import secrets
 import tempfile
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field, replace
 from pathlib import Path
@@ -18,12 +18,31 @@ from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.serialization import load_ssh_private_key, load_ssh_public_key
 
 from dance.base.files import writing
-from dance.base.read_text import read_json
+from dance.base.read_text import located, read_text
 from dance.base.write_text import digest, file_name, visible
 
 HUB, SUFFIX = "hub", ".invitation"
 _FORMAT = 1
 _LONGEST_NAME, _MOST_RANKS = 64, 64
+_MARK = "dance invitation"
+# Only the hub's file has "order", that of the ranks: secret stores and editors sort the keys of objects.
+_FIELDS: dict[str, type] = {
+    _MARK: int,
+    **dict.fromkeys(("name", "address", "listen", "private_key"), str),
+    "network": int,
+    "ranks": dict,
+    "keys": dict,
+    "order": list,
+}
+_KINDS = {
+    str: "a text in quotes",
+    int: "a whole number",
+    float: "a fraction",
+    bool: "true or false",
+    list: "a list",
+    dict: "an object",
+    type(None): "null",
+}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,27 +82,87 @@ class Invitation:
 
 
 def read(path: Path) -> Invitation:
-    """Returns the invitation in a file. Raises ValueError if it holds none."""
-    if not path.is_file():
+    """Returns the invitation in a file. Raises ValueError, with the line or field, if it holds none."""
+    if not path.exists():
         raise ValueError(f"{path}: no such invitation; `dance invite` writes them")
-    try:
-        values = read_json(path)
-        if values.pop("dance invitation") != _FORMAT:
-            raise ValueError
-        found = Invitation(**values)
-        asyncssh.import_private_key(found.private_key)
-        for name in (HUB, found.name, *found.keys):
-            asyncssh.import_public_key(found.keys[name])
-            _check_site(name, found.ranks[name])
-    except (AttributeError, KeyError, TypeError, ValueError):
+    if not path.is_file():
         raise ValueError(
-            f"{path} is damaged, or is no invitation of this version of dance; copy it again"
-        ) from None
+            f"{path} is a folder or a pipe; an invitation is read again during a run, so give a file"
+        )
+    if not (text := read_text(path)).strip():
+        raise ValueError(f"{path} is empty; copy it again")
     try:
-        host_and_port(found.address)
-    except ValueError as error:
-        raise ValueError(f"{path}: address: {error}") from None
-    return found
+        values = json.loads(text, object_pairs_hook=_object)
+    except json.JSONDecodeError as error:  # without the text of the line, which may hold the key
+        raise ValueError(
+            f"{path} is damaged at line {error.lineno}, column {error.colno}: "
+            f"{error.msg.removesuffix(' at')}; correct its JSON, or copy it again"
+        ) from None
+    except (ValueError, RecursionError) as error:
+        raise ValueError(f"{path}: {error}") from None
+    with located(f"{path}: "):
+        return _parsed(values)
+
+
+def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+    names = [name for name, _ in pairs]
+    if twice := [name for name in names if names.count(name) > 1]:
+        raise ValueError(f"{twice[0]!r} comes twice; keep one of them")
+    return dict(pairs)
+
+
+def _parsed(values: Any) -> Invitation:
+    if not isinstance(values, dict):
+        remedy = (
+            "save the text itself, without quotes around it" if isinstance(values, str) else "copy it again"
+        )
+        raise ValueError(f"expected a JSON object, got {_KINDS[type(values)]}; {remedy}")
+    for name in values.keys() - _FIELDS.keys():
+        if values.get(_MARK) == _FORMAT:
+            raise ValueError(f"unknown field {name[:40]!r}; an invitation has: {', '.join(_FIELDS)}")
+    values = {"order": [], **values}
+    for name, kind in _FIELDS.items():
+        if name not in values:
+            raise ValueError(f"the field {name!r} is missing; copy the invitation again")
+        if type(values[name]) is not kind:
+            raise ValueError(f"{name}: expected {_KINDS[kind]}, got {_KINDS[type(values[name])]}")
+        if values[_MARK] != _FORMAT:
+            raise ValueError(f"{_MARK}: expected format {_FORMAT}, got {values[_MARK]}; upgrade dance")
+    own, keys, ranks, order = (values[name] for name in ("name", "keys", "ranks", "order"))
+    if HUB not in keys:
+        raise ValueError(f"keys: {HUB!r} is missing; copy the invitation again")
+    if own not in keys:
+        raise ValueError(f"name: {own!r} is not among the keys ({', '.join(keys)}); a site cannot be renamed")
+    for name, key in keys.items():
+        with located(f"keys: {name!r}: "):
+            _check_name(name)
+            _key(asyncssh.import_public_key, key, "ssh-ed25519 AAAA...")
+        if type(ranks.get(name)) is not int or not 1 <= ranks[name] <= _MOST_RANKS:
+            got = json.dumps(ranks[name]) if name in ranks else "none"
+            raise ValueError(f"ranks: {name!r}: expected a whole number from 1 to {_MOST_RANKS}, got {got}")
+    with located("private_key: "):
+        private = _key(
+            asyncssh.import_private_key, values["private_key"], "OpenSSH's form, with \\n after each line"
+        )
+        if private.public_data != asyncssh.import_public_key(keys[own]).public_data:
+            raise ValueError(f"it does not belong to the entry {own!r} of keys; restore name and both keys")
+    with located("address: "):
+        _check_address(values["address"])
+    with located("listen: "):
+        host_and_port(values["listen"] if own == HUB else ":1")
+    if not 0 < values["network"] < 1 << 16:
+        raise ValueError(f"network: expected the hub's number, from 1 to 65535, got {values['network']}")
+    if not all(isinstance(name, str) for name in order):
+        raise ValueError("order: expected the names of the sites")
+    values["keys"] = {name: keys[name] for name in (HUB, *order, *keys) if name in keys}
+    return Invitation(**{name: value for name, value in values.items() if name not in (_MARK, "order")})
+
+
+def _key(parse: Callable[[str], asyncssh.SSHKey], text: Any, form: str) -> asyncssh.SSHKey:
+    with suppress(ValueError):
+        if isinstance(text, str) and (key := parse(text)).get_algorithm() == "ssh-ed25519":
+            return key
+    raise ValueError(f"expected an Ed25519 key ({form}), got a damaged one; copy the invitation again")
 
 
 def protect(path: Path) -> str | None:
@@ -98,7 +177,7 @@ def host_and_port(address: str) -> tuple[str, int]:
     """Returns the parts of HOST:PORT or [IPv6]:PORT. Raises ValueError for anything else."""
     with suppress(ValueError):
         parts = urlsplit(f"//{address}")
-        if parts.port and parts.netloc == address and "@" not in address:
+        if parts.port and parts.netloc == address and not {"@", " "} & {*address}:
             return parts.hostname or "", parts.port
     raise ValueError(f"expected HOST:PORT such as hub.example.org:29500, got {address!r}")
 
@@ -107,9 +186,8 @@ def create(
     folder: Path, address: str, names: Sequence[str], ranks: Mapping[str, int], listen: str | None = None
 ) -> dict[str, Path]:
     """Writes the invitations of a new hub and its sites into ``folder``; returns the files by name."""
+    _check_address(address)
     host, port = host_and_port(address)
-    if host in ("", "0.0.0.0", "::"):
-        raise ValueError(f"{address!r} has no host; give the name or address at which sites reach the hub")
     listen = listen or (address if host in ("localhost", "::1") or host.startswith("127.") else f":{port}")
     host_and_port(listen)
     path = folder / f"{HUB}{SUFFIX}"
@@ -164,9 +242,18 @@ def change(
     return files
 
 
-def _check_site(name: str, ranks: int) -> None:
+def _check_address(address: str) -> None:
+    if host_and_port(address)[0] in ("", "0.0.0.0", "::"):
+        raise ValueError(f"{address!r} has no host; give the name or address at which sites reach the hub")
+
+
+def _check_name(name: str) -> None:
     if not 0 < len(name) <= _LONGEST_NAME or name != visible(name).strip():
         raise ValueError(f"expected a name of 1 to {_LONGEST_NAME} visible characters, got {name!r}")
+
+
+def _check_site(name: str, ranks: int) -> None:
+    _check_name(name)
     if not 1 <= ranks <= _MOST_RANKS:
         raise ValueError(f"--ranks: expected 1 to {_MOST_RANKS} for {name!r}, got {ranks}")
 
@@ -181,5 +268,6 @@ def _write(path: Path, invitation: Invitation) -> None:
     with writing(path):
         path.parent.mkdir(parents=True, exist_ok=True)
         with tempfile.NamedTemporaryFile("w", dir=path.parent, prefix=".", delete=False) as file:
-            json.dump({"dance invitation": _FORMAT, **asdict(invitation)}, file, indent=2)
+            order = {"order": [*invitation.keys]} if invitation.is_hub else {}
+            json.dump({_MARK: _FORMAT, **asdict(invitation), **order}, file, indent=2)
         os.replace(file.name, path)

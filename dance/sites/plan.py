@@ -21,6 +21,8 @@ class Plan:
     settings: Mapping[str, Any] = field(default_factory=dict)
     resumes: bool = False
     started: bool = False
+    closed: bool = False
+    """Whether the program has formed its process group and cannot regroup."""
 
     def ranks_of(self, name: str) -> list[int]:
         return [rank for rank, each in enumerate(self.ranks) if each == name]

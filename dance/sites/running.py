@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
+import signal
 import socket
 import subprocess
 import tempfile
@@ -28,6 +29,7 @@ _POLL_S = 0.05
 _SILENT_S = 2.0  # before the hub reports the sites that it waits for
 # How long an end stays open after its ranks have ended: a send returns once the tunnel has the bytes.
 _DRAIN_S, _DRAIN_FAILED_S = 600.0, 5.0
+_LONGEST_FOLDER = 80  # the path of a Unix socket has at most 103 bytes on macOS, and 107 on Linux
 
 
 class _NewPlanError(Exception):
@@ -59,7 +61,7 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
         say(f"warning: {warning}")
     with suppress(OSError, ValueError):  # each group has a socket for each peer
         resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with tempfile.TemporaryDirectory(prefix="dance-") as name:
+    with tempfile.TemporaryDirectory(prefix="dance-", dir=_folder_for_a_socket()) as name:
         common = invitation, job, Path(name)
         end = Hub(*common, path) if invitation.is_hub else Site(*common, wait_s)
         with _opened(end):
@@ -68,10 +70,20 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
                 threading.Thread(target=_start_store, args=(end,), name="dance-store").start()
             while (code := end.code) is None:
                 end.code = _run_ranks(end, _started(end), path)
-            until_s = time.monotonic() + (_DRAIN_FAILED_S if code else _DRAIN_S)
+            until_s = time.monotonic() + (_DRAIN_FAILED_S if code else max(_DRAIN_S, end.patience_s))
             while end.is_needed() and time.monotonic() < until_s:
                 time.sleep(_POLL_S)
             return code
+
+
+def _folder_for_a_socket() -> str:
+    """Returns the temporary folder, or another if the path of a Unix socket in it would be too long."""
+    for folder in (usual := tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm"):
+        if len(os.fsencode(folder)) <= _LONGEST_FOLDER and os.access(folder, os.W_OK | os.X_OK):
+            return folder
+    raise DanceError(
+        f"{usual} is too long for a socket; set TMPDIR to a path of at most {_LONGEST_FOLDER} bytes"
+    )
 
 
 @contextmanager
@@ -125,11 +137,20 @@ def _plan_of(end: End) -> Plan:
 
 def _check(end: End, plan: Plan) -> None:
     end.job.check(plan)
+    _check_open(end, plan)
     name = end.invitation.name
     if not (ranks := plan.ranks_of(name)):
         raise DanceError(f"the hub's run has started, and cannot take more sites; {name} can join the next")
     if len(ranks) != (own := end.job.num_ranks(name, end.invitation.ranks[name])):
         raise DanceError(f"the hub's run has {len(ranks)} ranks for {name}, its invitation {own}")
+
+
+def _check_open(end: End, plan: Plan) -> None:
+    if plan.closed and not end.program.has_met:
+        raise DanceError(
+            "the hub's program has formed its process group without `Members`, so its run cannot take new or "
+            f"restarted sites; {end.invitation.name} can join the next run"
+        )
 
 
 def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
@@ -154,7 +175,8 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
         own = {**os.environ, **variables, "RANK": str(ranks[local]), "LOCAL_RANK": str(local)}
         return subprocess.Popen(command, env=own, start_new_session=True)
 
-    end.running = plan
+    end.running, end.program.has_met = plan, False
+    kills = _kills_for_memory()
     try:
         codes, _ = launch.supervise(start, len(ranks), partial(_follow, end, plan), end.job.restarts)
     except _NewPlanError:
@@ -163,10 +185,25 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
         return None
     code = next(filter(None, codes.values()), 0)
     if code < 0 and -code not in launch.STOPPING:
-        raise DanceError(f"a process of {name} was killed by signal {-code}, perhaps out of memory")
+        text = f"a process of {name} was ended by signal {-code} ({signal.strsignal(-code)})"
+        if -code == signal.SIGKILL and _kills_for_memory() != kills:
+            text += "; the kernel has run out of memory during this run, and `dmesg` says what it killed"
+        elif -code != signal.SIGKILL:
+            text += "; PYTHONFAULTHANDLER=1 shows where"
+        raise DanceError(text)
     return launch.INTERRUPTED if code < 0 else code
 
 
+def _kills_for_memory() -> list[str]:
+    """Returns Linux's count of the processes that it has killed for lack of memory."""
+    with suppress(OSError):
+        return [
+            line for line in Path("/proc/vmstat").read_text().splitlines() if line.startswith("oom_kill ")
+        ]
+    return []
+
+
 def _follow(end: End, plan: Plan) -> None:
+    _check_open(end, end.plan)
     if not _plan_of(end).continues(plan, end.invitation.name):
         raise _NewPlanError

@@ -14,6 +14,7 @@ from pathlib import Path
 import asyncssh
 
 from dance.errors import DanceError
+from dance.sites.dialing import CONNECT_S, dial, reason_of
 from dance.sites.invitation import HUB, Invitation, host_and_port
 from dance.sites.plan import Job, Plan
 from dance.sites.tunnel import (
@@ -25,13 +26,14 @@ from dance.sites.tunnel import (
     PLANS,
     SSH,
     STORE,
+    Connection,
     End,
     Pipe,
     keep_open,
     say,
 )
 
-_CONNECT_S, _AGAIN_S = 15.0, 0.5
+_AGAIN_S = 0.5
 
 
 def user_name(name: str, lane: str) -> str:
@@ -39,20 +41,21 @@ def user_name(name: str, lane: str) -> str:
     return f"{lane}-{name.encode().hex()}"
 
 
-async def connect(invitation: Invitation, lane: str) -> asyncssh.SSHClientConnection:
-    """Returns a connection to the hub on which both ends have proved their keys."""
+async def connect(invitation: Invitation, lane: str, turn: int = 0) -> asyncssh.SSHClientConnection:
+    """Returns a connection to the hub on which both ends have proved their keys; see `dial`."""
     try:
         getpass.getuser()
     except (KeyError, OSError):  # asyncssh asks for it; users of containers often have no name
         os.environ["LOGNAME"] = str(os.getuid())
     connection = await asyncssh.connect(
         *host_and_port(invitation.address),
+        sock=await dial(invitation.address, turn),
         username=user_name(invitation.name, lane),
         client_keys=[asyncssh.import_private_key(invitation.private_key)],
         known_hosts=([asyncssh.import_public_key(invitation.keys[HUB])], [], []),
         preferred_auth="publickey",
         agent_path=None,
-        connect_timeout=_CONNECT_S,
+        connect_timeout=CONNECT_S,
         **SSH,
     )
     keep_open(connection)
@@ -67,7 +70,8 @@ class Site(End):
         self._wait_s = wait_s
         self._lanes: dict[str, asyncssh.SSHClientConnection] = {}
         self._up = asyncio.Event()
-        self._heard_s, self._said = time.monotonic(), ""
+        self._heard_s, self._said = time.monotonic(), set[str]()
+        self._turn = 0
 
     async def open(self) -> None:
         await super().open()
@@ -92,12 +96,15 @@ class Site(End):
     def is_needed(self) -> bool:
         return self._up.is_set() and super().is_needed()
 
+    def links(self) -> list[tuple[str, Connection]]:
+        return [("the hub", connection) for connection in self._lanes.values()]
+
     def _called(self, call: str, port: int) -> Pipe:
         caller, rank = json.loads(call)  # as the hub has authenticated it
         return self.inward(caller, rank, port)
 
     async def _to_store(self, factory: Callable[[], Pipe]) -> object:
-        await asyncio.wait_for(self._up.wait(), _CONNECT_S)
+        await asyncio.wait_for(self._up.wait(), CONNECT_S)
         return await self._lanes[CONTROL].create_connection(factory, STORE, 1)
 
     async def _stay(self) -> None:
@@ -117,23 +124,22 @@ class Site(End):
                     "invitation the hub was started with"
                 ) from None
             except FAILURES as error:
-                number = getattr(error, "errno", None) or 0
-                reason = os.strerror(number) if number > 0 else str(error) or "no answer"
+                reason, self._turn = reason_of(error), self._turn + 1
             finally:
                 self._up.clear()
                 for connection in self._lanes.values():
                     connection.abort()
-            text = f"the hub at {address}: {reason}; is it running, and its port open in the firewall?"
+            text = f"the hub at {address}: {reason}; check that it runs, and that this address leads to it"
             if time.monotonic() - self._heard_s > self._wait_s:
                 raise DanceError(f"gave up after {self._wait_s:g} s on {text}")
-            if not self._said:
+            if text not in self._said:
                 say(f"{self.invitation.name} waits for {text}")
-                self._said = text
+                self._said.add(text)
             await asyncio.sleep(_AGAIN_S)
 
     async def _attend(self) -> None:
         """Connects, and follows the hub's plans until a connection ends."""
-        self._lanes[CONTROL] = control = await connect(self.invitation, CONTROL)
+        self._lanes[CONTROL] = control = await connect(self.invitation, CONTROL, self._turn)
         reader, writer = await control.open_connection(PLANS, 1)
         self._writer = writer
         writer.write((self.running or Plan()).line())
@@ -143,7 +149,7 @@ class Site(End):
             raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
         if not self.plan.ranks and offer.endswith(b"}\n"):  # before the hub changes its run for this site
             self.job.check(Plan.parse(offer))
-        self._lanes[DATA] = data = await connect(self.invitation, DATA)
+        self._lanes[DATA] = data = await connect(self.invitation, DATA, self._turn)
         await data.create_server(self._called, CALLBACK, 1, **CHANNEL)
         writer.write(b"\n")
         self.spawn(_end_together(data, control))
@@ -152,7 +158,7 @@ class Site(End):
                 self.publish(Plan.parse(line))
                 if self._said or not (self._up.is_set() or self.running):
                     say(f"{self.invitation.name} is connected to the hub at {self.invitation.address}")
-                self._said = ""
+                self._said.clear()
                 self._up.set()
         self._heard_s = time.monotonic()
 

@@ -10,10 +10,14 @@ from __future__ import annotations
 import asyncio
 import errno
 import json
+import math
 import socket
+import struct
 import sys
+import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -22,6 +26,7 @@ import asyncssh
 
 from dance.base.site_names import PLAN, SOCKET, address_of
 from dance.base.write_text import visible
+from dance.errors import DanceError
 from dance.sites.invitation import Invitation
 from dance.sites.plan import Job, Plan
 
@@ -43,8 +48,9 @@ SSH: dict[str, Any] = {
 }
 FAILURES = (OSError, asyncssh.Error, asyncssh.ChannelListenError, asyncio.TimeoutError)
 _MIRRORED_S = 30.0  # after a group is formed: gloo counts a connection as made before it is accepted
-_PROBE_S, _DEAD_S = 3, 20
+_PROBE_S, _DEAD_S, _WATCH_S = 3, 20, 0.5
 
+Connection = asyncssh.SSHClientConnection | asyncssh.SSHServerConnection
 Connect = Callable[[Callable[[], "Pipe"]], Awaitable[object]]
 
 
@@ -53,11 +59,17 @@ def say(text: str) -> None:
         print(visible(text), file=sys.stderr, flush=True)
 
 
-def keep_open(connection: asyncssh.SSHClientConnection | asyncssh.SSHServerConnection) -> None:
+def keep_open(connection: Connection, patience_s: float = _DEAD_S) -> None:
     """Turns on TCP keepalive, whose probes, unlike those of SSH, never wait behind data."""
     options = {socket.TCP_KEEPIDLE: _PROBE_S, socket.TCP_KEEPINTVL: _PROBE_S}
-    for option, value in {**options, socket.TCP_USER_TIMEOUT: 1000 * _DEAD_S}.items():
+    for option, value in {**options, socket.TCP_USER_TIMEOUT: min(int(1000 * patience_s), 2**31 - 1)}.items():
         connection.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, value)
+
+
+def _silence_s(connection: Connection) -> float:
+    """Returns the time since the other end's last acknowledgement: tcpi_last_ack_recv of Linux."""
+    info = connection.get_extra_info("socket").getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, 60)
+    return float(struct.unpack_from("I", info, 56)[0]) / 1000
 
 
 class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
@@ -133,12 +145,32 @@ class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
                 self._transport.resume_reading()
 
 
+@dataclass
+class Program:
+    """What the ranks of this site have told about their program."""
+
+    regroups: bool = False
+    """Whether it has `Members`, and so outlives a lost connection."""
+    timeout_s: float = 1800.0
+    """The longest timeout of its groups, or torch's default: an idle group outlasts its own timeout."""
+    has_met: bool = False
+    """Whether all ranks have come to a group of all."""
+    formed_s: float = math.inf
+    """When the last such group was complete; infinite while one is formed."""
+
+    def hear(self, event: str, timeout_s: float = 0.0) -> None:
+        self.regroups |= event == "members"
+        self.timeout_s = max(self.timeout_s, timeout_s)
+        self.has_met |= event == "met"
+        self.formed_s = {"forming": math.inf, "formed": time.monotonic()}.get(event, self.formed_s)
+
+
 class End:
     """The tunnel on one machine. Its coroutines share one event loop; any thread may read its attributes."""
 
     def __init__(self, invitation: Invitation, job: Job, folder: Path) -> None:
         self.invitation, self.job, self.folder = invitation, job, folder
-        self.plan = Plan()
+        self.plan, self.program = Plan(), Program()
         self.running: Plan | None = None
         """The plan for which this site's ranks were started, while they run."""
         self.code: int | None = None
@@ -154,6 +186,16 @@ class End:
         await asyncio.start_unix_server(
             lambda *streams: self.spawn(self._serve(*streams)), self.folder / SOCKET
         )
+        self.spawn(self._watch_links())
+
+    def links(self) -> list[tuple[str, Connection]]:
+        """Returns the SSH connections, each with the name of its other end."""
+        raise NotImplementedError
+
+    @property
+    def patience_s(self) -> float:
+        """How long a link may be silent. Ending it ends the connections in it, which only `Members` mends."""
+        return self.program.timeout_s if self.pipes and not self.program.regroups else _DEAD_S
 
     async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
         """Connects to the port of a rank at another site."""
@@ -197,15 +239,36 @@ class End:
     def to_socket(self, host: str, port: int) -> Pipe:
         return Pipe(self, partial(asyncio.get_running_loop().create_connection, host=host, port=port))
 
+    async def _watch_links(self) -> None:
+        silent: set[str] = set()
+        while True:
+            now = set()
+            for name, connection in self.links():
+                with suppress(AttributeError, OSError):  # it is closed
+                    keep_open(connection, self.patience_s)
+                    now |= {name} if _silence_s(connection) > _DEAD_S < self.patience_s else set()
+            for name in now - silent:
+                say(f"the link to {name} has been silent for {_DEAD_S} s; the run waits up to its timeout")
+            for name in (silent - now) & {name for name, each in self.links() if not each.is_closed()}:
+                say(f"the link to {name} is back")
+            silent = now
+            await asyncio.sleep(_WATCH_S)
+
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serves a rank that forms a group.
 
         Its first line has its own port, the second the peers' ports; the third asks for its callers' sites.
+        A first line that is an object tells an event of the `Program` instead.
         """
         own, callers, mirrors = ("", 0), list[str](), list[asyncio.Server]()
         try:
             with suppress(OSError, OverflowError, ValueError):  # the rank was killed, or has given up
-                rank, port = json.loads(await reader.readline())
+                if isinstance(first := json.loads(await reader.readline()), dict):
+                    self.program.hear(**first)
+                    writer.write(b"\n")
+                    writer.close()
+                    return
+                rank, port = first
                 self._offered[own := (str(rank), port)] = callers
                 writer.write(b"\n")
                 for rank, port in json.loads(await reader.readline()):
@@ -227,5 +290,6 @@ class End:
             return [await asyncio.get_running_loop().create_server(pipe, host, port)]
         except OSError as error:
             if error.errno != errno.EADDRINUSE:  # else the rank, or a mirror of it, is on this machine
-                raise
+                remedy = "; raise `ulimit -n`" * (error.errno == errno.EMFILE)
+                raise DanceError(f"cannot listen on {host}:{port} for rank {rank}: {error}{remedy}") from None
             return []

@@ -46,6 +46,11 @@ def subgroup() -> None:
         assert total == 2
 
 
+def nccl_between_sites() -> None:
+    with pytest.raises(dance.errors.DanceError, match=r'would use nccl .* ddp_backend="gloo"'):
+        dist.new_group(backend="nccl")
+
+
 def two_levels() -> None:
     levels = hierarchy_of(None, torch.device("cpu"))
     assert levels is not None
@@ -121,7 +126,7 @@ dist.init_process_group("gloo")  # the next default group has the same keys in t
 dist.barrier()
 dist.destroy_process_group()
 dist.init_process_group("gloo", "tcp://unused.invalid:1", rank=RANK, world_size=WORLD)  # the hub replaces it
-for program in (ddp, subgroup, two_levels, local_sgd, gossip, patches, places_of_others):
+for program in (ddp, subgroup, nccl_between_sites, two_levels, local_sgd, gossip, patches, places_of_others):
     program()
 stranger_in_a_subgroup()
 call_under_another_name()

@@ -101,6 +101,32 @@ def test_any_program_runs_with_a_site_of_two_ranks(sites: Sites) -> None:
     assert found == [[0, 0, 1, "--help"], [1, 0, 2, "--help"], [1, 1, 2, "--help"]]
 
 
+def test_a_late_site_and_a_killed_rank_are_told_why(sites: Sites, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The temporary folder is too long for a Unix socket."""
+    (temporary := Path("long" * 30).absolute()).mkdir()
+    monkeypatch.setenv("TMPDIR", str(temporary))
+    Path("program.py").write_text(
+        "import os, time, torch\n"
+        "torch.distributed.init_process_group('gloo')\n"
+        "print('formed', flush=True)\n"
+        "while not os.path.exists('end'):\n"
+        "    time.sleep(0.1)\n"
+        "os.kill(os.getpid(), 14)\n"
+    )
+    main(["invite", sites.address, "a"])
+    for name in ("a", "hub"):
+        sites.start(name, "join", f"{name}.invitation", "program.py")
+    sites.until(lambda: "formed" in log("hub"))
+    main(["invite", "hub.invitation", "late"])
+    sites.start("late", "join", "late.invitation", "program.py")
+    assert sites.codes("late") == [1]
+    assert "without `Members`" in log("late")
+    Path("end").touch()
+    assert sites.codes("a", "hub") == [1, 1]
+    assert "signal 14 (Alarm clock)" in log("a")
+    assert "memory" not in logs()
+
+
 def test_secure_sums_with_a_hub_that_has_images(sites: Sites) -> None:
     main(["invite", sites.address, "a", "b"])
     sites.train("a", "--epsilon", "0.5", "--secure-sums", images=300)

@@ -3,24 +3,27 @@
 from __future__ import annotations
 
 import asyncio
+import base64
 import io
 import json
 import os
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, redirect_stderr
+from contextlib import asynccontextmanager, closing, redirect_stderr, suppress
 from dataclasses import replace
 from functools import partial, wraps
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
+from unittest import mock
 
 import pytest
 
 asyncssh = pytest.importorskip("asyncssh")
 
 from dance.base.site_names import SOCKET, address_of  # noqa: E402
-from dance.sites import invitation  # noqa: E402
+from dance.sites import dialing, invitation, tunnel  # noqa: E402
+from dance.sites import hub as hubs  # noqa: E402
 from dance.sites.hub import Hub  # noqa: E402
 from dance.sites.plan import Job, Plan  # noqa: E402
 from dance.sites.site import Site, connect  # noqa: E402
@@ -244,3 +247,108 @@ async def test_the_hub_reports_a_site_that_has_failed_and_an_invitation_that_has
             await until(lambda: "a is disconnected" in said.getvalue())
             run.files["hub"].unlink()
             await until(lambda: "no site can be added or withdrawn" in said.getvalue())
+
+
+async def tell(end: End, event: str, timeout_s: float = 0.0) -> None:
+    reader, writer = await asyncio.open_unix_connection(end.folder / SOCKET)
+    writer.write(json.dumps({"event": event, "timeout_s": timeout_s}).encode() + b"\n")
+    await reader.readline()
+    writer.close()
+
+
+@in_loop
+async def test_the_kernel_keeps_a_silent_link_unless_the_program_can_regroup() -> None:
+    async def all_wait(seconds: int) -> None:
+        sockets = [each.get_extra_info("socket") for end in (hub, a) for _, each in end.links()]
+        options = socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT
+        await until(lambda: {each.getsockopt(*options) for each in sockets} == {1000 * seconds})
+
+    async with started() as (_, hub, a, _):
+        await all_wait(tunnel._DEAD_S)
+        accepted = []
+        port, _kept = await offer(a, 1, lambda *ends: accepted.append(ends))
+        _open = await through(hub, 1, port)
+        await all_wait(1800)
+        assert all(tunnel._silence_s(each) < tunnel._DEAD_S for _, each in a.links())
+        for event, timeout_s, expected in (("forming", 7200, 7200), ("members", 0, tunnel._DEAD_S)):
+            for end in (hub, a):
+                await tell(end, event, timeout_s)
+            await all_wait(expected)
+
+
+@in_loop
+async def test_a_run_is_closed_to_new_sites_until_its_program_can_regroup() -> None:
+    with mock.patch.object(hubs, "_MEMBERS_S", 0.0):
+        async with started() as (run, hub, _, _):
+            await tell(hub, "formed")
+            run.change(["c"], [])
+            await until(lambda: "c" in hub.invitation.keys)
+            c = await run.start("c")
+            await until(lambda: c.plan.started)
+            assert (c.plan.closed, c.plan.ranks_of("c")) == (True, [])
+            await tell(hub, "members")
+            await until(lambda: not c.plan.closed)
+            assert c.plan.ranks_of("c") == [4]
+
+
+@in_loop
+async def test_a_site_tries_every_address_of_the_hub() -> None:
+    """The first address accepts and stays silent, the second refuses, and the third is the hub."""
+    async with started() as (run, _, a, _):
+        await run.stop(a)
+        with socket.create_server(("127.0.0.1", 0)) as silent, socket.socket() as closed:
+            closed.bind(("127.0.0.1", 0))
+            places = [silent.getsockname(), closed.getsockname(), invitation.host_and_port(run.address)]
+            found = [(socket.AF_INET, socket.SOCK_STREAM, 0, "", place) for place in places]
+            with (
+                mock.patch("socket.getaddrinfo", return_value=found),
+                mock.patch("dance.sites.site.CONNECT_S", 2),
+            ):
+                a = await run.start(replace(run.invitation("a"), address="hub.invalid:1"))
+                await until(lambda: a.plan.started)
+
+
+@in_loop
+async def test_a_site_goes_through_the_proxy_and_says_what_it_answers() -> None:
+    async def proxy(reader: Any, writer: Any) -> None:
+        requests.append(request := await reader.readuntil(b"\r\n\r\n"))
+        if b"Proxy-Authorization: Basic " + base64.b64encode(b"user:p@ss") not in request:
+            writer.write(b"HTTP/1.1 407 Proxy Authentication Required\r\n\r\n")
+        else:
+            inner = await asyncio.open_connection(*invitation.host_and_port(run.address))
+            writer.write(b"HTTP/1.1 200 OK\r\n\r\n" + await inner[0].readline())  # in one packet
+            await asyncio.gather(copy(reader, inner[1]), copy(inner[0], writer))
+        writer.close()
+
+    async def copy(reader: Any, writer: Any) -> None:
+        with suppress(OSError), closing(writer):
+            while data := await reader.read(1 << 16):
+                writer.write(data)
+
+    def resolve(host: str, *more: Any, plain: Any = socket.getaddrinfo, **named: Any) -> Any:
+        if host != "127.0.0.1":
+            raise socket.gaierror(socket.EAI_NONAME, "unknown")
+        return plain(host, *more, **named)
+
+    requests: list[bytes] = []
+    async with started() as (run, _, a, _):
+        await run.stop(a)
+        server = await asyncio.start_server(proxy, "127.0.0.1", 0)
+        place = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+        with (
+            closing(server),
+            mock.patch("socket.getaddrinfo", resolve),
+            mock.patch.dict(os.environ, clear=True),
+        ):
+            os.environ["HTTPS_PROXY"] = f"http://user:wrong@{place}"
+            with pytest.raises(OSError, match=f"proxy {place}: it answers 407.*cannot be resolved") as caught:
+                await dialing.dial("hub.invalid:1")
+            assert "wrong" not in str(caught.value)
+            (await dialing.dial(run.address)).close()  # a hub that the proxy refuses is reached directly
+            os.environ.update(HTTPS_PROXY=f"http://user:p%40ss@{place}", NO_PROXY="127.0.0.1")
+            requests.clear()
+            (await dialing.dial(run.address)).close()
+            a = await run.start(replace(run.invitation("a"), address="hub.invalid:1"))
+            await until(lambda: a.plan.started or a.error)
+        assert a.error is None
+        assert [request.split()[:2] for request in requests] == [[b"CONNECT", b"hub.invalid:1"]] * 2

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import stat
 from dataclasses import fields
 from pathlib import Path
@@ -71,7 +72,7 @@ def test_a_wrong_command_changes_no_file(
     assert {path: path.read_bytes() for path in tmp_path.iterdir()} == before
 
 
-def test_a_copy_by_mail_opens_and_becomes_private_and_a_cut_one_is_named() -> None:
+def test_a_copy_by_mail_opens_and_becomes_private() -> None:
     main(["invite", ADDRESS, "a"])
     text, copy = Path("a.invitation").read_text(), Path("copy")
     for encoding in ("utf-8-sig", "utf-16"):
@@ -80,18 +81,60 @@ def test_a_copy_by_mail_opens_and_becomes_private_and_a_cut_one_is_named() -> No
     copy.chmod(0o644)
     assert invitation.protect(copy) is None
     assert stat.S_IMODE(copy.stat().st_mode) == 0o600
-    for damaged in (text[:200], "[]", "", text.replace("OPENSSH", "OPEN")):
-        copy.write_text(damaged)
-        with pytest.raises(ValueError, match="copy is damaged"):
-            invitation.read(copy)
 
 
-def test_a_wrongly_edited_address_is_named() -> None:
-    main(["invite", ADDRESS, "a"])
-    path = Path("a.invitation")
-    path.write_text(path.read_text().replace(ADDRESS, "127.0.0.2"))
-    with pytest.raises(ValueError, match=r"a\.invitation: address: expected HOST:PORT.*127\.0\.0\.2"):
+@pytest.mark.parametrize(
+    ("before", "after", "said"),
+    [
+        (r"(?s).*", "", "is empty"),
+        (r"(?s).*", "[]", "expected a JSON object, got a list"),
+        (r"(?s).*", lambda found: json.dumps(found[0]), "without quotes around it"),
+        (r'(?s)"listen.*', "", "line 5, column 3"),
+        ('"hub",\n', '"hub"\n', "line 4, column 3: Expecting ','"),
+        ('"name"', "\u201cname\u201d", "line 3, column 3"),
+        (r"\\n", "\n", "line 15, column 54: Invalid control character"),
+        (r"\\n", " ", "private_key: expected an Ed25519 key"),
+        ("OPENSSH", "OPEN", "private_key: expected an Ed25519 key"),
+        ('"dance invitation": 1', '"dance invitation": 2', "got 2; upgrade dance"),
+        ('"dance invitation": 1,', "", "'dance invitation' is missing"),
+        ('"address"', '"adress"', "unknown field 'adress'"),
+        ('"address"', '"listen"', "'listen' comes twice"),
+        (r'"network": \d+,', "", "'network' is missing"),
+        (r'"network": (\d+)', r'"network": "\1"', "network: expected a whole number, got a text"),
+        (r'"network": \d+', '"network": -1', "network: expected .* got -1"),
+        (ADDRESS, "127.0.0.2", r"address: expected HOST:PORT.*127\.0\.0\.2"),
+        (ADDRESS, f"https://{ADDRESS}", "address: expected HOST:PORT"),
+        (ADDRESS, f" {ADDRESS}", "address: expected HOST:PORT"),
+        (ADDRESS, ":29500", "address: .* has no host"),
+        (f'"listen": "{ADDRESS}"', '"listen": "29500"', "listen: expected HOST:PORT"),
+        ('"name": "hub"', '"name": "b"', "name: 'b' is not among the keys"),
+        ('"name": "hub"', '"name": "a"', "private_key: it does not belong to the entry 'a'"),
+        ('"a": 1', '"a": "2"', "ranks: 'a': expected a whole number"),
+        ('"a": 1', '"a": 1.5', "ranks: 'a': .* got 1.5"),
+        ('"a": 1', '"a": 0', "ranks: 'a': .* got 0"),
+        ('"a": 1', '"b": 1', "ranks: 'a': .* got none"),
+        ('"a": "ssh-ed25519 AAAA', '"a": "ssh-ed25519 ', "keys: 'a': expected an Ed25519 key"),
+        ('"hub": "ssh', '"centre": "ssh', "keys: 'hub' is missing"),
+        (r'"order": \[', '"order": [1, ', "order: expected the names"),
+    ],
+)
+def test_a_faulty_invitation_names_the_line_or_field_and_never_the_key(
+    before: str, after: Any, said: str
+) -> None:
+    path = invitation.create(Path(), ADDRESS, ["a"], {})["hub"]
+    text = path.read_text()
+    path.write_text(re.sub(before, after, text, count=before == r"(?s).*"))
+    with pytest.raises(ValueError, match=rf"^hub\.invitation.*{said}") as caught:
         invitation.read(path)
+    assert not any(line[:20] in str(caught.value) for line in json.loads(text)["private_key"].split()[4:-4])
+
+
+def test_sorting_the_keys_changes_no_rank() -> None:
+    path = invitation.create(Path(), ADDRESS, ["z", "a"], {})["hub"]
+    for expected in (["hub", "z", "a"], ["hub", "z", "a", "b"]):
+        path.write_text(json.dumps(json.loads(path.read_text()), sort_keys=True))
+        assert [*invitation.read(path).keys] == expected
+        main(["invite", str(path), "b"])
 
 
 def test_a_site_with_a_new_key_keeps_its_place_and_its_ranks() -> None:
