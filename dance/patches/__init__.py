@@ -5,6 +5,7 @@ from __future__ import annotations
 from dance.patches.elements import DTYPES, PIECE, itemsize
 from dance.patches.files import diff_files, patch_files
 from dance.patches.follower import Follower
+from dance.patches.models import checkpoint_views
 from dance.patches.patch import Entry, Patch, PatchError, TensorInfo, Writer, WrongBaseError
 from dance.patches.publisher import Publisher
 from dance.patches.tensors import apply, changes, diff, digest
@@ -22,6 +23,7 @@ __all__ = [
     "WrongBaseError",
     "apply",
     "changes",
+    "checkpoint_views",
     "diff",
     "diff_files",
     "digest",

@@ -81,8 +81,10 @@ class View:
 
     def on_host(self) -> View:
         """Returns this view if the core can read it, else that of a contiguous copy."""
-        if self.address or not self.numel:
-            return self
+        return self if self.address or not self.numel else self.copied()
+
+    def copied(self) -> View:
+        """Returns the view of a contiguous copy in CPU memory."""
         if not self.is_torch:
             return View("", np.array(self.tensor, order="C"))
         copy = self.like(self.dtype, self.shape, self.is_torch)
@@ -109,7 +111,9 @@ class View:
             with sys.modules["torch"].inference_mode():
                 self.tensor.detach().copy_(source.tensor)
         else:
-            self.tensor[...] = source.tensor.view(self.tensor.dtype)
+            self.tensor[...] = (
+                source.tensor.view(self.tensor.dtype) if source.dtype == self.dtype else source.tensor
+            )
 
     def bytes(self) -> Any:
         """Returns the memory of a view `on_host` as a flat NumPy array of uint8."""

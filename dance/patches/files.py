@@ -9,19 +9,24 @@ from __future__ import annotations
 import glob
 import json
 import os
+import re
 import secrets
 import shutil
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from dataclasses import dataclass, replace
+from dataclasses import replace
+from itertools import count
 from pathlib import Path
 from typing import Any
 
 import numpy as np
 
+from dance.base.write_text import visible
 from dance.errors import DanceError
+from dance.patches.bases import Segment, find_bases, why_large
 from dance.patches.elements import PIECE, itemsize
 from dance.patches.patch import Patch, PatchError, Writer, WrongBaseError
+from dance.patches.progress import LOG
 
 Progress = Callable[[int, int], None]
 _LARGEST_HEADER = 100_000_000  # as in safetensors
@@ -35,15 +40,6 @@ _DTYPES = {  # others are compared as bytes
 }
 
 
-@dataclass(frozen=True)
-class _Segment:
-    file: str  # relative to the folder; empty for a single file
-    start: int
-    nbytes: int
-    dtype: str = "uint8"
-    tensor: str | None = None
-
-
 def diff_files(
     old: str | Path,
     new: str | Path,
@@ -54,7 +50,8 @@ def diff_files(
 ) -> int:
     """Writes the patch from one safetensors file or Hugging Face folder to another, in bounded memory.
 
-    Tensors are matched by name, also across shards. A folder's other files are included, except `.git`.
+    Tensors are matched by name, also across shards and prefixes, and renamed ones by their values. A folder's
+    other files are included, except `.git`. If the patch saves little, the log `dance.patches` says why.
 
     Args:
         old: The file or folder that the receiver has.
@@ -67,7 +64,7 @@ def diff_files(
         The size of ``new`` in bytes.
 
     Raises:
-        ValueError: An input is not safetensors, or ``out`` exists.
+        ValueError: An input is not safetensors, or ``out`` exists or is in a Hugging Face cache.
         OSError: Reading or writing has failed.
 
     Example:
@@ -76,15 +73,8 @@ def diff_files(
     old, new, out = (Path(each).expanduser() for each in (old, new, out))
     if out.resolve() in (old.resolve(), new.resolve()):
         raise ValueError(f"{out} is one of the two checkpoints; choose another output")
-    bases: dict[tuple[str, str | None], _Segment] = {}
-    for name, segments in _survey(old).items():
-        if ".cache" in name.split("/"):  # `hf download` writes the time there, so the receiver's differs
-            continue
-        for each in segments:
-            bases[name, each.tensor] = each
-            if each.tensor is not None:  # it may have moved to another shard
-                bases.setdefault((os.path.dirname(name) + "/", each.tensor), each)
-    files, done = _survey(new), 0
+    olds, files, done = _survey(old), _survey(new), 0
+    bases, spent = find_bases(old, olds, new, files), dict[Segment, int]()
     total = sum(each.nbytes for segments in files.values() for each in segments)
     manifest: dict[str, list[Any]] = {name: [] for name in files}
     with _output(out, force) as temporary, open(temporary, "wb") as file:
@@ -98,13 +88,18 @@ def diff_files(
                 if progress is not None:
                     progress(done, total)
 
-        pairs = (pair for segments in files.values() for each in segments for pair in _paired(each, bases))
-        for number, (base, each) in enumerate(pairs):
-            shape = (each.nbytes // itemsize(each.dtype),)
-            before = None if base is None else (each.dtype, shape, _pieces(old, base))
-            writer.add(str(number), old=before, new=(each.dtype, shape, counted(_pieces(new, each))))
-            manifest[each.file].append(None if base is None else [base.file, base.start])
+        numbers = map(str, count())
+        for whole in (each for segments in files.values() for each in segments):
+            start = file.tell()
+            for base, each in _paired(whole, bases.get(whole)):
+                shape = (each.nbytes // itemsize(each.dtype),)
+                before = None if base is None else (each.dtype, shape, _pieces(old, base))
+                writer.add(next(numbers), old=before, new=(each.dtype, shape, counted(_pieces(new, each))))
+                manifest[each.file].append(None if base is None else [base.file, base.start])
+            spent[whole] = file.tell() - start
         writer.close(metadata={"files": json.dumps(manifest, separators=(",", ":"))})
+    if cause := why_large(spent, bases):
+        LOG.warning("%s", visible(cause))
     return total
 
 
@@ -119,7 +114,7 @@ def patch_files(
     """Restores the new file or folder, byte for byte, from the old one and a patch of `diff_files`.
 
     Args:
-        old: The file or folder that the patch was made from; it is only read.
+        old: The file or folder that the patch was made from; it is only read, unless it is ``out``, too.
         patch: The patch.
         out: The result. It appears only when complete and checked.
         force: Replace ``out`` if it is a file.
@@ -131,7 +126,7 @@ def patch_files(
     Raises:
         WrongBaseError: The patch was made from other weights.
         PatchError: The patch is damaged, or names a file outside its folder.
-        ValueError: ``out`` exists.
+        ValueError: ``out`` exists, or is in a Hugging Face cache.
         OSError: Reading or writing has failed.
 
     Example:
@@ -164,7 +159,7 @@ def patch_files(
     return total
 
 
-def _survey(root: Path) -> dict[str, list[_Segment]]:
+def _survey(root: Path) -> dict[str, list[Segment]]:
     """Returns the segments of a file, or of each file in a folder; links are followed."""
     if not root.is_dir():
         return {"": _segments(root, "")}
@@ -177,7 +172,7 @@ def _survey(root: Path) -> dict[str, list[_Segment]]:
         folders[:] = sorted(set(folders) - {".git"})
         for path in sorted(Path(folder, name) for name in names if name != ".git"):
             name = path.relative_to(root).as_posix()
-            whole = [_Segment(name, 0, path.stat().st_size)]
+            whole = [Segment(name, 0, path.stat().st_size)]
             # macOS leaves ._NAME beside files that it copies.
             holds_tensors = path.suffix == ".safetensors" and not path.name.startswith("._")
             found[name] = _segments(path, name) if holds_tensors else whole
@@ -188,7 +183,7 @@ def _survey(root: Path) -> dict[str, list[_Segment]]:
     return found
 
 
-def _segments(path: Path, name: str) -> list[_Segment]:
+def _segments(path: Path, name: str) -> list[Segment]:
     with open(path, "rb") as file:
         size, head = os.fstat(file.fileno()).st_size, file.read(8)
         at = 8 + int.from_bytes(head, "little")
@@ -199,12 +194,12 @@ def _segments(path: Path, name: str) -> list[_Segment]:
                 for key, entry in header.items()
                 if key != "__metadata__"
             ]
-            found, data = [_Segment(name, 0, at)], at
+            found, data = [Segment(name, 0, at)], at
             for start, stop, kind, key in sorted(spans):
                 dtype = _DTYPES.get(kind, "uint8")
                 if data + start != at or stop < start or (stop - start) % itemsize(dtype):
                     raise ValueError
-                found.append(_Segment(name, at, stop - start, dtype, key))
+                found.append(Segment(name, at, stop - start, dtype, key))
                 at = data + stop
         except (ValueError, KeyError, TypeError, AttributeError, RecursionError):
             cause = {
@@ -214,12 +209,11 @@ def _segments(path: Path, name: str) -> list[_Segment]:
             raise ValueError(f"{path} is {cause}") from None
     if at > size:
         raise ValueError(f"{path} has {size:,} bytes, but its header describes {at:,}; copy or save it again")
-    return [*found, _Segment(name, at, size - at)] if at < size else found  # some tools append bytes
+    return [*found, Segment(name, at, size - at)] if at < size else found  # some tools append bytes
 
 
-def _paired(new: _Segment, bases: dict[Any, _Segment]) -> Iterator[tuple[_Segment | None, _Segment]]:
+def _paired(new: Segment, base: Segment | None) -> Iterator[tuple[Segment | None, Segment]]:
     """Yields a segment with its base; one that has grown, such as an embedding, is cut in two."""
-    base = bases.get((new.file, new.tensor)) or bases.get((os.path.dirname(new.file) + "/", new.tensor))
     shared = min(base.nbytes, new.nbytes) if base and base.dtype == new.dtype else 0
     if base and shared:
         yield replace(base, nbytes=shared), replace(new, nbytes=shared)
@@ -227,7 +221,7 @@ def _paired(new: _Segment, bases: dict[Any, _Segment]) -> Iterator[tuple[_Segmen
         yield None, replace(new, start=new.start + shared, nbytes=new.nbytes - shared)
 
 
-def _pieces(root: Path, segment: _Segment) -> Iterator[Any]:
+def _pieces(root: Path, segment: Segment) -> Iterator[Any]:
     path, step = root / segment.file, PIECE * itemsize(segment.dtype)
     if not path.is_file() or path.stat().st_size < segment.start + segment.nbytes:
         raise WrongBaseError(f"{path} is missing or too short")
@@ -241,9 +235,9 @@ def _pieces(root: Path, segment: _Segment) -> Iterator[Any]:
             yield piece
 
 
-def _manifest(patch: Patch, path: Path) -> tuple[dict[str, list[tuple[str, _Segment | None]]], int]:
+def _manifest(patch: Patch, path: Path) -> tuple[dict[str, list[tuple[str, Segment | None]]], int]:
     """Returns the entries of each file with their bases, and the size of all files."""
-    files: dict[str, list[tuple[str, _Segment | None]]] = {}
+    files: dict[str, list[tuple[str, Segment | None]]] = {}
     entries, total = iter(patch.entries.items()), 0
     try:
         manifest = json.loads(patch.metadata["files"])
@@ -255,7 +249,7 @@ def _manifest(patch: Patch, path: Path) -> tuple[dict[str, list[tuple[str, _Segm
                 nbytes = info.shape[0] * itemsize(info.dtype)
                 if (base is None) != (entry.old is None) or (base and int(base[1]) < 0):
                     raise TypeError
-                segment = base and _Segment(_inside(base[0], path), int(base[1]), nbytes, info.dtype)
+                segment = base and Segment(_inside(base[0], path), int(base[1]), nbytes, info.dtype)
                 files[name].append((key, segment))
                 total += nbytes
     except PatchError:
@@ -277,6 +271,10 @@ def _inside(name: str, patch: Path, alone: bool = True) -> str:
 def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
     """Yields a temporary path, which becomes ``out`` if the block succeeds and is deleted otherwise."""
     place = out.resolve()
+    if _is_cached(place) or _is_cached(out.parent.resolve() / out.name):
+        raise ValueError(
+            f"{out} is in a Hugging Face cache, which other programs share; choose another output"
+        )
     if place.exists():
         if not place.is_file() or folder:
             raise ValueError(f"{out} exists; choose another output, or delete it")
@@ -304,6 +302,10 @@ def _output(out: Path, force: bool, folder: bool = False) -> Iterator[Path]:
         raise
     finally:
         _delete(temporary)
+
+
+def _is_cached(path: Path) -> bool:
+    return bool(re.search(r"/(models|datasets|spaces)--[^/]+/(blobs|snapshots)/", path.as_posix()))
 
 
 def _delete(path: Path) -> None:

@@ -3,35 +3,29 @@
 from __future__ import annotations
 
 import json
+import math
 import os
 import tempfile
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+import weakref
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Any
 
-from dance.patches.elements import View, digests
-from dance.patches.layout import (
-    Batch,
-    Layout,
-    combined,
-    describe,
-    mesh_of,
-    named,
-    overlap,
-    shard,
-    tied_names,
-    views,
-)
+from dance.patches.downloads import Call, Downloads
+from dance.patches.index import Index, Route, Version
+from dance.patches.layout import Layout, combined, mesh_of, named
+from dance.patches.locations import Location
 from dance.patches.patch import Patch, PatchError, WrongBaseError
-from dance.patches.stores import Store, Version, read_records, write_records
-from dance.patches.tensors import apply, digest
+from dance.patches.progress import LOG
+from dance.patches.records import framed, read_records
+from dance.patches.target import OnChange, Target
 
 if TYPE_CHECKING:
     from dance.patches.peers import Peers
 
-_POLL_S = 0.01, 1.0  # the first pause between two reads of the index, and the longest
-_SPOOL_NBYTES = 1 << 24  # a larger patch is buffered in a temporary file
+_SPOOL_NBYTES = 1 << 24  # a larger patch from a process group is buffered in a temporary file
 
 
 class Follower:
@@ -39,19 +33,22 @@ class Follower:
 
     Weights that equal a stored version, such as the checkpoint that training began with, need only the
     patches since then. Any others are overwritten by a full version. With FSDP2 or other DTensors, all ranks
-    of the model create a follower and call `update` together; only the first one downloads.
+    of the model create a follower and make each call together; only the first one downloads.
 
     Args:
-        weights: A module, or a mapping of names to torch or NumPy tensors, with the publisher's names, shapes
-            and dtypes. Any device, and any sharding.
+        weights: A module, or a mapping of names to torch or NumPy tensors or views, with the publisher's
+            shapes and dtypes. Any device, and any sharding. Names may have or lack a prefix.
         source: The publisher's folder, fsspec URL or process group.
         src: In a process group, the global rank of the publisher; with FSDP2, the lowest.
         storage_options: Arguments of the fsspec file system, such as credentials.
+        subset: Whether ``weights`` may lack published tensors, as a pipeline stage does.
+        padded: Names of tensors that are larger here than published. Their ends are left alone.
 
     Attributes:
         version: The version that the weights hold. None before the first, and after an error that left them
             between two versions: do not use them until `update` has succeeded.
-        bytes_received: Bytes of patches and full versions so far.
+        changed: The names of the tensors that the last `update` or `apply` has changed.
+        bytes_received: Bytes of the patches and full versions that have been applied.
 
     Raises:
         ValueError: An argument is wrong.
@@ -63,15 +60,24 @@ class Follower:
     """
 
     def __init__(
-        self, weights: Any, source: Any, *, src: int = 0, storage_options: Mapping[str, Any] | None = None
+        self,
+        weights: Any,
+        source: Any,
+        *,
+        src: int = 0,
+        storage_options: Mapping[str, Any] | None = None,
+        subset: bool = False,
+        padded: Collection[str] = (),
     ) -> None:
-        self._weights, self._mesh = weights, mesh_of(named(weights))
+        self._mesh = mesh_of(named(weights))
+        self._target = Target(weights, self._mesh, subset, padded)
         self._held: Version | None = None
-        self._layout: Layout | None = None
+        self.changed: list[str] = []
         self.bytes_received = 0
-        self._source: Store | Peers
+        self._source: Downloads | Peers
         if isinstance(source, (str, os.PathLike)):
-            self._source = Store(source, storage_options)
+            self._source = Downloads(Location(source, storage_options))
+            weakref.finalize(self, self._source.stop)
             return
         from dance.patches import peers
 
@@ -83,15 +89,18 @@ class Follower:
     def version(self) -> int | None:
         return None if self._held is None else self._held.number
 
-    def update(self, timeout: float = 0.0) -> bool:
-        """Brings the weights to the newest version; a patch is applied once all of it has arrived intact.
+    def update(self, timeout: float = 0.0, *, on_change: OnChange | None = None) -> bool:
+        """Downloads the newest version and writes it into the weights, once it has arrived intact.
 
         Args:
-            timeout: Seconds to wait for a new version in a folder or at a URL. Over a process group, each
-                call waits for one `Publisher.publish`, up to the timeout of the group.
+            timeout: The most seconds to wait for a new version and its download; failed requests are
+                repeated meanwhile. A download that takes longer continues in the background for the next
+                call. With 0, the call looks once and finishes the download. Over a process group, each call
+                waits for one `Publisher.publish`, up to the timeout of the group.
+            on_change: See `apply`.
 
         Returns:
-            Whether there was a new version.
+            Whether the weights have a new version.
 
         Raises:
             ValueError: Names, shapes or dtypes differ from the publisher's, or a tensor cannot be written.
@@ -99,28 +108,95 @@ class Follower:
             PeerError: The publisher in the process group has ended.
             OSError: Reading has failed; call it again.
         """
-        if not isinstance(self._source, Store):
+        self.changed = []
+        if not isinstance(source := self._source, Downloads):
             try:
-                self._catch_up(self._source.versions())
+                self._receive(source, on_change)
             finally:
-                self._source.done()
+                source.done()
             return True
-        if timeout is None:
-            raise ValueError("update: timeout: expected seconds, got None; math.inf waits without a limit")
-        end_s, pause_s = time.monotonic() + timeout, _POLL_S[0]
-        while not (versions := self._versions()) or versions[-1] == self._held:
-            if (left_s := self._agreed(lambda: end_s - time.monotonic())) <= 0:
-                return False
-            time.sleep(min(pause_s, left_s))
-            pause_s = min(1.3 * pause_s, _POLL_S[1])
-        while True:
+        if timeout is None or math.isnan(timeout):
+            raise ValueError(
+                f"update: timeout: expected seconds, got {timeout}; math.inf waits without a limit"
+            )
+        end_s = time.monotonic() + timeout
+        for is_last in (False, True):
+            wait = partial(source.wait, Call(end_s, finishes=timeout <= 0))
+            while (is_ready := self._news(source, wait)) is None:
+                pass
             try:
-                self._catch_up(versions)
-                return True
-            except OSError:  # noqa: PERF203 - try again if files were pruned meanwhile
-                oldest, versions = versions[0], self._versions()
-                if not versions or versions[0] == oldest:
+                if is_ready:
+                    self.apply(on_change=on_change)
+                    self._agreed(source.check)
+                break
+            except WrongBaseError as error:
+                if is_last:
                     raise
+                LOG.warning("%s", error)
+        return bool(is_ready)
+
+    def prefetch(self) -> bool:
+        """Keeps a download going in the background, and returns at once; call it between requests.
+
+        The first call that finds a version reads the weights, to see which version they hold.
+
+        Returns:
+            Whether a new version has arrived, so that `apply` can write it.
+
+        Raises:
+            ValueError: As for `update`, or the source is a process group.
+            PatchError: As for `update`.
+            OSError: The last try to read has failed; the next call begins another.
+
+        Example:
+            >>> if follower.prefetch():  # doctest: +SKIP
+            ...     follower.apply()
+        """
+        source = self._downloads("prefetch")
+        while (is_ready := self._news(source, source.poll)) is None:
+            pass
+        return is_ready
+
+    def apply(self, *, on_change: OnChange | None = None) -> bool:
+        """Writes what `prefetch` has downloaded into the weights; nothing else may use them meanwhile.
+
+        Args:
+            on_change: Called with ``(name, indices, values)`` for the elements that have changed: increasing
+                int64 indices into the flattened tensor, and the new values, both on the CPU. A tensor of over
+                four million elements comes in several calls. After an error, all elements are handed out.
+
+        Returns:
+            Whether the weights have a new version.
+
+        Raises:
+            WrongBaseError: Something else has changed the weights; `prefetch` now downloads a full version.
+            ValueError: As for `prefetch`.
+        """
+        source, self.changed = self._downloads("apply"), []
+        steps = self._agreed(lambda: [(vars(version), kind) for version, kind in source.take()])
+        if not (route := [(Version(**version), kind) for version, kind in steps]):
+            return False
+        try:
+            self._write(route, self._shared(source.records), on_change)
+        except WrongBaseError:
+            source.locate((route[-1][0].layout, ""))
+            raise WrongBaseError(
+                "something else has changed the follower's weights; a full version will replace them"
+            ) from None
+        source.applied()
+        return True
+
+    def _downloads(self, method: str) -> Downloads:
+        if not isinstance(self._source, Downloads):
+            raise ValueError(f"{method} needs a folder or a URL; over a process group, call update")
+        return self._source
+
+    def _news(self, source: Downloads, ask: Callable[[], bool | str | None]) -> bool | None:
+        answer: bool | str | None = self._agreed(ask)
+        if not isinstance(answer, str):
+            return answer
+        source.locate(self._target.adopt(Layout(**json.loads(answer))))
+        return None
 
     def _shared(self, read: Callable[[], Iterable[bytes]]) -> Iterable[bytes]:
         if self._mesh is None:
@@ -133,127 +209,46 @@ class Follower:
         """Returns the JSON value that ``read`` returns at the first rank, so that all take the same steps."""
         return json.loads(b"".join(self._shared(lambda: [json.dumps(read()).encode()])))
 
-    def _versions(self) -> list[Version]:
-        return [Version(**each) for each in self._agreed(lambda: list(map(vars, self._source.versions())))]
-
-    def _catch_up(self, versions: list[Version]) -> None:
-        written = named(self._weights)
-        self._write(written, versions)
-        for name, tensor in named(self._weights).items():
-            ours, theirs = (View(name, shard(each)[0]) for each in (written[name], tensor))
-            if ours.place() != theirs.place() and digests([ours]) != digests([theirs]):
+    def _write(self, route: Route, records: Iterable[bytes], on_change: OnChange | None) -> None:
+        def counted() -> Iterator[bytes]:
+            for record in records:
+                self.bytes_received += len(record)
                 self._held = None
-                raise ValueError(
-                    f"Follower: the model or mapping returns a copy of {name!r}, so the update was lost; "
-                    "follow with a dict of tensors, and load that into the model"
-                )
+                yield record
 
-    def _write(self, weights: dict[str, Any], versions: list[Version]) -> None:
-        if self._layout is None or self._layout.name != versions[-1].layout:
-            self._layout = Layout(**self._agreed(lambda: json.loads(self._source.layout(versions[-1]).text)))
-        layout = self._layout
-        tensors, untied = _matched(weights, layout)
-        copies = untied if self._mesh is None else untied + [(each, name) for name, each in tensors.items()]
+        try:
+            self.changed = self._target.write(route, counted(), on_change)
+        except WrongBaseError:
+            self._held = None
+            raise
+        self._held = route[-1][0]
 
-        def visit(batch: Batch, work: Callable[[dict[str, Any]], Any]) -> Any:
-            """Calls ``work`` with the memory of a batch, and then updates the tensors that copy it."""
-            if self._mesh is None:
-                pieces = views(tensors, batch)
-            else:
-                from dance.patches.shards import gathered
+    def _receive(self, peers: Peers, on_change: OnChange | None) -> None:
+        """Takes the next version from a process group, whose index has that one and the one before."""
+        versions = tuple(peers.versions())
+        new, held = versions[-1], self._held
+        if held is not None and held.name == versions[0].name and held.layout == new.layout:
+            state = held.state
+        else:
+            state = self._target.adopt(Layout(**self._agreed(lambda: json.loads(peers.layout(new).text))))
+        route = Index(versions=versions).route(state)
+        with suppress(WrongBaseError):  # something else has changed the weights
+            if not route:
+                return self._write([(new, "same")], (), on_change)
+            if [kind for _, kind in route] == ["patch"]:
+                with tempfile.SpooledTemporaryFile(_SPOOL_NBYTES) as spool:
+                    for data in framed(self._from_peers(peers, new, "patch")):
+                        spool.write(data)
+                    spool.seek(0)
+                    return self._write(route, read_records(spool), on_change)
+        return self._write([(new, "full")], self._from_peers(peers, new, "full"), on_change)
 
-                pieces = gathered(tensors, batch, self._mesh)
-            result = work(pieces)
-            for (name, box), piece in zip(batch, pieces.values(), strict=True):
-                for own, index in (overlap(each, box) for each, source in copies if source == name):
-                    View(name, own).assign(View(name, piece[index]))
-            return result
-
-        def advance(steps: list[Version], first: str) -> None:
-            for number, version in enumerate(steps):
-                self._load(version, "patch" if number else first, layout.parts, visit)
-
-        full = max(number for number, version in enumerate(versions) if version.full is not None)
-        held = versions.index(self._held) if self._held in versions else -1
-        if held < 0 or any(version.patch is None for version in versions[held + 1 :]):
-            own = layout.name, combined(visit(batch, digest) for part in layout.parts for batch in part)
-            held = max((at for at, v in enumerate(versions) if (v.layout, v.digest) == own), default=-1)
-            if held >= 0:
-                self._held = versions[held]
-        sizes = [version.patch for version in versions[held + 1 : full + 1]]
-        if held >= 0 and None not in sizes and sum(filter(None, sizes)) <= (versions[full].full or 0):
-            try:
-                return advance(versions[held + 1 :], "patch")
-            except WrongBaseError:  # something else has changed the weights
-                pass
-            except (PatchError, FileNotFoundError):
-                if self._held in versions[full:]:  # the full version leads to the same patch
-                    raise
-        return advance(versions[full:], "full")
-
-    def _load(self, version: Version, kind: str, parts: list[list[Batch]], visit: Callable[..., Any]) -> None:
-        """Applies a version as a patch or in full; `_held` is None from the first write on."""
-        batches = [batch for part in parts for batch in part]
-        records = self._records(version, kind, len(parts), len(batches))
-        with tempfile.SpooledTemporaryFile(_SPOOL_NBYTES) as spool:
-            if kind == "patch":
-                write_records(spool, records)
-                spool.seek(0)
-                records = read_records(spool)
-            for number, record in enumerate(records):
-                self._held = None
-                visit(batches[number], partial(apply, patch=record))
-        self._held = version
-
-    def _records(self, version: Version, kind: str, num_parts: int, num_batches: int) -> Iterator[bytes]:
+    def _from_peers(self, peers: Peers, version: Version, kind: str) -> Iterator[bytes]:
         """Yields checked patches, one for each batch; raises at the end if the version's digest differs."""
         results = []
-        try:
-            for part in range(num_parts):
-                for record in self._shared(partial(self._source.records, version, part, kind)):
-                    self.bytes_received += len(record)
-                    results.append(Patch.from_bytes(record).result)
-                    if len(results) <= num_batches:
-                        yield record
-            if combined(results) != version.digest:
-                raise PatchError("a file is truncated or belongs to another version")
-        except PatchError as error:
-            raise PatchError(
-                f"version {version.number} ({version.name}.*.{kind}) is damaged: {error}; following resumes "
-                "with the next full version"
-            ) from error
-
-
-def _matched(own: dict[str, Any], layout: Layout) -> tuple[dict[str, Any], list[tuple[Any, str]]]:
-    """Returns the tensors by published name, and those tied only at the publisher, each with its source."""
-    tensors: dict[str, Any] = {}
-    untied, tied = [], tied_names(own)
-    owners: dict[str, str] = {}  # first local name of each group of tied tensors -> its published name
-    for name in (name for name in own if name in layout.tensors):
-        published, memory = layout.tied.get(name, name), tied.get(name, name)
-        if (here := describe(name, own[name])) != layout.tensors[name]:
-            raise ValueError(
-                f"Follower: {name!r} is {here} here, but published as {layout.tensors[name]}; "
-                "build the same model, and cast it or pass dtype= to the Publisher"
-            )
-        if (view := View(name, shard(own[name])[0])).numel and not view.writable():
-            raise ValueError(f"Follower: {name!r} is read-only or expanded; pass a writable array or tensor")
-        if owners.get(memory, published) != published:
-            raise ValueError(
-                f"Follower: {name!r} is tied to {owners[memory]!r} here, but not at the publisher; untie "
-                "them, or publish the module instead of copies of its tensors"
-            )
-        if memory not in owners and tensors.setdefault(published, own[name]) is not own[name]:
-            untied.append((own[name], published))
-        owners[memory] = published
-    missing = [name for name in layout.tensors if layout.tied.get(name, name) not in tensors]
-    extra = [name for name in own if tied.get(name, name) not in owners]
-    if missing or extra:
-        problem = (
-            f"{missing[0]!r} is published but missing here" if missing else f"{extra[0]!r} is not published"
-        )
-        raise ValueError(
-            f"Follower: {problem}; pass the same model (with PEFT, wrap both alike), or a mapping of the "
-            "published tensors"
-        )
-    return tensors, untied
+        for part in range(len(self._target.layout.parts)):
+            for record in self._shared(partial(peers.records, version, part, kind)):
+                results.append(Patch.from_bytes(record).result)
+                yield record
+        if combined(results) != version.digest:
+            raise PatchError(f"version {version.number} has arrived damaged; call update again")

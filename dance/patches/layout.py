@@ -88,6 +88,12 @@ def describe(name: str, tensor: Any, dtype: Any = None) -> str:
     return f"{str(dtype).removeprefix('torch.')}{list(tensor.shape)}"
 
 
+def parse_description(text: str) -> tuple[str, list[int]]:
+    """Returns the dtype and the shape in a result of `describe`."""
+    dtype, bracket, shape = text.partition("[")
+    return dtype, json.loads(bracket + shape)
+
+
 def tied_names(tensors: Mapping[str, Any]) -> dict[str, str]:
     """Maps the name of each tied tensor to the first name with the same memory."""
     first: dict[tuple[Any, ...], str] = {}

@@ -17,8 +17,9 @@ import torch.distributed as dist
 
 from dance.distributed.toolkit import GroupGather, gather_settings
 from dance.errors import PeerError
+from dance.patches.index import Index, Version
 from dance.patches.layout import Layout
-from dance.patches.stores import LARGEST_RECORD, Version, parse_index, parse_layout
+from dance.patches.records import LARGEST_RECORD, parse_layout
 
 _TAG = 0x70617463  # keeps these messages apart from the program's own
 
@@ -63,7 +64,7 @@ class Peers:
         """Waits for the next version; returns the previous one, if any, and it. `done` must follow."""
         ranks, _, index = self._receive(self._publishers[0]).partition(b"\n")
         self._publishers = self._waiting = json.loads(ranks)
-        return parse_index(index, f"the message of rank {self._publishers[0]}")
+        return [*Index.parse(index, f"the message of rank {self._publishers[0]}").versions]
 
     def layout(self, version: Version) -> Layout:
         return parse_layout(b"".join(self._ask(0, "layout")), version)

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import secrets
 import tempfile
 import warnings
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterator, Mapping
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack
 from dataclasses import replace
 from functools import partial
 from typing import Any
@@ -18,9 +18,16 @@ import numpy as np
 
 from dance.errors import DanceError, PeerError
 from dance.patches.elements import View
+from dance.patches.index import Index, Version
 from dance.patches.layout import Layout, combined, describe, mesh_of, named, shard, tied_names, views
-from dance.patches.stores import Store, Version, index_text, read_records, write_records
+from dance.patches.locations import Location
+from dance.patches.models import cast_names
+from dance.patches.progress import LOG
+from dance.patches.records import framed, read_records
+from dance.patches.stores import Store
 from dance.patches.tensors import diff, digest
+
+_LARGE = 0.4, 1 << 20  # a patch saves little if it has this share of the weights' bytes, and these bytes
 
 
 class Publisher:
@@ -34,8 +41,12 @@ class Publisher:
         to: A folder, an fsspec URL, or a gloo process group whose other ranks are followers. After a restart
             on a folder or URL, numbering continues, beginning with a full version.
         dtype: Publish floating-point tensors in this dtype, such as ``torch.bfloat16`` for float32 weights.
+            It leaves alone float8 tensors and their scales, what transformers keeps in float32, and the few
+            float32 tensors of a model that is otherwise narrower.
+        keep_dtype: Names of further tensors or modules that ``dtype`` leaves alone, such as ``["router"]``.
         full_every: Interval of full versions in a folder or at a URL, for followers that join late.
-        keep: How many full versions are kept, with all patches since the oldest of them.
+        keep: How many full versions are kept, with all patches since the oldest of them. By default these are
+            the last two, and up to two more, so that a follower on a slow link can catch up.
         storage_options: Arguments of the fsspec file system, such as credentials.
 
     Attributes:
@@ -58,17 +69,19 @@ class Publisher:
         to: Any,
         *,
         dtype: Any = None,
+        keep_dtype: Collection[str] = (),
         full_every: int = 50,
-        keep: int = 2,
+        keep: int | None = None,
         storage_options: Mapping[str, Any] | None = None,
     ) -> None:
-        for name, value in (("full_every", full_every), ("keep", keep)):
+        for name, value in (("full_every", full_every), ("keep", 1 if keep is None else keep)):
             if not isinstance(value, int) or value < 1:
                 raise ValueError(f"Publisher: {name}: expected an integer of at least 1, got {value!r}")
         dtype = np.dtype(dtype) if isinstance(dtype, type) else dtype
         if dtype is not None and (isinstance(dtype, str) or "float" not in str(dtype)):
             raise ValueError(f"Publisher: dtype: expected one such as torch.bfloat16, got {dtype!r}")
-        self._weights, self._dtype, self._full_every, self._keep = weights, dtype, full_every, keep
+        self._weights = weights
+        self._dtypes = dict.fromkeys(cast_names(weights, dtype, keep_dtype), dtype)
         tensors = named(weights)
         self._mesh = mesh_of(tensors)
         self._ranks = [0] if self._mesh is None else sorted(self._mesh.mesh.flatten().tolist())
@@ -78,10 +91,14 @@ class Publisher:
         self._layout = Layout.of(dict(ranks[0][0]), dict(ranks[0][1]), [dict(each[2]) for each in ranks])
         self._copy: list[dict[str, Any]] = [{} for _ in self._layout.parts[self._part]]
         self._current = False  # whether the copy is the last version
-        self._versions: list[Version] = []
+        self._versions: list[Version] = []  # the last two
+        self._has_explained = False
         self.followers: list[int] = []
         self.bytes_sent = 0
-        self._store = Store(to, storage_options) if isinstance(to, (str, os.PathLike)) else None
+        is_path = isinstance(to, (str, os.PathLike))
+        self._store = (
+            Store(Location(to, storage_options), self._layout, full_every, keep) if is_path else None
+        )
         if self._store is not None:
             return
         from dance.patches.peers import Peers
@@ -104,41 +121,29 @@ class Publisher:
 
         Raises:
             ValueError: Names, shapes or dtypes have changed; create a new publisher.
-            DanceError: Another publisher writes to the same location, or another rank has failed.
+            DanceError: Another rank has failed, or another publisher writes to the same location; this one
+                then stays refused.
             OSError: Writing has failed. Followers still see the last complete version.
         """
         tensors = named(self._weights)
         token = self._together(partial(self._begin, tensors))[0]
-        if (store := self._store) and not self._current:  # an interrupted commit may have taken effect
-            found = self._together(lambda: [] if self._part else [vars(each) for each in store.versions()])
-            self._versions = [Version(**entry) for entry in found[0]]
-        new = Version(number=self.version + 1, token=token, layout=self._layout.name, digest="")
-        patched, self._current = self._current, False
-        digests: list[str] = []
-        patches = self._compare(tensors, digests, patched)
-        with ExitStack() as stack:
-            if store:
-                name = f"{new.name}.{self._part}"
-                write: Callable[..., int] = partial(store.write, f"{name}.patch")
-            else:
-                spool = stack.enter_context(tempfile.NamedTemporaryFile())
-                write = partial(write_records, spool)
-            parts = self._together(lambda: [write(patches) if patched else len(list(patches)), digests])
-            new = replace(
-                new,
-                digest=combined(each for _, part in parts for each in part),
-                patch=sum(size for size, _ in parts) if patched else None,
-            )
-            if store:
-                self.bytes_sent += parts[self._part][0]
-                self._commit(store, new)
-            else:
+        number, is_full = self.version + 1, False
+        if (store := self._store) is not None:
+            number, is_full = self._together(lambda: None if self._part else self._storing(store.prepare))[0]
+        new = Version(number=number, token=token, layout=self._layout.name, digest="")
+        if store is not None:
+            new = self._storing(partial(self._add, store, tensors, new, is_full))
+        else:
+            with tempfile.NamedTemporaryFile() as spool:
+                new = self._compared(tensors, new, lambda patches: sum(map(spool.write, framed(patches))))
+                spool.flush()
                 self._serve(new, spool.name)
         self._current = True
+        self._explain(new)
         return self.version
 
     def _surveyed(self, tensors: Mapping[str, Any]) -> list[dict[str, Any]]:
-        described = {name: describe(name, tensor, self._dtype) for name, tensor in tensors.items()}
+        described = {name: describe(name, each, self._dtypes.get(name)) for name, each in tensors.items()}
         return [described, tied_names(tensors), {name: shard(tensor)[1] for name, tensor in tensors.items()}]
 
     def _begin(self, tensors: Mapping[str, Any]) -> str:
@@ -150,10 +155,25 @@ class Publisher:
                 )
         return secrets.token_hex(4)
 
+    def _compared(
+        self, tensors: Mapping[str, Any], new: Version, write: Callable[[Iterator[bytes]], int]
+    ) -> Version:
+        """Returns ``new`` with its digest; if the copy is the last version, ``write`` gets the patch."""
+        patched, self._current = self._current, False
+        digests: list[str] = []
+        patches = self._compare(tensors, digests, patched)
+        parts = self._together(lambda: [write(patches) if patched else len(list(patches)), digests])
+        return replace(
+            new,
+            digest=combined(each for _, part in parts for each in part),
+            patch=sum(size for size, _ in parts) if patched else None,
+        )
+
     def _compare(self, tensors: Mapping[str, Any], digests: list[str], patched: bool) -> Iterator[bytes]:
         """Brings the copy up to date and notes its digests; yields the patch of each batch if ``patched``."""
         for batch, copy in zip(self._layout.parts[self._part], self._copy, strict=True):
-            new = {key: _on_cpu(view, self._dtype, not copy) for key, view in views(tensors, batch).items()}
+            pieces = zip(batch, views(tensors, batch).items(), strict=True)
+            new = {key: _on_cpu(view, self._dtypes.get(name), not copy) for (name, _), (key, view) in pieces}
             patch = diff(copy, new) if patched else None
             if copy:
                 for key, tensor in new.items():
@@ -164,25 +184,50 @@ class Publisher:
             if patch is not None:
                 yield patch.to_bytes()
 
-    def _commit(self, store: Store, new: Version) -> None:
-        fulls = [each.number for each in self._versions if each.full is not None]
-        if new.patch is None or new.number - fulls[-1] >= self._full_every:
-            records = (diff({}, copy).to_bytes() for copy in self._copy)
-            sizes = self._together(lambda: store.write(f"{new.name}.{self._part}.full", records))
-            self.bytes_sent += sizes[self._part]
-            new = replace(new, full=sum(sizes))
-            fulls.append(new.number)
-        oldest = fulls[-self._keep :][0]
-        # The entry before the oldest stays without files: its followers need only the next patch.
-        versions = [replace(v, patch=None, full=None) for v in self._versions if v.number == oldest - 1]
-        versions += [each for each in (*self._versions, new) if each.number >= oldest]
-        self._together(lambda: None if self._part else store.commit(versions, self._versions, self._layout))
-        self._versions = versions
+    def _add(self, store: Store, tensors: Mapping[str, Any], new: Version, is_full: bool) -> Version:
+        def write(kind: str, records: Iterator[bytes]) -> int:
+            self.bytes_sent += (nbytes := store.write(new, self._part, kind, records))
+            return nbytes
+
+        try:
+            new = self._compared(tensors, new, partial(write, "patch"))
+            if is_full or new.patch is None:
+                records = (diff({}, copy).to_bytes() for copy in self._copy)
+                new = replace(new, full=sum(self._together(partial(write, "full", records))))
+        except BaseException:
+            store.discard(new, self._part)
+            raise
+        self._together(lambda: None if self._part else store.commit(new))
+        self._versions = [new]
+        return new
+
+    def _storing(self, work: Callable[[], Any]) -> Any:
+        """Returns the result of ``work``; if the disk is full, makes room for the next call."""
+        try:
+            return work()
+        except OSError as error:
+            if self._store is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
+                self._store.make_room()
+            raise
+
+    def _explain(self, new: Version) -> None:
+        """Says once why patches save little."""
+        if self._has_explained or self._part or (new.patch or 0) < _LARGE[1]:
+            return
+        own = [View(key, tensor) for copy in self._copy for key, tensor in copy.items()]
+        nbytes = len(self._layout.parts) * sum(view.nbytes for view in own)
+        if nbytes and (new.patch or 0) > _LARGE[0] * nbytes:
+            self._has_explained = True
+            cause = "most values have changed since the last one"
+            if 2 * sum(view.nbytes for view in own if view.dtype == "float32") > sum(v.nbytes for v in own):
+                cause += ", as float32 keeps every small step; if followers use bfloat16, pass that as dtype="
+            LOG.warning("the patch of version %d saves little: %s", new.number, cause)
 
     def _serve(self, new: Version, spool: str) -> None:
         # A full version is made on request; the huge size makes followers prefer the patch.
         self._versions = [*self._versions[-1:], replace(new, full=1 << 62)]
-        index = None if self._part else json.dumps(self._ranks).encode() + b"\n" + index_text(self._versions)
+        text = Index(versions=tuple(self._versions)).text
+        index = None if self._part else json.dumps(self._ranks).encode() + b"\n" + text
         sent: list[int] = []
 
         def answer(kind: str, number: int) -> Iterator[bytes]:
@@ -228,7 +273,7 @@ class Publisher:
 
 
 def _on_cpu(view: Any, dtype: Any, copy: bool) -> Any:
-    dtype = dtype if dtype is not None and "float" in str(view.dtype) else view.dtype
+    dtype = view.dtype if dtype is None else dtype
     if isinstance(view, np.ndarray):
         return view.astype(dtype, order="C", copy=copy)
     return view.to("cpu", dtype, copy=copy).contiguous()

@@ -6,7 +6,7 @@ import math
 import signal
 import sys
 import threading
-from collections.abc import Iterator, Mapping, MutableMapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, MutableMapping, Sequence
 from contextlib import contextmanager
 from importlib import import_module
 from typing import Any, Literal
@@ -266,15 +266,19 @@ def changes(old: Mapping[str, Any], patch: Patch | Any) -> Iterator[tuple[str, A
     for name, entry in listed.items():
         assert entry.new is not None
         new = _decode(name, entry, views.get(name), View.like(*entry.new[:2], is_torch))
-        size = itemsize(new.dtype)
-        bits = new.bytes().view(f"u{size}" if size <= 8 else f"V{size}")
-        if entry.old is not None and entry.old[:2] == entry.new[:2]:
-            indices = np.flatnonzero(bits != views[name].on_host().bytes().view(bits.dtype))
-        else:
-            indices = np.arange(new.numel)
-        values = View.like(new.dtype, indices.shape, is_torch)
-        values.bytes()[:] = bits[indices].view(np.uint8)
-        yield name, sys.modules["torch"].from_numpy(indices) if is_torch else indices, values.tensor
+        is_same = entry.old is not None and entry.old[:2] == entry.new[:2]
+        yield name, *differences(views[name].on_host() if is_same else None, new)
+
+
+def differences(old: View | None, new: View, placed: Callable[[Any], Any] = np.asarray) -> tuple[Any, Any]:
+    """Returns the flat indices at which two host views differ, mapped by ``placed``, and the values."""
+    size = itemsize(new.dtype)
+    bits = new.bytes().view(f"u{size}" if size <= 8 else f"V{size}")
+    indices = np.arange(new.numel) if old is None else np.flatnonzero(bits != old.bytes().view(bits.dtype))
+    values = View.like(new.dtype, indices.shape, new.is_torch)
+    values.bytes()[:] = bits[indices].view(np.uint8)
+    indices = placed(indices)
+    return sys.modules["torch"].from_numpy(indices) if new.is_torch else indices, values.tensor
 
 
 def _decode(name: str, entry: Entry, old: View | None, out: Any) -> Any:

@@ -7,8 +7,10 @@ import json
 import os
 import signal
 import threading
+import time
 import warnings
 from collections.abc import Iterator
+from contextlib import nullcontext
 from functools import partial
 from http.server import SimpleHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
@@ -24,7 +26,9 @@ import torch.distributed as dist
 from processes import forkserver, run_ranks
 
 from dance.errors import DanceError, PeerError
-from dance.patches import Follower, PatchError, Publisher, apply, diff, layout, stores
+from dance.patches import Follower, PatchError, Publisher, apply, diff, layout
+from dance.patches.index import Index
+from dance.patches.locations import Location
 
 Weights = dict[str, Any]
 
@@ -107,7 +111,7 @@ def test_followers_join_lag_and_catch_up(places: tuple[Any, Any]) -> None:
     followers = {name: Follower(own, source) for name, own in starts.items()}
     assert not followers["prompt"].update(timeout=0.02)
     assert followers["prompt"].version is None
-    own, publisher = published(to, 1, full_every=4)
+    own, publisher = published(to, 1, full_every=4, keep=2)
     full = publisher.bytes_sent
     for follower in followers.values():
         assert follower.update()
@@ -176,7 +180,7 @@ def test_a_publisher_that_stops_at_any_write(
         assert bits(other) == bits(own)
         assert follower.version == publisher.version > seen
         seen = publisher.version
-    named = {each.name for each in stores.Store(tmp_path, None).versions()}
+    named = {each.name for each in Index.parse((tmp_path / "versions.json").read_bytes(), "").versions}
     assert {path.name.split(".")[0] for path in tmp_path.glob("0000*")} <= named
 
 
@@ -250,7 +254,7 @@ def test_an_update_that_was_interrupted_halfway_heals(tmp_path: Path) -> None:
     follower.update()
     advance(own, publisher)
     calls = iter([apply, apply])
-    twice = mock.patch("dance.patches.follower.apply", lambda *a, **k: next(calls)(*a, **k))
+    twice = mock.patch("dance.patches.target.apply", lambda *a, **k: next(calls)(*a, **k))
     with twice, pytest.raises(StopIteration):
         follower.update()
     assert follower.version is None
@@ -260,13 +264,13 @@ def test_an_update_that_was_interrupted_halfway_heals(tmp_path: Path) -> None:
 
 def test_files_pruned_during_an_update(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     own, publisher = published(tmp_path, 2, full_every=2, keep=1)
-    records, steps = stores.Store.records, iter([3])
+    local_path, steps = Location.local_path, iter([3])
 
     def late(*arguments: Any) -> Any:
         advance(own, publisher, next(steps, 0))
-        return records(*arguments)
+        return local_path(*arguments)
 
-    monkeypatch.setattr(stores.Store, "records", late)
+    monkeypatch.setattr(Location, "local_path", late)
     follower = Follower(other := weights(1), tmp_path)
     assert follower.update()
     assert (follower.version, bits(other)) == (5, bits(own))
@@ -432,7 +436,7 @@ def _sharded_followers(rank: int, folder: Path) -> None:
     """Rank 0 publishes. Ranks 1 and 2 follow with one sharded model, and all three with replicas of one."""
     from torch.distributed.device_mesh import DeviceMesh
     from torch.distributed.fsdp import fully_shard
-    from torch.distributed.tensor import Replicate, Shard, distribute_tensor
+    from torch.distributed.tensor import DTensor, Replicate, Shard, distribute_tensor
 
     def whole(own: Weights) -> dict[str, bytes]:
         return bits({k: v.full_tensor() if hasattr(v, "full_tensor") else v for k, v in own.items()})
@@ -468,6 +472,18 @@ def _sharded_followers(rank: int, folder: Path) -> None:
         with pytest.raises(PatchError, match="version 3"):
             followers[0].update()
         assert followers[0].version == 2
+    # One pipeline stage, whose vocabulary was padded before it was cut into three.
+    local, stage = torch.zeros(128, 40), {}
+    for shape, padded in (((301, 40), []), ((384, 40), ["0.weight"])):
+        stage["0.weight"] = DTensor.from_local(
+            local, grid, [Shard(0), Replicate()], shape=shape, stride=(40, 1)
+        )
+        follower = Follower(stage, folder, subset=True, padded=padded)
+        with nullcontext() if padded else pytest.raises(ValueError, match="give that the padded shape"):
+            while not follower.prefetch():
+                time.sleep(0.01)
+    assert follower.apply()
+    assert torch.equal(local, torch.cat([net[0].weight, torch.zeros(83, 40)]).chunk(3)[rank])
 
 
 @pytest.mark.processes

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -232,3 +234,63 @@ def test_mistaken_arguments_are_named(tmp_path: Path) -> None:
     diff_files(old, new, tmp_path / "patch")
     with pytest.raises(PatchError, match="apply it with `dance patch`"):
         apply(state(0), (tmp_path / "patch").read_bytes())
+
+
+@pytest.mark.parametrize(
+    "renamed",
+    [
+        lambda name: f"transformer.{name}",
+        lambda name: name.removeprefix("model."),
+        lambda name: f"language_model.{3 - int(name[-1])}.gamma",
+    ],
+)
+def test_renamed_tensors_find_their_base(
+    renamed: Any, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    old, new, patch, out = (tmp_path / name for name in ("old", "new", "patch", "out"))
+    tensors = {f"model.layers.{i}": torch.randn(100, 500).bfloat16() for i in range(4)}
+    save_file(tensors, old)
+    for each in tensors.values():
+        each[::10] *= 1.01
+    save_file({renamed(name): each for name, each in tensors.items()}, new)
+    assert diff_files(old, new, patch) > 10 * patch.stat().st_size  # without a base, 1.5 times
+    patch_files(old, patch, out)
+    assert (content(out), caplog.text) == (content(new), "")
+
+
+@pytest.mark.parametrize(
+    ("changed", "said"),
+    [
+        (lambda w: {"w": w.float()}, None),
+        (lambda w: {"w": w.half()}, "the dtype went from float32 to float16 in 1 tensor, such as 'w'"),
+        (lambda w: {"v": torch.randn_like(w)}, "no match by name or values for 1 tensor, such as 'v'"),
+        (lambda w: {"w": w[:, 1:].contiguous()}, "the size has changed"),
+        (lambda w: {"w": w + 1e-2 * torch.randn_like(w)}, "most values have changed.*bfloat16"),
+    ],
+)
+def test_a_patch_that_saves_little_says_why(
+    changed: Any, said: str | None, tmp_path: Path, caplog: pytest.LogCaptureFixture
+) -> None:
+    save_file({"w": (values := torch.randn(100, 100))}, tmp_path / "old")
+    save_file(changed(values), tmp_path / "new")
+    diff_files(tmp_path / "old", tmp_path / "new", tmp_path / "patch")
+    assert re.search(said, caplog.text) if said else not caplog.text
+
+
+def test_nothing_writes_into_the_cache_of_hugging_face(tmp_path: Path) -> None:
+    blob, link = (
+        tmp_path / "models--a--b/blobs/0123",
+        tmp_path / "models--a--b/snapshots/4567/model.safetensors",
+    )
+    for path in (blob, link):
+        path.parent.mkdir(parents=True)
+    link.symlink_to(save(blob, 0, 0))
+    (tmp_path / "link").symlink_to(link)
+    (tmp_path / "folder").symlink_to(link.parent)
+    diff_files(link, new := save(tmp_path / "new", 1, 0), patch := tmp_path / "patch")
+    before = content(tmp_path)
+    for out in (blob, link, tmp_path / "link", tmp_path / "folder" / "other.safetensors"):
+        for work in (partial(patch_files, link, patch), partial(diff_files, new, new)):
+            with pytest.raises(ValueError, match="Hugging Face cache"):
+                work(out, force=True)
+    assert content(tmp_path) == before
