@@ -280,10 +280,10 @@ def waiting_in_a_callback(rank: int) -> None:
 
 
 def bytes_of_a_broadcast(rank: int) -> None:
-    """One rank of each site takes part between the sites."""
+    """Between the sites only the rank in the lane of the source receives."""
     before = dd.stats()["bytes_received"]
     dd.broadcast(torch.ones(NUMEL), 1, codec="none")
-    assert dd.stats()["bytes_received"] - before == 4 * NUMEL * (rank % 2)
+    assert dd.stats()["bytes_received"] - before == 4 * NUMEL * (rank == 3)
 
 
 class Weighted(torch.nn.Module):
