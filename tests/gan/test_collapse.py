@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
@@ -16,6 +17,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator
 from dance.gan.metrics import NOT_MEASURED, Evaluator, evaluator
 from dance.gan.metrics.network import FeatureNetwork
+from dance.gan.nodes.node import GNode
 from dance.gan.output import collapse
 from dance.gan.output.report import read_metrics
 from dance.gan.runner.engine import train
@@ -52,17 +54,22 @@ def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("dance.gan.runner.engine.export_run", lambda *_: None)  # which takes seconds
-    config = RunConfig(algorithm="standalone", rounds=200, ema=0, evaluate_images=200, out=str(tmp_path))
+    real = load("digits").images
+
+    def sample(node: GNode, num_images: int, *, raw: bool = False) -> torch.Tensor:
+        """Real digits, and from round 3 on only the first. When real training collapses is up to rounding."""
+        return real[torch.arange(num_images) * (node.ema.rounds < 3)]
+
+    monkeypatch.setattr(GNode, "sample", sample)
+    config = RunConfig(algorithm="standalone", rounds=2, ema=0, evaluate_images=200, out=str(tmp_path))
     assert "collapsed" not in train(config).summary
     good = load_generator(tmp_path).sample(10)
-    flags = ["--rounds", "220", "--evaluate-every", "10", "--g-learning-rate", "1"]
-    assert main(["train", "--resume", str(tmp_path), *flags]) == 0
+    assert main(["train", "--resume", str(tmp_path), "--rounds", "5", "--evaluate-every", "1"]) == 0
     printed = capsys.readouterr().out
-    assert printed.count("the generator has collapsed after round 210: FID rose") == 1
-    assert (
-        f"`dance sample {tmp_path / 'best'}` uses the best generator, of round 200"
-        in printed.split("done")[-1]
-    )
+    assert re.findall(r"the generator has collapsed after round (\d+): FID rose", printed) == ["3"]
+    remedy = f"`dance sample {tmp_path / 'best'}` uses the best generator, of round 2;"
+    assert remedy in printed.split("done")[-1]
+    assert not torch.equal(load_generator(tmp_path).sample(10), good)
     assert "do not trust this FID: it compares only 200 images" in printed
     assert "FID rose" in json.loads((tmp_path / "summary.json").read_text())["collapsed"]
     assert torch.equal(load_generator(tmp_path / "best").sample(10), good)
