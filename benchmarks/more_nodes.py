@@ -24,7 +24,7 @@ from dance.gan.algorithms.experts import Experts
 from dance.gan.config.settings import ExpertsConfig
 from dance.gan.metrics import Evaluator, usefulness
 from dance.gan.metrics.network import BATCH
-from dance.gan.nodes.parts import parts_of
+from dance.gan.nodes.node_data import parts_of
 
 RESULTS = Path(__file__).parent / "results" / "more_nodes.json"
 PLANNED, ALONE = "planned", "alone"

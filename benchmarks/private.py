@@ -29,7 +29,7 @@ from dance.gan import RunConfig
 from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.metrics.usefulness import membership
-from dance.gan.nodes.parts import parts_of
+from dance.gan.nodes.node_data import parts_of
 
 RESULTS = Path(__file__).parent / "results"
 # After twice as many images a classifier knew 2 % fewer real ones: it learns what only drawn ones have.

@@ -71,7 +71,7 @@ def gan(
     told: called after each round for what else to say. settings: others of the run.
     """
     from dance.gan import RunConfig, run
-    from dance.gan.runner.survival import Survival
+    from dance.gan.runner.replica import GanReplica
 
     os.environ |= {
         "RANK": str(node),
@@ -80,13 +80,13 @@ def gan(
         "MASTER_PORT": str(port),
         "TORCHELASTIC_USE_AGENT_STORE": "True",  # node 0 shall not make one
     }
-    end_round = Survival.end_round
+    end_round = GanReplica.end_round
 
-    def end(survival: Survival) -> None:
-        end_round(survival)
-        say(survival.loop.done, survival.crew.recovery.roster.nodes, told())
+    def end(replica: GanReplica) -> None:
+        end_round(replica)
+        say(replica.loop.done, replica.rendezvous.recovery.roster.nodes, told())
 
-    Survival.end_round = end  # type: ignore[method-assign]
+    GanReplica.end_round = end  # type: ignore[method-assign]
     wanted = {"layout": "model-parallel", "evaluate_every": 0, "evaluate_images": 16, "checkpoint_every": 5}
     wanted |= {"d_nodes": len(nodes) - 1, "rounds": 10_000_000, "local_steps": every}
     run(RunConfig(**{**wanted, **settings}), progress=False)

@@ -27,7 +27,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.algorithms.acgan import DataParallel
 from dance.gan.algorithms.acgan.adaptive import WINDOW, decides_after
-from dance.gan.nodes.parts import parts_of
+from dance.gan.nodes.node_data import parts_of
 from dance.gan.skew import SIZE
 
 SEEDS = (0, 1)

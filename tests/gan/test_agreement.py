@@ -20,7 +20,7 @@ from dance.errors import DanceError
 from dance.gan import AcganConfig, RunConfig
 from dance.gan.output import checkpoint
 from dance.gan.runner.agreement import agreed, check_data
-from dance.gan.runner.engine import _everyone
+from dance.gan.runner.engine import _all_gather
 from dance.gan.runner.resuming import last_common
 from dance.local_sgd import LocalSGD
 
@@ -77,7 +77,7 @@ def _agree(rank: int, _: int) -> dict[str, Any]:
         name="mine", images=images, labels=labels, test_images=images, test_labels=labels, num_classes=3
     )
     with pytest.raises(DanceError) as other:
-        check_data(data, _everyone)
+        check_data(data, _all_gather)
     said["images"] = str(other.value)
     ddp = torch.nn.parallel.DistributedDataParallel(torch.nn.Linear(3, 3))
     with pytest.raises(ValueError, match="attach") as error:
@@ -112,7 +112,7 @@ def _last_common(
                 Path(folder), rank, {}, {"session": sessions[rank]}, round=number, num_nodes=3, keep=9
             )
         try:
-            start = last_common(Path(folder), rank, _everyone, d_nodes)
+            start = last_common(Path(folder), rank, _all_gather, d_nodes)
             who = f"without {min(start.joined)}" if start.joined else "of all"
             return f"{checkpoint.round_of(start.folder)}, {who}"
         except DanceError as error:
@@ -121,7 +121,7 @@ def _last_common(
 
 def _outcome(config: RunConfig) -> Any:
     try:
-        return agreed(config, _everyone)
+        return agreed(config, _all_gather)
     except DanceError as error:
         return str(error)
 

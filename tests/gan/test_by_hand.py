@@ -27,7 +27,7 @@ from dance.gan import RunConfig, by_hand, load_generator
 from dance.gan.by_hand import container
 from dance.gan.by_hand.container import read
 from dance.gan.config.settings import ExpertsConfig
-from dance.gan.nodes.parts import run_data
+from dance.gan.nodes.node_data import run_data
 from dance.gan.runner.engine import train
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]

@@ -15,7 +15,7 @@ from PIL import Image
 from torch.utils.data import ConcatDataset, DataLoader, Dataset, IterableDataset, Subset, TensorDataset
 
 from dance import data
-from dance.gan.nodes.parts import RunData
+from dance.gan.nodes.node_data import RunData
 from dance.gan.runner.sharing import received, shared
 
 COLOUR = np.random.default_rng(0).integers(0, 256, (8, 12, 10, 3), dtype=np.uint8)

@@ -43,7 +43,7 @@ from dance.gan.models.build import seeded_generator
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.nodes.network import content
 from dance.gan.nodes.node import Batches
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.output import checkpoint
 from dance.gan.runner.stopping import Stop
 

@@ -18,7 +18,7 @@ from dance.gan.algorithms.acgan.controller import DWELL, Forecast, RoundTraffic,
 from dance.gan.algorithms.acgan.recipes import KINDS, ROUNDS, Recipe
 from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 TINY = replace(BASE, d_nodes=2, codec="auto", simulate=True)

@@ -24,7 +24,7 @@ from dance.gan.nodes.node import (
     drawn_labels,
     shown_labels,
 )
-from dance.gan.nodes.parts import NodeData, parts_of, run_data, with_classes
+from dance.gan.nodes.node_data import NodeData, parts_of, run_data, with_classes
 from dance.gan.runner.engine import build
 
 CONFIG = RunConfig(

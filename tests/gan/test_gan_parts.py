@@ -19,8 +19,8 @@ from dance.data import load
 from dance.errors import DanceError
 from dance.gan import RunConfig, run
 from dance.gan.models import Models, NetShape
-from dance.gan.nodes.parts import Folders, parts_of, run_data
-from dance.gan.runner.engine import _everyone
+from dance.gan.nodes.node_data import Folders, parts_of, run_data
+from dance.gan.runner.engine import _all_gather
 from dance.gan.runner.sharing import received, shared
 
 pytestmark = pytest.mark.processes
@@ -127,7 +127,7 @@ def _seen(rank: int, root: str) -> Any:
     # A machine for each rank, at which the path means something else.
     config = replace(CONFIG, data=f"{root}/machine-{rank}", simulate=False)
     try:
-        found = run_data(config, None, _everyone)
+        found = run_data(config, None, _all_gather)
     except (DanceError, ValueError) as error:
         return str(error)
     return [

@@ -25,7 +25,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.settings import FlganConfig, GossipganConfig, MdganConfig
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import LINK, Network
-from dance.gan.nodes.parts import NodeData, run_data
+from dance.gan.nodes.node_data import NodeData, run_data
 from dance.gan.runner.engine import build
 
 pytestmark = pytest.mark.usefixtures("one_thread")

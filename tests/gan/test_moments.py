@@ -22,7 +22,7 @@ from dance.gan.algorithms.moments.fit import counted
 from dance.gan.algorithms.moments.noise import pack, unpack
 from dance.gan.algorithms.moments.sums import Means, dct_basis
 from dance.gan.algorithms.moments.terms import settled
-from dance.gan.nodes.parts import NodeData, parts_of
+from dance.gan.nodes.node_data import NodeData, parts_of
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 CONFIG = RunConfig(epsilon=30.0, d_nodes=2, simulate=True, evaluate_images=1000, evaluate_accuracy="on")

@@ -21,7 +21,7 @@ from dance.gan.algorithms.moments import moments
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw
 from dance.gan.algorithms.moments.stages import PrivacyParams
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.output import folder as run_folder
 from dance.gan.runner.engine import train
 

@@ -24,7 +24,7 @@ from dance.gan.algorithms.moments.noise import Draw, from_system, released
 from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
 from dance.gan.algorithms.moments.sums import dct_basis, unpacked, within
 from dance.gan.by_hand.private import alone
-from dance.gan.nodes.parts import NodeData, run_data
+from dance.gan.nodes.node_data import NodeData, run_data
 from dance.gan.runner.agreement import check_data
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]

@@ -20,7 +20,7 @@ from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.masks import LARGEST, Masks, revealed
 from dance.gan.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 pytestmark = pytest.mark.medium
 

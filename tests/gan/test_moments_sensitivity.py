@@ -26,7 +26,7 @@ from dance.gan.algorithms.moments.budget import noise_for
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
-from dance.gan.nodes.parts import NodeData, run_data
+from dance.gan.nodes.node_data import NodeData, run_data
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 SHAPE, CLASSES, NUMEL, DIRECTIONS = (1, 8, 8), 2, 64, 60

@@ -13,7 +13,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.runner.engine import build
 from dance.gan.runner.resolving import with_painter
 

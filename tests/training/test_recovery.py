@@ -33,8 +33,8 @@ from dance.distributed.recovery import Recovery
 from dance.gan import AcganConfig, RunConfig, load_generator
 from dance.gan.config.specs import SPECS
 from dance.gan.runner.engine import train
+from dance.gan.runner.replica import GanReplica
 from dance.gan.runner.resolving import resolve
-from dance.gan.runner.survival import Survival
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes
@@ -169,16 +169,16 @@ def images(tmp_path: Path, one_thread: None) -> None:
 
 
 def _gan(algorithm: str, folder: Path, node: int, before_round: Callable[..., None]) -> None:
-    begin_round = Survival.begin_round
+    begin_round = GanReplica.begin_round
 
-    def begin(survival: Survival) -> None:
-        before_round(survival.loop.done, survival.crew.recovery)
-        if node == 1 and survival.loop.done == SPOILT and not (folder / "spoilt").exists():
+    def begin(replica: GanReplica) -> None:
+        before_round(replica.loop.done, replica.rendezvous.recovery)
+        if node == 1 and replica.loop.done == SPOILT and not (folder / "spoilt").exists():
             (folder / "spoilt").touch()
-            survival.loop.algorithm.discriminators[node].net.theta.fill_(torch.nan)
-        begin_round(survival)
+            replica.loop.algorithm.discriminators[node].net.theta.fill_(torch.nan)
+        begin_round(replica)
 
-    Survival.begin_round = begin  # type: ignore[method-assign]
+    GanReplica.begin_round = begin  # type: ignore[method-assign]
     train(_config(algorithm, folder / f"run-{node}"))
 
 

@@ -21,8 +21,8 @@ from dance.gan.models.gaussians import CODECS
 from dance.gan.models.painter import Fit, layout
 from dance.gan.nodes.network import HUB, Edge, Network
 from dance.gan.nodes.node import Batches, DNode, GNode, build_discriminator, build_generator, prefixed, under
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.painting import CriticNode
-from dance.gan.nodes.parts import NodeData
 
 # An evaluation during the run, a stop on request, or the end of all rounds.
 When = Literal["preview", "stop", "end"]
@@ -115,7 +115,7 @@ class Algorithm(ABC):
         """Returns whether a round begins with messages, before any node's state changes."""
         return False
 
-    def talks(self, round_index: int) -> bool:
+    def communicates(self, round_index: int) -> bool:
         """Returns whether a round has communication, which the loss of a peer can interrupt."""
         return True
 

@@ -28,7 +28,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import build_generator, discriminator_net
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 
 def participants(seed: int, period: int, workers: Sequence[int], share: float) -> list[int]:
@@ -92,7 +92,7 @@ class Flgan(Algorithm):
             )
             self._serve(self.average.w, self.period)
 
-    def talks(self, round_index: int) -> bool:
+    def communicates(self, round_index: int) -> bool:
         first = self.begins(round_index) or (round_index == 0 and self.num_classes > 0)
         return first or (round_index + 1) % self.period == 0
 

@@ -25,7 +25,7 @@ from dance.gan.models.gaussians import BEYOND, CODECS, FOR_A_DIRECTION, LEAST, G
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.network import HUB, content
 from dance.gan.nodes.node import prefixed, shown_labels
-from dance.gan.nodes.parts import FOLDERS, NodeData, RunData
+from dance.gan.nodes.node_data import FOLDERS, NodeData, RunData
 
 MEGABYTES, RANK = 0.248, 11
 _MOST_CLASSES = 50  # up to this many, the default size fits a multi-direction cluster per class

@@ -25,7 +25,7 @@ from dance.gan.config.simulation import WHOLE
 from dance.gan.models import FlatModule
 from dance.gan.nodes.network import content
 from dance.gan.nodes.node import build_generator
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 
 def peer_of(seed: int, round_index: int, node: int, kind: str, num_nodes: int) -> int:
@@ -53,7 +53,7 @@ class Gossipgan(Algorithm):
         if len(self.network.d_ids) > 1 and (round_index + 1) % self.period == 0:
             self._gossip(round_index)
 
-    def talks(self, round_index: int) -> bool:
+    def communicates(self, round_index: int) -> bool:
         return (round_index + 1) % self.period == 0 or self.begins(round_index)
 
     def _gossip(self, round_index: int) -> None:

@@ -21,7 +21,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, GENERATE
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import build_generator
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.stacked import DiscriminatorGroup
 
 

@@ -12,7 +12,7 @@ from dance.distributed.exchange import Exchange
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.nodes.node import DNode, GNode, build_generator
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 
 def local_round(g: GNode, d: DNode, round_index: int) -> None:

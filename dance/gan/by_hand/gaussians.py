@@ -24,7 +24,7 @@ from dance.gan.config.validation import validate
 from dance.gan.models.gaussians import CODECS, LEAST, Layout
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import content
-from dance.gan.nodes.parts import NodeData, check_labels
+from dance.gan.nodes.node_data import NodeData, check_labels
 from dance.gan.output.progress import say
 
 KIND = "gaussians"

@@ -49,7 +49,7 @@ from dance.gan.models.build import count_parameters, doubt, generator
 from dance.gan.models.gaussians import LEAST
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
-from dance.gan.nodes.parts import fit_of
+from dance.gan.nodes.node_data import fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say

@@ -51,7 +51,7 @@ from dance.gan.models.build import doubt
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import HUB, NONE, content, encoded
-from dance.gan.nodes.parts import NodeData, RunData, fit_of
+from dance.gan.nodes.node_data import NodeData, RunData, fit_of
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE

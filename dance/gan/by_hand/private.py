@@ -31,7 +31,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.validation import validate
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.network import FP16, NONE, content
-from dance.gan.nodes.parts import FOLDERS, NodeData, as_declared, check_labels, fit_of
+from dance.gan.nodes.node_data import FOLDERS, NodeData, as_declared, check_labels, fit_of
 from dance.gan.output.pictures import columns_for
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE

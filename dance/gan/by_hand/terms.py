@@ -22,7 +22,7 @@ from dance.gan.models.build import count_parameters, discriminator, generator, n
 from dance.gan.models.gaussians import CODECS
 from dance.gan.models.painter import Fit, layout
 from dance.gan.nodes.network import codec_named, content
-from dance.gan.nodes.parts import check_labels
+from dance.gan.nodes.node_data import check_labels
 
 # The settings that convert images to one shape. A node's summary holds them, and its plan repeats them.
 IMAGES = ("image_size", "image_fit", "image_channels", "image_range")

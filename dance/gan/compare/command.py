@@ -173,7 +173,7 @@ def planned_of(config: CompareConfig, named: Collection[str] = ()) -> list[Plann
 
 def _rivals(planned: Sequence[PlannedRun], common: RunConfig) -> Iterator[Method]:
     """Yields the baselines that are not yet planned and accept the common settings; none if private."""
-    from dance.gan.nodes.parts import is_private
+    from dance.gan.nodes.node_data import is_private
 
     for rival in () if any(is_private(one.config) for one in planned) else _RIVALS:
         with suppress(ValueError):

@@ -17,7 +17,7 @@ from dance.gan.compare.folder import Finished
 from dance.gan.metrics import Evaluator
 from dance.gan.metrics.network import BATCH
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.parts import is_private, run_data
+from dance.gan.nodes.node_data import is_private, run_data
 from dance.gan.output.judging import evaluate
 from dance.gan.output.pictures import are_points
 from dance.gan.output.progress import say

@@ -29,8 +29,8 @@ from dance.gan.models.manual_backward import manual_discriminator, manual_genera
 from dance.gan.models.painter import Fit
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.augment import augmented, mirrored
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.optimizers import Ema, Muon, Optimizer, Rates, decayed, make_optimizer
-from dance.gan.nodes.parts import NodeData
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,7 +20,7 @@ from dance.gan.metrics.network import BATCH
 from dance.gan.metrics.usefulness import MOST_IMAGES, membership
 from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.node import shown_labels
-from dance.gan.nodes.parts import FOLDERS
+from dance.gan.nodes.node_data import FOLDERS
 from dance.gan.output import collapse
 from dance.gan.output.following import Board, OnEvaluation
 from dance.gan.output.pictures import are_points, beside_png, column_names, columns_for, scatter_png

@@ -23,7 +23,7 @@ from dance.gan.config.process import check_device
 from dance.gan.metrics.judge import Judge, Judgement
 from dance.gan.models.pretrained import DINOV2
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.parts import FOLDERS, is_private
+from dance.gan.nodes.node_data import FOLDERS, is_private
 from dance.gan.output import checkpoint
 from dance.gan.output.pictures import are_points, rows_png
 from dance.gan.output.trained import ABOUT, PROGRAM, TrainedGenerator, load_generator

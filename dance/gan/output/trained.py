@@ -31,7 +31,7 @@ from dance.gan.models.custom import registered
 from dance.gan.models.from_noise import Choice
 from dance.gan.models.gaussians import LEAST, Gaussians
 from dance.gan.models.torch_defaults import plain_torch, rng
-from dance.gan.nodes.parts import RunData, declared_range, is_private, run_data
+from dance.gan.nodes.node_data import RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.report import write_file

@@ -17,7 +17,7 @@ from dance.base.threads import torch_threads
 from dance.errors import needed_by
 from dance.gan.models.build import doubt
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.parts import is_private
+from dance.gan.nodes.node_data import is_private
 from dance.gan.output.trained import export_run
 
 with needed_by(__name__):
@@ -43,14 +43,14 @@ from dance.gan.models.custom import is_here_only, registered
 from dance.gan.models.gaussians import LEAST
 from dance.gan.models.pretrained import resnet18
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.parts import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
+from dance.gan.nodes.node_data import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
 from dance.gan.output import checkpoint
 from dance.gan.output.following import Follower, OnEvaluation, check_tensorboard
 from dance.gan.output.progress import say
 from dance.gan.output.trained import PROGRAM
 from dance.gan.runner.agreement import RUN, agreed, check_data
-from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
+from dance.gan.runner.rendezvous import MissedEndError, Rendezvous, RestartError
 from dance.gan.runner.resolving import Resolution, decided, for_images, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
@@ -283,81 +283,81 @@ class _Rank:
         config = self.config
         if torch.distributed.is_initialized():
             return self._with_others(self._prepare(self.auto, None), self.auto, None)
-        crew, again, failures = None, False, 0
+        rendezvous, again, failures = None, False, 0
         while True:
-            kept, for_good = crew, True  # node 0's store lives as long as a crew does
+            kept, for_good = rendezvous, True  # node 0's store lives as long as a rendezvous does
             try:
-                crew = Crew(config, again=again)
-                return self._in_crew(crew)
+                rendezvous = Rendezvous(config, again=again)
+                return self._train_in(rendezvous)
             except MissedEndError as error:
                 say(str(error))
                 return Result(folder=config.folder, rounds=config.rounds, interrupted=False)
             except RestartError as error:
-                again = crew is not None and crew.again
-                failures = 0 if crew is not None and crew.progressed else failures + 1
+                again = rendezvous is not None and rendezvous.again
+                failures = 0 if rendezvous is not None and rendezvous.progressed else failures + 1
                 if self.stop.wanted or orphaned() or failures > _BEGINNINGS:
                     raise
                 for_good = False
                 if os.environ["RANK"] == "1" or os.environ.get("LOCAL_RANK", "0") == "0":
                     say(f"{error}; waiting up to {config.timeout:g} s for it")
             finally:
-                if crew is not None and crew is not kept:
-                    crew.close(for_good=for_good)
+                if rendezvous is not None and rendezvous is not kept:
+                    rendezvous.close(for_good=for_good)
 
-    def _in_crew(self, crew: Crew) -> Result:
+    def _train_in(self, rendezvous: Rendezvous) -> Result:
         """Trains until the end, or raises RestartError."""
-        prepared, run = None, crew.run
-        if crew.late:  # it reads its data before the others have to wait for it
+        prepared, run = None, rendezvous.run
+        if rendezvous.late:  # it reads its data before the others have to wait for it
             with suppress(DanceError, ValueError):  # irrelevant if all start again; else it is raised below
-                prepared = self._prepare(True, crew)
-        crew.enter()
-        auto = self.auto or crew.again
-        with crew.starting():
-            if prepared is None or not crew.late or crew.run != run:
-                prepared = self._prepare(auto or crew.late, crew)
-            if crew.late:
-                self.stop.join(prepared.name, crew.node, crew.num_nodes, crew.notes)
-        if crew.again:  # resume from the newest checkpoint in the run's own folder
+                prepared = self._prepare(True, rendezvous)
+        rendezvous.enter()
+        auto = self.auto or rendezvous.again
+        with rendezvous.starting():
+            if prepared is None or not rendezvous.late or rendezvous.run != run:
+                prepared = self._prepare(auto or rendezvous.late, rendezvous)
+            if rendezvous.late:
+                self.stop.join(prepared.name, rendezvous.node, rendezvous.num_nodes, rendezvous.notes)
+        if rendezvous.again:  # resume from the newest checkpoint in the run's own folder
             prepared = prepared._replace(config=dataclasses.replace(prepared.config, resume=None))
-        return self._with_others(prepared, auto, crew)
+        return self._with_others(prepared, auto, rendezvous)
 
-    def _prepare(self, auto: bool, crew: Crew | None) -> _Prepared:
+    def _prepare(self, auto: bool, rendezvous: Rendezvous | None) -> _Prepared:
         """Agrees with all nodes on the settings, and reads this one's data."""
-        everyone, node = crew.everyone if crew else _everyone, int(os.environ["RANK"])
-        config, name = agreed(self.config, everyone, auto=auto)
+        gather, node = rendezvous.all_gather if rendezvous else _all_gather, int(os.environ["RANK"])
+        config, name = agreed(self.config, gather, auto=auto)
         validate(config)
         if self.data is None:
             check_before_reading(config, node)
-        if crew is None or not crew.late:  # the run that it would join may have been stopped and have ended
-            self.stop.join(name, node, config.num_nodes, crew.notes if crew else None)
+        # The run that a late node would join may have been stopped and have ended.
+        if rendezvous is None or not rendezvous.late:
+            self.stop.join(name, node, config.num_nodes, rendezvous.notes if rendezvous else None)
         with claimed(config.folder, name, say):
-            found = run_data(config, self.data, everyone)
+            found = run_data(config, self.data, gather)
             if found.real is not None and config.partition != FOLDERS:
-                check_data(found.real, everyone, private=is_private(config))
+                check_data(found.real, gather, private=is_private(config))
         return _Prepared(_checked(config, found), name, found)
 
-    def _with_others(self, prepared: _Prepared, auto: bool, crew: Crew | None) -> Result:
+    def _with_others(self, prepared: _Prepared, auto: bool, rendezvous: Rendezvous | None) -> Result:
         """Trains from the newest common checkpoint; with `auto` from the start if there is none."""
         (config, name, data), start = prepared, None
-        exchange = crew.exchange() if crew else ProcessGroupExchange(timeout_s=config.timeout)
+        exchange = rendezvous.exchange() if rendezvous else ProcessGroupExchange(timeout_s=config.timeout)
         node, d_nodes = exchange.nodes[0], range(config.num_nodes - config.d_nodes, config.num_nodes)
-        folder, everyone = Path(config.resume or config.folder), crew.everyone if crew else _everyone
+        folder = Path(config.resume or config.folder)
+        gather = rendezvous.all_gather if rendezvous else _all_gather
         with claimed(config.folder, name, say):
-            if (config.resume is not None or auto) and not (crew and crew.late):
-                with crew.starting() if crew else nullcontext():
+            if (config.resume is not None or auto) and not (rendezvous and rendezvous.late):
+                with rendezvous.starting() if rendezvous else nullcontext():
                     try:
-                        start = last_common(
-                            folder, node, everyone, d_nodes, own_models=config.spec.own_models
-                        )
+                        start = last_common(folder, node, gather, d_nodes, own_models=config.spec.own_models)
                     except DanceError as error:
                         if not auto or isinstance(error, PeerError):
                             raise
                         if node == HUB:
                             say(f"{str(error).partition(';')[0]}; starting a new run")
-            return _run(config, exchange, data, self.stop, start, name, self.on_evaluation, crew)
+            return _run(config, exchange, data, self.stop, start, name, self.on_evaluation, rendezvous)
 
 
-def _everyone(values: Tensor) -> Tensor:
+def _all_gather(values: Tensor) -> Tensor:
     """Returns the vectors of all ranks, a row each. Raises PeerError if another rank has ended."""
     rows = [torch.empty_like(values) for _ in range(torch.distributed.get_world_size())]
     try:
@@ -375,7 +375,7 @@ def _run(
     start: Start | None,
     session: str,
     on_evaluation: OnEvaluation | None,
-    crew: Crew | None = None,
+    rendezvous: Rendezvous | None = None,
 ) -> Result:
     data = redact(config, data)
     warning = doubt(config, data.parts[0].shape[1:]) if HUB in exchange.nodes else None
@@ -384,8 +384,10 @@ def _run(
     try:
         with torch_threads(config.threads):
             algorithm = build(config, exchange, data.parts)
-            with crew.starting() if crew else nullcontext():
-                training = Training(config, data, algorithm, stop, start=start, session=session, crew=crew)
+            with rendezvous.starting() if rendezvous else nullcontext():
+                training = Training(
+                    config, data, algorithm, stop, start=start, session=session, rendezvous=rendezvous
+                )
             return training.train(on_evaluation)
     except NonFiniteError as error:
         stop.tell(str(error))

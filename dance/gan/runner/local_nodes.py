@@ -12,7 +12,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import parse_losses
-from dance.gan.nodes.parts import RunData
+from dance.gan.nodes.node_data import RunData
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.output.trained import RELATIVE, about_images

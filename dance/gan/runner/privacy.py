@@ -14,7 +14,7 @@ from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.terms import params_of, unprotected
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
-from dance.gan.nodes.parts import FOLDERS, RunData, is_one_node, is_private
+from dance.gan.nodes.node_data import FOLDERS, RunData, is_one_node, is_private
 from dance.gan.runner.agreement import RUN
 
 

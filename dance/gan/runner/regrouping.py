@@ -20,7 +20,7 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm, silenced
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 State = tuple[dict[str, Tensor], dict[str, Any]]  # as `Algorithm.state` returns it
 

@@ -19,7 +19,7 @@ from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
 from dance.gan.config.named_settings import flat
 from dance.gan.config.settings import WHERE_AND_WHEN
-from dance.gan.nodes.parts import is_one_node
+from dance.gan.nodes.node_data import is_one_node
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
 from dance.gan.runner.agreement import shared_settings

@@ -9,7 +9,7 @@ import torch
 
 from dance.data import ImageData
 from dance.errors import DanceError
-from dance.gan.nodes.parts import Folders, RunData
+from dance.gan.nodes.node_data import Folders, RunData
 
 
 def shared(found: RunData) -> IO[bytes]:

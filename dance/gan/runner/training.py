@@ -16,19 +16,19 @@ from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.parts import RunData, is_private
+from dance.gan.nodes.node_data import RunData, is_private
 from dance.gan.output.folder import RunFolder
 from dance.gan.output.following import OnEvaluation
 from dance.gan.output.progress import Progress, say
 from dance.gan.output.rows import gathered, line, write_sent
 from dance.gan.runner.agreement import RUN
-from dance.gan.runner.crew import Crew
 from dance.gan.runner.ending import Budget
 from dance.gan.runner.local_nodes import LocalNodes
 from dance.gan.runner.regrouping import State
+from dance.gan.runner.rendezvous import Rendezvous
+from dance.gan.runner.replica import GanReplica
 from dance.gan.runner.resuming import Start
 from dance.gan.runner.stopping import Stop
-from dance.gan.runner.survival import Survival
 
 # Rounds between two collective checks of the budget; each costs a message per node.
 ASK_EVERY = 10
@@ -88,11 +88,11 @@ class Training(LocalNodes):
         *,
         start: Start | None,
         session: str,
-        crew: Crew | None = None,
+        rendezvous: Rendezvous | None = None,
         offline: str | None = None,
     ) -> None:
         super().__init__(config, data, algorithm, session)
-        self.stop, self._crew, self._offline = stop, crew, offline
+        self.stop, self._rendezvous, self._offline = stop, rendezvous, offline
         self.interrupted = False
         self.evaluated = self._reported = -1  # the rounds of the last evaluation and of the last rows
         self._rows: dict[int, dict[str, Any]] = {}
@@ -105,7 +105,7 @@ class Training(LocalNodes):
             self.restore(start)
         self._budget = Budget(config, self.exchange)
         # A private run sends nothing twice, and needs every node.
-        self._survival = None if crew is None or config.spec.private else Survival(self, crew)
+        self._replica = None if rendezvous is None or config.spec.private else GanReplica(self, rendezvous)
         if algorithm.device.type != "cpu":
             who = "all nodes train" if self.alone else f"node {self.exchange.nodes[0]} trains"
             say(f"{who} on {algorithm.device}")
@@ -133,14 +133,14 @@ class Training(LocalNodes):
         with self.stop.training(), progress:
             if self.done and not self.saved:  # resumed into another folder, which may be all that is kept
                 self._save()
-            if self._survival is not None:
-                self._survival.run(partial(self._loop, progress))
+            if self._replica is not None:
+                self._replica.run(partial(self._loop, progress))
             else:
                 self._loop(progress)
                 # All wait until node 0 has written: torchrun treats an early exit as a failure of the others.
                 self.exchange.any(False)
-                if self._crew is not None and not self.interrupted:
-                    self._crew.end()
+                if self._rendezvous is not None and not self.interrupted:
+                    self._rendezvous.end()
             if folder is not None and folder.board is not None:
                 folder.board.close()
         return Result(
@@ -169,8 +169,8 @@ class Training(LocalNodes):
         """Trains a round. Returns whether it is the last: by the budget, or a stop without agreement."""
         began, ended = time.perf_counter(), False
         self.simulate_losses()
-        if self._survival is not None:
-            self._survival.begin_round()
+        if self._replica is not None:
+            self._replica.begin_round()
         try:
             if self.algorithm.begins(self.done):
                 self.algorithm.introduce(self.algorithm.network.d_ids)
@@ -178,8 +178,8 @@ class Training(LocalNodes):
         except NonFiniteError:  # of a codec or a gossip, whose message is about packets
             self.check_finite(self.done + 1, otherwise="messages between nodes")
         self.done, self._changed = self.done + 1, True
-        if self._survival is not None:
-            self._survival.end_round()
+        if self._replica is not None:
+            self._replica.end_round()
         if self.done % ASK_EVERY == 0 and self.done > self._meets:
             losses = [self.algorithm.losses(node) for node in self.exchange.nodes]
             if not all(pair is None or math.isfinite(pair[0]) for pair in losses):
@@ -190,8 +190,8 @@ class Training(LocalNodes):
                 spent = self.exchange.any(spent)
             self.interrupted = ended and not (limited and spent)
             self.common = self.saved  # every node that has reached this point has saved it too
-            if self._crew is not None:
-                self._crew.has_trained()
+            if self._rendezvous is not None:
+                self._rendezvous.has_trained()
         self.seconds += time.perf_counter() - began
         return ended
 
@@ -211,10 +211,10 @@ class Training(LocalNodes):
 
     def _end(self) -> None:
         """Writes the last files; a run that is resumed at its end writes the same again."""
-        if self._survival is not None:
+        if self._replica is not None:
             self.check_finite()
             if not self.interrupted:
-                self._survival.wait_for_lost()
+                self._replica.wait_for_lost()
         self.algorithm.collect(self.done, "stop" if self.interrupted else "end")
         if self.saved != self.done or self.algorithm.keeps_collected:
             self._save()
@@ -245,7 +245,7 @@ class Training(LocalNodes):
         algorithm, folder = self.algorithm, self.folder
         if self._reported != self.done:  # the same at all nodes
             if not final:
-                if self._survival is not None:
+                if self._replica is not None:
                     self.check_finite()
                 self._has_generator = algorithm.collect(self.done, "preview")
             # Lost nodes keep their last rows.

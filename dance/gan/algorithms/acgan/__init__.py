@@ -14,7 +14,7 @@ from dance.gan.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.algorithms.acgan.model_parallel import ModelParallel
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 LAYOUTS: dict[str, type[Algorithm]] = {
     "adaptive": Adaptive,

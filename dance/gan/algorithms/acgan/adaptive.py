@@ -24,7 +24,7 @@ from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import AcganConfig
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 _LOG = logging.getLogger("dance.gan")
 
@@ -77,8 +77,8 @@ class Adaptive(Algorithm):
     def waits_first(self) -> bool:
         return self.layout.waits_first
 
-    def talks(self, round_index: int) -> bool:
-        return self.layout.talks(round_index)
+    def communicates(self, round_index: int) -> bool:
+        return self.layout.communicates(round_index)
 
     def admit(self, nodes: Collection[int]) -> None:
         self.layout.admit(nodes)

@@ -23,7 +23,7 @@ from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, GENERATE
 from dance.gan.nodes.node import build_generator, discriminator_net
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 
 class DataParallel(Algorithm):
@@ -99,7 +99,7 @@ class DataParallel(Algorithm):
         if self.delta is not None:  # else the change of a peer would count twice in the next average
             self.delta.give(self.generators, self.discriminators, nodes)
 
-    def talks(self, round_index: int) -> bool:
+    def communicates(self, round_index: int) -> bool:
         return self.delta is None or self.exchanges(round_index) or self.begins(round_index)
 
     def exchanges(self, round_index: int) -> bool:

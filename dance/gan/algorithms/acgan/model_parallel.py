@@ -32,7 +32,7 @@ from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE
 from dance.gan.models.losses import Weighting, loss_named
 from dance.gan.nodes.network import Edge, addressed, content
 from dance.gan.nodes.node import build_generator, discriminator_net, discriminator_optimizer
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 # Replaces the D-Node's id in the noise seed when all D-Nodes get the same batch.
 _ALL = -1

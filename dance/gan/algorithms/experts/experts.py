@@ -20,7 +20,7 @@ from dance.gan.config import PAINTER, RunConfig
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import HUB, NONE, content
 from dance.gan.nodes.node import prefixed
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 TOGETHER = 10  # rounds that a simulated node trains in a row, with its weights in the CPU cache
 CATCH_UP = 10  # rounds that a returning node trains in one round of the others
@@ -61,7 +61,7 @@ class Experts(Algorithm):
     def evaluated(self) -> Hub:
         return self.hub
 
-    def talks(self, round_index: int) -> bool:
+    def communicates(self, round_index: int) -> bool:
         return round_index == 0
 
     def round(self, round_index: int) -> None:

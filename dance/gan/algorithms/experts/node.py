@@ -30,8 +30,8 @@ from dance.gan.models import FlatModule
 from dance.gan.models.painter import Fit, Generator, painting
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import Batches, build_discriminator, build_generator
+from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.painting import CriticNode
-from dance.gan.nodes.parts import NodeData
 
 _IMAGES = 500
 # Bisection steps for the scale: 1/32 of its range is below the sampling error of `_IMAGES` images.

@@ -18,7 +18,7 @@ from torch.nn.functional import adaptive_avg_pool2d
 
 from dance.gan.metrics.network import photograph_network
 from dance.gan.models.gaussians import grouped, k_means
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 CLUSTERS = 32  # of a node, at most
 SUMMARY_SEED = 0  # fixed for all runs and nodes: a summary may be made before its run

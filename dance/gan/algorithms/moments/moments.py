@@ -24,7 +24,7 @@ from dance.gan.config import RunConfig
 from dance.gan.config.process import say
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import FP16, HUB
-from dance.gan.nodes.parts import NodeData, is_one_node, is_private
+from dance.gan.nodes.node_data import NodeData, is_one_node, is_private
 
 KEY, SIZE, SUM, ANSWER = "key", "size", "sum", "answer"
 

@@ -10,7 +10,7 @@ from dance.gan.algorithms.moments import sums
 from dance.gan.algorithms.moments.noise import Draw, from_system, released
 from dance.gan.algorithms.moments.stages import MOST_PARTS, SECURE_STEPS, PrivacyParams, Sizes
 from dance.gan.algorithms.moments.sums import dct_basis, dct_weights
-from dance.gan.nodes.parts import NodeData
+from dance.gan.nodes.node_data import NodeData
 
 _ROWS = 1024  # images that are transformed together
 # Pixels are rounded to multiples of 1 / _LEVELS. Those of 8 bits lie on this grid, so they come out the same

@@ -14,7 +14,7 @@ from dance.gan.algorithms.moments.budget import LEAST_EPSILON
 from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
-from dance.gan.nodes.parts import is_one_node, is_private
+from dance.gan.nodes.node_data import is_one_node, is_private
 
 EPSILON = 1.0  # where none is given
 MOST_DELTA = 1e-3

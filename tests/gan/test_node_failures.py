@@ -142,7 +142,7 @@ def test_a_spoilt_model_is_replaced_by_that_of_a_peer(
     monkeypatch.setenv("PYTHONPATH", f"{here}{os.pathsep}{here.parent / 'support'}")
     monkeypatch.setenv(SEEN, str(tmp_path / "seen"))
     # D-Nodes of md-gan have models of their own, so a peer's can be told from this node's.
-    spoilt = ("--algorithm", "md-gan", "--discriminator", "test_survival:Spoilt", "--outlier", "10000")
+    spoilt = ("--algorithm", "md-gan", "--discriminator", "test_node_failures:Spoilt", "--outlier", "10000")
     with _train("--rounds", "100000", "--out", str(tmp_path / "run"), *spoilt) as process:
         _heard(process, r"node 2 takes the model of another node")
         refused = r"node (\d) is lost after round \d+: its change is \S+ times the median of the others"

@@ -15,9 +15,9 @@ from dance.errors import NonFiniteError, PeerError
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.nodes.network import HUB
 from dance.gan.output.progress import say
-from dance.gan.runner.crew import Crew, MissedEndError, RestartError
 from dance.gan.runner.ending import check_finite
 from dance.gan.runner.regrouping import State, Undo, own_copy
+from dance.gan.runner.rendezvous import MissedEndError, Rendezvous, RestartError
 from dance.gan.runner.stopping import Stop
 
 _REPLACEMENTS = 3  # of a node's diverged model
@@ -39,26 +39,26 @@ class Loop(Protocol):
     def meet_after(self, rounds: int, evaluated: int) -> None: ...
 
 
-class Survival:
+class GanReplica:
     """Continues `loop` after errors that came from other nodes, and after this node's model has diverged."""
 
-    def __init__(self, loop: Loop, crew: Crew) -> None:
+    def __init__(self, loop: Loop, rendezvous: Rendezvous) -> None:
         self.loop = loop
-        self.crew = crew
+        self.rendezvous = rendezvous
         self._config = loop.algorithm.config
         self._undo = Undo()
         self._busy = False  # within a round whose initial state is in `_undo`
-        self._has_model = not crew.late
+        self._has_model = not rendezvous.late
         self._replaced = 0
         self._began_s = self._lost_s = 0.0
         self._delivered = False  # whether node 0 has all it needs from this node to finish
 
     def run(self, train: Callable[[], None]) -> None:
         """Calls `train` until it has finished at all remaining nodes."""
-        recovery = self.crew.recovery
+        recovery = self.rendezvous.recovery
         recovery.check = self._check
         try:
-            recovery.attach(self, begun=not self.crew.late)
+            recovery.attach(self, begun=not self.rendezvous.late)
             while True:
                 try:
                     recovery.run(partial(self._to_the_end, train))
@@ -70,26 +70,26 @@ class Survival:
         except MissedEndError:
             if not self._delivered:
                 raise
-            self.crew.end()
+            self.rendezvous.end()
 
     def _to_the_end(self, train: Callable[[], None]) -> None:
         """Trains, and waits until node 0 has written its files: it may need the others once more."""
-        loop, crew = self.loop, self.crew
+        loop, rendezvous = self.loop, self.rendezvous
         self._delivered = False
         train()
         self._delivered = True
-        if crew.node == HUB and not loop.interrupted:  # torchrun stops all nodes to start them again
-            crew.end()
-        with suppress(*((PeerError,) if crew.node == HUB or loop.interrupted else ())):
+        if rendezvous.node == HUB and not loop.interrupted:  # torchrun stops all nodes to start them again
+            rendezvous.end()
+        with suppress(*((PeerError,) if rendezvous.node == HUB or loop.interrupted else ())):
             loop.algorithm.network.exchange.any(False)
-        if crew.node != HUB and not loop.interrupted:
-            crew.end()
+        if rendezvous.node != HUB and not loop.interrupted:
+            rendezvous.end()
 
     def begin_round(self) -> None:
         """Copies the state before a round, for a rollback. Raises PeerError if the members have changed."""
         self._check_group()
         algorithm, done = self.loop.algorithm, self.loop.done
-        if algorithm.talks(done):
+        if algorithm.communicates(done):
             self.wait_for_lost()
             keep = partial(self._undo.keep, algorithm, done)
             if algorithm.waits_first:
@@ -100,14 +100,14 @@ class Survival:
 
     def end_round(self) -> None:
         if self._busy:
-            self.crew.allow(2.0 * (time.monotonic() - self._began_s))
+            self.rendezvous.allow(2.0 * (time.monotonic() - self._began_s))
         self._busy = False
 
     def wait_for_lost(self) -> None:
         """Waits for lost nodes that have their own models, before messages that are sent only once."""
         lost = sorted(self._exchange.lost)
         until_s = self._lost_s + min(_RETURN_S, self._config.timeout / 2.0)
-        if not (lost and self._config.spec.own_models and self.crew.node == HUB):
+        if not (lost and self._config.spec.own_models and self.rendezvous.node == HUB):
             return
         if (left_s := until_s - time.monotonic()) > 1.0:
             say(f"waiting up to {left_s:.0f} s for node {', '.join(map(str, lost))}")
@@ -123,24 +123,24 @@ class Survival:
         if state is not None and (what := check_finite(state[0])) is not None:
             self._gives_up_model(f"{what} are no longer finite")  # so that no node copies it
         rounds = range(loop.done, self._config.rounds)
-        talks = next((each for each in rounds if algorithm.talks(each)), max(loop.done, self._config.rounds))
-        return {"round": loop.done, "talks": talks, "evaluated": loop.evaluated}
+        due = next(filter(algorithm.communicates, rounds), max(loop.done, self._config.rounds))
+        return {"round": loop.done, "next_exchange": due, "evaluated": loop.evaluated}
 
     def rebuild(self, roster: Roster) -> None:
         """Brings all nodes to the same communication round; joining nodes receive a model."""
-        loop, own, exchange = self.loop, self.crew.node, self._exchange
-        if (reason := self.crew.lacks(roster)) is not None:
-            self.crew.check_end()
+        loop, own, exchange = self.loop, self.rendezvous.node, self._exchange
+        if (reason := self.rendezvous.lacks(roster)) is not None:
+            self.rendezvous.check_end()
             raise RestartError(reason)
         before = exchange.lost
-        exchange.continue_in(roster.group.process_group, roster.nodes, self.crew.num_nodes)
+        exchange.continue_in(roster.group.process_group, roster.nodes, self.rendezvous.num_nodes)
         if exchange.lost - before:
             self._lost_s = time.monotonic()
         loop.stop.present = roster.nodes
         # A node that has finished a round that was interrupted at other nodes rolls it back.
         there = {node: roster.statuses[node] for node in roster.current}
-        talks = min(each["talks"] for each in there.values())
-        begins = {node: talks if each["talks"] > talks else each["round"] for node, each in there.items()}
+        due = min(each["next_exchange"] for each in there.values())
+        begins = {node: due if each["next_exchange"] > due else each["round"] for node, each in there.items()}
         if own in begins:
             done, state = begins[own], self._before(begins[own])
             if state is None:
@@ -153,13 +153,13 @@ class Survival:
         loop.continue_with(states, frozenset(roster.joined), done)
         loop.meet_after(max(begins.values()), there[HUB]["evaluated"])
         self._undo = Undo()
-        self._busy, self._has_model, self.crew.late = False, True, False
+        self._busy, self._has_model, self.rendezvous.late = False, True, False
 
     def _before(self, round_index: int) -> State | None:
         """Returns this node's state before a round, None if that is no longer kept."""
         if round_index == self.loop.done and not self._busy:
-            return self.loop.algorithm.state(self.crew.node)
-        return (self._undo.before(round_index) or {}).get(self.crew.node)
+            return self.loop.algorithm.state(self.rendezvous.node)
+        return (self._undo.before(round_index) or {}).get(self.rendezvous.node)
 
     @property
     def _exchange(self) -> ProcessGroupExchange:
@@ -168,27 +168,27 @@ class Survival:
         return exchange
 
     def _check_group(self) -> None:
-        if self.crew.recovery.changed():
+        if self.rendezvous.recovery.changed():
             raise PeerError("the nodes of the run have changed")
 
     def _check(self) -> None:
         """Raises an error if regrouping cannot help."""
-        stop, members = self.loop.stop, self.crew.members
+        stop, members = self.loop.stop, self.rendezvous.members
         if stop.asked or orphaned() or (not members.is_cut_off() and stop.told() is not None):
             raise AbortError("another node has ended")
-        self.crew.check_end()
+        self.rendezvous.check_end()
         if (why := members.lost().get(HUB)) is not None:
             raise RestartError(f"node {HUB} is lost: {why}")
 
     def _gives_up_model(self, why: str) -> bool:
         """Lets this node join the next group without a model. Returns False where that would not help."""
-        crew, d_ids = self.crew, self.loop.algorithm.network.d_ids
+        rendezvous, d_ids = self.rendezvous, self.loop.algorithm.network.d_ids
         own_models = self._config.spec.own_models
         self._replaced += 1
-        has_source = crew.node in d_ids and (own_models or len(d_ids) > 1)
+        has_source = rendezvous.node in d_ids and (own_models or len(d_ids) > 1)
         if not has_source or self._replaced > _REPLACEMENTS or self.loop.stop.asked:
             return False
         source = "goes back to its last checkpoint" if own_models else "takes the model of another node"
-        say(f"node {crew.node} {source}: {why}")
-        self._has_model, crew.members.joins = False, True
+        say(f"node {rendezvous.node} {source}: {why}")
+        self._has_model, rendezvous.members.joins = False, True
         return True

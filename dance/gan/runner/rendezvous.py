@@ -47,11 +47,12 @@ class MissedEndError(DanceError):
 _ended: set[int] = set()  # runs that this process has taken part in to their end
 
 
-class Crew:
-    """The current members of a run, as seen by one node.
+class Rendezvous:
+    """The store and the current members of a run, as seen by one node.
 
     `again`: the run has trained before, so it resumes from its own checkpoints; as an argument, this process
-    has seen it train. `progressed`: it has trained with this crew. `late`: this node joins a run in progress.
+    has seen it train. `progressed`: it has trained since this rendezvous. `late`: this node joins a run in
+    progress.
     """
 
     def __init__(self, config: RunConfig, *, again: bool = False) -> None:
@@ -179,7 +180,7 @@ class Crew:
         exchange.continue_in(group.process_group, group.nodes, self.num_nodes)
         return exchange
 
-    def everyone(self, values: Tensor) -> Tensor:
+    def all_gather(self, values: Tensor) -> Tensor:
         """All-gathers a vector before the first round; returns one row per node.
 
         A late node gets the recorded rows. The row of a withdrawn node is a copy of the last node's.
