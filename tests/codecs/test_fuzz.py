@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import shutil
 import subprocess
 import sys
@@ -50,6 +51,13 @@ def test_the_corpus_has_no_finding(built: Path, target: str) -> None:
     run(str(built / f"fuzz_{target}"), *map(str, corpus))
 
 
-def test_the_corpus_is_small() -> None:
-    files = [path for path in (ROOT / "tests" / "fuzz" / "corpus").rglob("*") if path.is_file()]
-    assert sum(path.stat().st_size for path in files) <= 2 << 20
+def test_every_fuzz_target_has_a_small_corpus_without_duplicates() -> None:
+    """Without clang nothing else notices a target that is not replayed, or a corpus that was emptied."""
+    fuzz = ROOT / "tests" / "fuzz"
+    entry = re.compile(r"LLVMFuzzerTestOneInput\([^)]*\)\s*\{")
+    targets = {path.stem for path in fuzz.glob("*.cpp") if entry.search(path.read_text())}
+    corpora = {path.name: [file.read_bytes() for file in path.iterdir()] for path in fuzz.glob("corpus/*")}
+    assert targets == corpora.keys() == {*TARGETS}
+    for target, inputs in corpora.items():
+        assert 0 < len({*inputs}) == len(inputs), target
+    assert sum(len(each) for inputs in corpora.values() for each in inputs) <= 2 << 20

@@ -1,4 +1,4 @@
-"""What short runs of every algorithm and layout send, in bytes by kind of message, stays as it was."""
+"""What short runs of every algorithm and layout send and learn stays as it was."""
 
 from __future__ import annotations
 
@@ -21,5 +21,7 @@ def test_every_run_is_frozen() -> None:
 
 
 @pytest.mark.parametrize("name", RUNS)
-def test_bytes_stay(name: str) -> None:
-    assert short_run(RUNS[name])["bytes"] == FROZEN[name]
+def test_bytes_losses_and_scores_stay(name: str) -> None:
+    found = short_run(RUNS[name])
+    assert found["bytes"] == FROZEN[name]["bytes"]
+    assert found["figures"] == pytest.approx(FROZEN[name]["figures"], rel=1e-3)

@@ -140,12 +140,20 @@ def test_curves_of_what_was_measured(
     assert len(np.unique(np.asarray(picture.convert("L")))) > 10
 
 
-def test_curves_of_lines_with_gaps(tmp_path: Path) -> None:
+def test_curves_leave_out_gaps_and_join_their_neighbours(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    figures = []
+    monkeypatch.setattr(pictures, "_png", lambda figure: figures.append(figure) or b"")
     writer = RunWriter(tmp_path, {})
-    writer.metrics(
-        {"round": 1, "d_loss": None, "score": None, "fid": math.nan, "bytes_sent": 0, "raw_bytes": 0}
-    )
+    for round_, d_loss, fid in ((1, None, 9.0), (2, 1.5, math.nan), (3, 1.25, 7.0)):
+        writer.metrics({"round": round_, "d_loss": d_loss, "score": None, "fid": fid, "raw_bytes": 0})
     writer.curves()
+    (figure,) = figures
+    drawn = {
+        axes.get_title("left"): [curve.get_xydata().tolist() for curve in axes.lines] for axes in figure.axes
+    }
+    assert drawn == {"losses": [[[2, 1.5], [3, 1.25]]], "FID (lower is better)": [[[1, 9], [3, 7]]]}
 
 
 @pytest.fixture
@@ -209,11 +217,16 @@ def test_codecs_are_said_when_they_change(capsys: pytest.CaptureFixture[str]) ->
     assert "link 8.25 Mbit/s" in lines[0]
 
 
-def test_live_line_and_silence(capsys: pytest.CaptureFixture[str]) -> None:
+def test_live_line_and_silence(capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("COLUMNS", "200")
     with Progress(100, start=50, terminal=True) as progress:
         progress.update(75, g_loss=0.5, d_loss=1.0, score=2.0)
         progress.line("a word")
-    assert "a word" in capsys.readouterr().out
+        progress.update(80, g_loss=0.25, score=None)
+    word, *_, live = capsys.readouterr().out.strip().splitlines()
+    assert "a word" in word
+    assert "80/100" in live
+    assert "loss D 1.00 G 0.25  score 2.00" in live  # the last value of each field
     with Progress(100, show=False) as progress:
         progress.update(75, g_loss=0.5, d_loss=1.0)
         progress.line("a word")

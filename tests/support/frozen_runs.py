@@ -4,8 +4,8 @@
     python tests/support/frozen_runs.py check FILE    after it, on the same machine
     python tests/support/frozen_runs.py bytes         writes tests/golden/runs.json, for a new algorithm
 
-Bytes are the same everywhere (tests/golden/runs.json); weights, losses and clocks only on one kind of CPU.
-So no run uses ``lossless``, whose bytes depend on the weights.
+Bytes are the same everywhere, and the last losses and scores nearly so (tests/golden/runs.json); their bits
+only on one kind of CPU. So no run uses ``lossless``, whose bytes depend on the weights.
 """
 
 from __future__ import annotations
@@ -36,6 +36,7 @@ _BASE = RunConfig(
     d_widths=(16,),
     latent=8,
 )
+_FIGURES = ("d_loss", "g_loss", "variety", "fid", "virtual_s")
 _MODEL, _DATA = replace(_BASE, layout="model-parallel"), replace(_BASE, layout="data-parallel")
 _OFTEN = AcganConfig(sync_period=2, switch_after=4, switch_above=-1.0)
 
@@ -73,7 +74,7 @@ RUNS = {
 
 
 def short_run(config: RunConfig) -> dict[str, Any]:
-    """Returns bytes by kind of message, and a digest of every checkpoint's tensors, losses and clocks."""
+    """Returns bytes by kind of message, the last figures, and a digest of all checkpoints and metrics."""
     with tempfile.TemporaryDirectory() as folder:
         done = run(replace(config, out=folder))
         digest = hashlib.sha256()
@@ -83,13 +84,15 @@ def short_run(config: RunConfig) -> dict[str, Any]:
         rows = [json.loads(line) for line in (Path(folder) / "metrics.jsonl").read_text().splitlines()]
     steady = [{name: value for name, value in row.items() if name != "wall_s"} for row in rows]
     digest.update(json.dumps(steady).encode())
-    return {"bytes": done.summary["bytes_sent_by_kind"], "digest": digest.hexdigest()}
+    figures = {name: float(f"{rows[-1][name]:.6g}") for name in _FIGURES}
+    return {"bytes": done.summary["bytes_sent_by_kind"], "figures": figures, "digest": digest.hexdigest()}
 
 
 def main(what: str, file: str = "") -> int:
     found = {name: short_run(config) for name, config in RUNS.items()}
     if what == "bytes":
-        lines = [f" {json.dumps(name)}: {json.dumps(each['bytes'])}" for name, each in found.items()]
+        kept = {name: {key: each[key] for key in ("bytes", "figures")} for name, each in found.items()}
+        lines = [f" {json.dumps(name)}: {json.dumps(each)}" for name, each in kept.items()]
         path = Path(__file__).parents[1] / "golden" / "runs.json"
         path.write_text("{\n" + ",\n".join(lines) + "\n}\n")
         return 0
