@@ -36,7 +36,7 @@ class TrainConfig:
 
 
 def train(arguments: list[str]) -> int:
-    description = """Train a GAN on nodes that keep their own images and exchange compressed messages. Each
+    description = """Train a generator on nodes that keep their images and send compressed messages. Each
 node is a process: on this machine, at a site (--invitation) or under torchrun; --simulate runs all in one
 process, with the same results. The --out folder receives samples (latest.png at every evaluation), metrics,
 checkpoints and the generator. Ctrl-C saves the run.

@@ -11,6 +11,7 @@ from typing import Any
 
 from dance.cli.flags import Flag, add_flag, flags_of
 from dance.gan.config import EXPERIMENTAL, HEADINGS, MOST_USED, RunConfig
+from dance.gan.config.defaults import default_text
 
 _OWN, _FIRST, _LAST = "options", "most used", "experiments"
 # Flags that the help names, but never explains.
@@ -23,7 +24,7 @@ _MORE = (
     "has the opposite --no-mirror):"
 )
 _LAYOUTS = """Recommended layouts; other combinations of these flags are experimental:
-  --layout adaptive (the default)
+  --layout adaptive (the default of ac-gan)
       little traffic, also with non-IID data
   --layout model-parallel
       the generator on the hub; discriminators gossip through the hub
@@ -138,4 +139,4 @@ def _default(flag: Flag) -> str:
         return ""
     value = flag.default
     words = " ".join(map(str, value)) if isinstance(value, (tuple, Mapping)) else str(value)
-    return "" if words in ("", "None", "False", "True") else f" (default: {words})"
+    return "" if words in ("", "None", "False", "True") else f" ({default_text(flag.field, words)})"

@@ -29,7 +29,7 @@ from dance.gan.models import FlatModule, NetShape, gaussians, painter
 from dance.gan.models.build import check_models, net_shape
 from dance.gan.nodes.node import Batches, GNode, build_discriminator
 from dance.gan.runner.engine import train
-from dance.gan.runner.resolving import decided, for_images, resolve
+from dance.gan.runner.resolving import Images, resolve
 from dance.gan.runner.stopping import Stop
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
@@ -282,9 +282,8 @@ def test_a_head_is_divided_by_its_largest_singular_value() -> None:
 def test_the_default_for_photographs(
     settings: dict[str, Any], shape: tuple[int, ...] | None, model: str
 ) -> None:
-    config = resolve(RunConfig(**settings), settings, choose=True).config
-    if shape is not None:
-        config, _ = for_images(config, settings, shape)
+    images = None if shape is None else Images(shape)
+    config = resolve(RunConfig(**settings), [*settings, "rounds"], choose=True, images=images).config
     assert (config.model, config.loss == "hinge") == (model, model == "painter")
     assert config.mirror == (model == "painter" and shape is not None and shape[0] == 3)
     assert not (config.experts.previews and model == "painter")
@@ -310,16 +309,20 @@ def test_the_algorithm_for_photographs(
 
 @pytest.mark.parametrize("settings", [{"d_nodes": 1}, {"conditional": True}, {"d_nodes": 1, "rounds": 7}])
 def test_photographs_of_unknown_size_get_the_same_algorithm(settings: dict[str, Any]) -> None:
-    before = resolve(RunConfig(**settings), settings, choose=True)
-    config = decided(before, (3, 64, 64)).config
+    config, small = (
+        resolve(RunConfig(**settings), settings, choose=True, images=Images((3, side, side))).config
+        for side in (64, 16)
+    )
     assert (config.algorithm, config.model, config.mirror) == ("experts", "painter", True)
-    assert decided(before, (3, 16, 16)).config.algorithm == "ac-gan"
+    assert small.algorithm == "ac-gan"
 
 
 def test_named_settings_are_kept_even_at_their_defaults() -> None:
-    config, _ = for_images(RunConfig(beta2=0.9), ["batch_size", "mirror"], (3, 64, 64))
+    config = resolve(
+        RunConfig(beta2=0.9), ["batch_size", "mirror"], choose=True, images=Images((3, 64, 64))
+    ).config
     assert (config.batch_size, config.beta2, config.mirror) == (16, 0.9, False)
-    assert resolve(RunConfig(model="painter")).config.batch_size == painter.SETTINGS["batch_size"]
+    assert resolve(RunConfig(model="painter")).config.batch_size == 8
 
 
 def test_without_the_backbone_the_default_says_so_and_a_named_painter_is_refused(

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import ast
 import json
-from dataclasses import replace
+from contextlib import suppress
+from dataclasses import MISSING, fields, is_dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -14,9 +15,10 @@ import dance.gan
 from dance import cli
 from dance.gan import ExpertsConfig, FlganConfig, MdganConfig, RunConfig, run
 from dance.gan.config import ALGORITHMS
+from dance.gan.config.defaults import default_text
 from dance.gan.config.specs import SPECS
 from dance.gan.models.build import d_learning_rate, g_learning_rate
-from dance.gan.runner.resolving import resolve
+from dance.gan.runner.resolving import Images, resolve
 
 pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
 
@@ -127,3 +129,35 @@ def test_no_code_outside_of_the_algorithms_compares_with_one_of_their_names() ->
         and any(isinstance(each, ast.Constant) and each.value in names for each in ast.walk(node))
     ]
     assert found == []
+
+
+@pytest.mark.parametrize("shape", [(1, 8, 8), (3, 16, 16), (3, 64, 64)])
+def test_a_flag_with_its_printed_default_changes_neither_algorithm_nor_model(
+    shape: tuple[int, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("dance.gan.runner.resolving.resnet18", lambda: None)
+
+    def chosen(*named: str) -> RunConfig:
+        return resolve(RunConfig(), named, choose=True, images=Images(shape)).config
+
+    usual, default = chosen(), RunConfig()
+    groups = {f"{name}.": own for name, own in vars(default).items() if is_dataclass(own)}
+    for prefix, settings in {"": default, **groups}.items():
+        for field in fields(settings):
+            if field.name == "algorithm" or field.default in (None, (), False, MISSING):  # none is printed
+                continue
+            text, found = default_text(field, str(field.default)), chosen(prefix + field.name)
+            if text.startswith("default: "):
+                assert (found.algorithm, found.model) == (usual.algorithm, usual.model), field.name
+            elif not text.startswith("default for networks: "):
+                assert found.algorithm in text, field.name
+            if field.name not in ("model", "rounds") and (value := getattr(usual, field.name, None)):
+                assert prefix or f": {value}" in text, field.name  # the value of a run without the flag
+
+
+def test_the_help_says_for_which_runs_a_default_holds(capsys: pytest.CaptureFixture[str]) -> None:
+    with suppress(SystemExit):
+        cli.main(["train", "--help"])
+    text = " ".join(capsys.readouterr().out.split())
+    assert "(default for networks: 2000)" in text
+    assert "(default for networks: mlp)" in text

@@ -12,10 +12,10 @@ from torch import Tensor
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan import RunConfig
 from dance.gan.algorithms.base import Algorithm
+from dance.gan.config.defaults import with_model_defaults
 from dance.gan.models.torch_defaults import plain_torch
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.runner.engine import build
-from dance.gan.runner.resolving import with_painter
 
 CONVOLUTIONS = "convolutions, few photos"
 RUNS = {
@@ -36,7 +36,7 @@ RUNS = {
     "gradient penalty, stacked": replace(SHORT["md-gan"], loss="wgan-gp", stack="on"),
 }
 PAINTERS = {
-    f"painter, {algorithm}": with_painter(
+    f"painter, {algorithm}": with_model_defaults(
         RunConfig(algorithm=algorithm, model="painter", d_nodes=2, simulate=True, mirror=True, **more)
     )
     for algorithm, more in (("ac-gan", {"conditional": True}), ("experts", {"codecs": {"model": "none"}}))

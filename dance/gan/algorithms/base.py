@@ -14,7 +14,8 @@ from typing import Any, Literal, Protocol
 from torch import Tensor, nn
 
 from dance.distributed.exchange import Exchange
-from dance.gan.config import PAINTER, RunConfig
+from dance.gan.config import RunConfig
+from dance.gan.config.model_specs import model_of
 from dance.gan.config.process import node_device
 from dance.gan.models.build import net_shape
 from dance.gan.models.gaussians import CODECS
@@ -86,7 +87,7 @@ class Algorithm(ABC):
 
     def begins(self, round_index: int) -> bool:
         """Returns whether to call `introduce` before this round: in round 0, if nodes share a painter."""
-        spec, painted = self.config.spec, self.config.model == PAINTER
+        spec, painted = self.config.spec, model_of(self.config).sketches
         return round_index == 0 and painted and not spec.own_models and "model" not in spec.ignores
 
     def introduce(self, nodes: Collection[int]) -> None:

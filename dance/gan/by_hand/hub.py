@@ -42,7 +42,9 @@ from dance.gan.by_hand.terms import (
     shape_of,
     sketches_in,
 )
-from dance.gan.config import PAINTER, RunConfig
+from dance.gan.config import RunConfig
+from dance.gan.config.defaults import with_model_defaults, with_rates
+from dance.gan.config.model_specs import model_of
 from dance.gan.config.settings import BY_HAND, refusal
 from dance.gan.metrics import Evaluation
 from dance.gan.models.build import count_parameters, doubt, generator
@@ -55,7 +57,6 @@ from dance.gan.output.folder import RunFolder
 from dance.gan.output.progress import say
 from dance.gan.output.rows import file_row, line
 from dance.gan.output.trained import RELATIVE, export_run
-from dance.gan.runner.resolving import with_painter, with_rates
 from dance.gan.runner.stopping import Stop
 
 
@@ -97,12 +98,12 @@ def plan(
     shape, span = alike(files)
     config = _planned_config(config or RunConfig(), len(files))
     classes = _classes_of(files, config)
-    config = with_painter(replace(config, conditional=bool(classes), num_classes=len(classes)), named)
+    config = with_model_defaults(replace(config, conditional=bool(classes), num_classes=len(classes)), named)
     check(config, shape)
     if warning := doubt(config, shape):
         say(warning)
     sizes = [file.value("images", int, 1) for file in files]
-    if config.model == PAINTER and min(sizes) < LEAST:
+    if model_of(config).sketches and min(sizes) < LEAST:
         raise ValueError(
             f"--model painter: a node has {min(sizes)} images, and needs {LEAST}; plan without it"
         )
@@ -146,7 +147,7 @@ def _classes_of(files: Sequence[File], config: RunConfig) -> tuple[str, ...]:
                 f"{visible(labelled)} has labels, and {visible(other)} has none; make all summaries with "
                 "--conditional, or all without"
             )
-        if config.model != PAINTER:
+        if not model_of(config).sketches:
             raise DanceError(
                 f"{visible(labelled)} has labels, which --model {config.model} cannot learn at a node that "
                 "lacks some classes; add --model painter, or make the summaries without --conditional"
@@ -345,7 +346,7 @@ def _experts(given: Mapping[str, File], newest: File) -> tuple[Hub, float]:
     numel = count_parameters(generator, config, first.shape)
     share = max(0.0, 1.0 - sum(terms.share for terms, _ in came)) if len(came) < count else 0.0
     changes = {terms.number: content(file.packet(0, first.codec, (numel,))) for terms, file in came}
-    hub = Hub(with_painter(config, (*BY_HAND, "experts.batches")), first.shape)
+    hub = Hub(with_model_defaults(config, (*BY_HAND, "experts.batches")), first.shape)
     hub.fits = {terms.number: sketches_in(file, first) for terms, file in came}
     hub.shares = [share / max(1, count - len(came))] * count
     for terms, _ in came:

@@ -15,7 +15,8 @@ from dance.data import ImageData
 from dance.data.images import shape_text
 from dance.errors import DanceError
 from dance.gan.by_hand.container import File
-from dance.gan.config import MODELS, PAINTER, RunConfig
+from dance.gan.config import MODELS, RunConfig
+from dance.gan.config.model_specs import model_of
 from dance.gan.config.settings import BY_HAND
 from dance.gan.config.validation import validate
 from dance.gan.models.build import count_parameters, discriminator, generator, net_shape
@@ -149,7 +150,7 @@ def relabelled(images: ImageData, classes: tuple[str, ...]) -> ImageData:
 
 def sketches_in(file: File, terms: NodePlan) -> Fit:
     """Returns the Gaussians that follow a painter's weights in its file; none for other networks."""
-    if terms.config.model != PAINTER:
+    if not model_of(terms.config).sketches:
         return {}
     shapes = enumerate(layout(net_shape(terms.config, terms.shape)).shapes.items(), start=1)
     found = {name: content(file.packet(number, CODECS[name], shape)) for number, (name, shape) in shapes}

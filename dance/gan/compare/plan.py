@@ -11,6 +11,7 @@ from typing import Any, get_args
 from dance.base.read_text import located, read_json, read_toml
 from dance.base.write_text import digest, file_name
 from dance.gan.config import ALGORITHMS, RunConfig
+from dance.gan.config.defaults import with_model_defaults
 from dance.gan.config.named_settings import flat, kinds_by_name, unknown, value_of
 from dance.gan.config.specs import ALIASES, Algorithm
 from dance.gan.config.validation import validate
@@ -79,8 +80,7 @@ def plan(
     base: the common settings. named: those of them that count even at their defaults.
     Raises ValueError for a config that cannot run, before any run starts.
     """
-    from dance.gan.algorithms.moments.terms import settled  # these need torch, which --help does not
-    from dance.gan.runner.resolving import with_painter
+    from dance.gan.algorithms.moments.terms import settled  # it needs torch, which --help does not
 
     if not seeds or len(set(seeds)) != len(seeds):
         raise ValueError(f"compare: --seeds: expected different seeds, got {list(seeds)}")
@@ -92,7 +92,9 @@ def plan(
                 config = dataclasses.replace(config, megabytes=None, evaluate_megabytes=())
             if not config.spec.private:  # the only one that a common --epsilon can be for
                 config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
-            config = with_painter(settled(config), {*named, *method.changes})  # as the run will save it
+            config = with_model_defaults(
+                settled(config), {*named, *method.changes}
+            )  # as the run will save it
             validate(config)
             runs.append(PlannedRun(method=method, seed=seed, config=config))
     return runs

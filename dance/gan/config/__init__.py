@@ -10,6 +10,8 @@ from operator import attrgetter
 from pathlib import Path
 from typing import Any, Literal, get_args
 
+from dance.gan.config.model_specs import MODEL_SPECS
+from dance.gan.config.model_specs import PAINTER as PAINTER
 from dance.gan.config.settings import (
     MESSAGE_NAMES,
     AcganConfig,
@@ -31,9 +33,8 @@ Change = Literal["colour", "shift", "cutout"]
 
 ALGORITHMS = choices_of(Algorithm)
 LOSSES = get_args(Loss)
-CONVOLUTIONAL = ("dcgan", "sngan")
-PAINTER = "painter"
-MODELS = ("mlp", *CONVOLUTIONAL)  # whose generators and discriminators can be combined
+# The models whose generators and discriminators can be combined.
+MODELS = tuple(name for name, spec in MODEL_SPECS.items() if not spec.sketches)
 
 # The headings of `dance train --help`, by the first field of RunConfig under each. The flags that
 # most runs need come before them, and those for experiments after them.
@@ -84,12 +85,12 @@ class RunConfig:
     algorithm: Algorithm = "ac-gan"
     """Training algorithm: gaussians (no networks; seconds), experts (a generator per node), moments or
     private (differentially private), ac-gan, the baselines md-gan, fl-gan and gossip-gan, or standalone (all
-    data in one place). `dance train` defaults to gaussians for small grey images, else to experts with
-    --experts.previews, unless a given setting needs another one; Python to ac-gan."""
+    data in one place). Without it `dance train` takes gaussians for small grey images, else experts; Python
+    takes ac-gan. A flag whose default is "for networks", or for an algorithm, selects those."""
     d_nodes: int = 4
     """Discriminator nodes, each with a private part of the data; standalone multiplies its batch by them."""
     rounds: int = 2000
-    """Rounds to train."""
+    """Rounds to train. Without --algorithm, it selects networks instead of gaussians."""
 
     data: str = "digits"
     """Name of a dataset (dance data list), a folder of images, or a file of arrays (docs/data.md)."""
@@ -131,7 +132,7 @@ class RunConfig:
 
     model: str = "mlp"
     """Networks of G and D: mlp, dcgan (from 8 x 8 pixels), sngan (residual, made for 32 x 32) or painter (28
-    to 128 pixels; it needs a pretrained ResNet-18). `dance train` takes painter for colour photographs."""
+    to 128 pixels; it needs a pretrained ResNet-18). Unless given, photographs get the painter."""
     generator: str | None = None
     """Override the model's generator: mlp, dcgan, sngan or your own as module:function (docs/tutorial.md)."""
     discriminator: str | None = None

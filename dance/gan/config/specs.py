@@ -6,6 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
+from dance.gan.config.model_specs import model_of
+
 Algorithm = Literal[
     "ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians", "private"
 ]
@@ -42,8 +44,8 @@ class AlgorithmSpec:
     """Raises ValueError for data that does not fit; also takes its name, and whether it has labels."""
     d_optimizer: Optimizer = "block-adam"
     """The default optimizer of its discriminators, unless its group of settings has one."""
-    dcgan_rate: float | None = None
-    """The learning rate of dcgan in new runs of the command line; None: the model's own."""
+    learning_rates: Mapping[str, float] = field(default_factory=dict)
+    """By model, the learning rate in new runs of the command line; other models keep their own."""
     sends_while_training: bool = True
     """Whether a budget of bytes limits its rounds."""
     pooled: bool = False
@@ -62,10 +64,9 @@ class AlgorithmSpec:
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
 
     def refused(self, config: Any) -> Mapping[str, str]:
-        """Returns `refuses` for a config; a painter may be conditional, as its sketches name its classes."""
-        return {
-            k: text for k, text in self.refuses.items() if (k, config.model) != ("conditional", "painter")
-        }
+        """Returns `refuses` for a config; a model with sketches may be conditional, as they name classes."""
+        allowed = {"conditional"} if model_of(config).sketches else set()
+        return {name: text for name, text in self.refuses.items() if name not in allowed}
 
     @property
     def group(self) -> str | None:
@@ -115,7 +116,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         d_optimizer="adam",  # no second moment is shared
         # On CIFAR-10, after 300 rounds of 64 images, the FID was 40 with it, and 46 with half of it. Other
         # algorithms have the paper's rate, 2e-4, which is made for hundreds of thousands of rounds.
-        dcgan_rate=1e-3,
+        learning_rates={"dcgan": 1e-3},
         sends_while_training=False,
         own_models=True,
         resizable=lambda config: config.partition == "folders",  # else all nodes would get other images

@@ -12,7 +12,8 @@ from typing import Any
 import dance
 from dance import topology
 from dance.bandwidth import parse_links
-from dance.gan.config import CONVOLUTIONAL, MODELS, PAINTER, RunConfig, codec_text, under_torchrun
+from dance.gan.config import MODELS, RunConfig, codec_text, under_torchrun
+from dance.gan.config.model_specs import MODEL_SPECS, model_of, sizing
 from dance.gan.config.process import check_device
 from dance.gan.config.settings import NEED_ODDS, AcganConfig, AlgorithmSettings, check_fields, one_of, refusal
 from dance.gan.config.simulation import parse_computing, parse_losses
@@ -98,35 +99,21 @@ def _check_numbers(config: RunConfig) -> None:
         )
 
 
-def against_painter(config: RunConfig) -> str | None:
-    """Returns the first flag that the painter does not support, or None."""
-    found = {
-        **{f"--{name}": getattr(config, name) for name in ("generator", "discriminator", "attention")},
-        "--d-norm": config.d_norm,
-        "--grow-rounds": config.grow_rounds,
-        "--mixture": config.mixture > 1,
-        "--latent outside of 32 to 1024": not 32 <= config.latent <= 1024,
-        f"--loss {config.loss}": config.loss in ("wgan-gp", "d2gan"),
-        "--stack on": config.stack == "on",
-        "--experts.distil": config.experts.distil,
-        "--acgan.feedback-weights": config.acgan.feedback_weights != "mean",
-    }
-    return next((flag for flag, given in found.items() if given), None)
-
-
 def _check_networks(config: RunConfig) -> None:
     for name in ("model", "generator", "discriminator"):
         text = getattr(config, name)
         if text is not None and (name == "model" or ":" not in text):
-            one_of(name, text, (*MODELS, PAINTER) if name == "model" else MODELS)
-    if config.model == PAINTER and (flag := against_painter(config)):
-        raise ValueError(f"{flag}: --model painter does not support it; drop it, or use --model dcgan")
+            one_of(name, text, tuple(MODEL_SPECS) if name == "model" else MODELS)
+    if flag := model_of(config).refused(config):
+        raise ValueError(f"{flag}: --model {config.model} does not support it; drop it, or use --model dcgan")
     both = [config.generator or config.model, config.discriminator or config.model]
     own = next((text for text in both if ":" in text), None)
     weights, stack = config.acgan.feedback_weights, config.stack == "on"
     # For each setting: its conflicts, each with a remedy.
     conflicts: dict[str, list[tuple[object, str]]] = {
-        "attention": [(not {*both} & {*CONVOLUTIONAL}, "it needs feature maps; add --model dcgan or sngan")],
+        "attention": [
+            ("attention" not in sizing(config), "it needs feature maps; add --model dcgan or sngan")
+        ],
         "grow_rounds": [
             (both != ["sngan"] * 2, "only networks of sngan grow; use --model sngan, or drop --grow-rounds"),
             (config.attention, "growing networks have no attention; drop --attention or --grow-rounds"),

@@ -2,28 +2,24 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import pkgutil
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any
 
 import torch
 from torch import Tensor, nn
 
-from dance.gan.config import PAINTER, RunConfig
-from dance.gan.models import dcgan, growing, mlp, painter, sngan
+from dance.gan.config import RunConfig
+from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, discriminator_of, generator_of, model_of
+from dance.gan.models import growing
 from dance.gan.models.custom import factory_named
 from dance.gan.models.flat import FlatModule
 from dance.gan.models.layers import NetShape
 from dance.gan.models.losses import loss_named
 
-# Default learning rates. For mlp see benchmarks/results/study_a.md. The other comes from the papers (Radford
-# et al. 2016, Miyato et al. 2018); benchmarks/studies/models.py sweeps it.
-_MLP_RATE, _RATE = 1e-3, 2e-4
-
-
 _PHOTO = 24  # pixels a side; smaller colour images may be icons
 _LARGE = 128  # pixels a side; above this a round on a CPU takes seconds
-_MODELS: dict[str, Any] = {"mlp": mlp, "dcgan": dcgan, "sngan": sngan}
 
 
 def net_shape(config: RunConfig, image_shape: Sequence[int]) -> NetShape:
@@ -34,16 +30,19 @@ def net_shape(config: RunConfig, image_shape: Sequence[int]) -> NetShape:
 
 def generator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     """Returns a generator with fresh weights. Raises ValueError where the model cannot make such images."""
-    shape, text = net_shape(config, image_shape), config.generator or config.model
-    if text == PAINTER:
-        return painter.Generator(shape)
-    if text not in _MODELS:
-        return factory_named(text)(shape)
-    if text == "mlp":
-        return mlp.Generator(shape, config.g_widths)
+    shape, spec = net_shape(config, image_shape), generator_of(config)
+    if spec.module is None:
+        return factory_named(config.generator or config.model)(shape)
     if config.grow_rounds:
         return growing.Generator(shape, config.channels)
-    net: nn.Module = _MODELS[text].Generator(shape, config.channels, attention=config.attention)
+    return _built_in(f"{spec.module}:Generator", shape, config, spec.g_arguments)
+
+
+def _built_in(
+    name: str, shape: NetShape, config: RunConfig, settings: Mapping[str, str], **others: Any
+) -> nn.Module:
+    arguments = {argument: getattr(config, setting) for argument, setting in settings.items()}
+    net: nn.Module = pkgutil.resolve_name(f"{__package__}.{name}")(shape, **arguments, **others)
     return net
 
 
@@ -69,26 +68,21 @@ def discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
 
 
 def _discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
-    shape, text = net_shape(config, image_shape), config.discriminator or config.model
-    if text == PAINTER:
-        return painter.Discriminator(shape)
-    if text not in _MODELS:
-        return factory_named(text)(shape)
-    norm = config.d_norm or ("spectral" if text == "sngan" else "none")
-    if text == "mlp":
-        return mlp.Discriminator(shape, config.d_widths, norm)
+    shape, spec = net_shape(config, image_shape), discriminator_of(config)
+    if spec.module is None:
+        return factory_named(config.discriminator or config.model)(shape)
+    norm = {} if spec.d_norm is None else {"norm": config.d_norm or spec.d_norm}
     if config.grow_rounds:
-        return growing.Discriminator(shape, config.channels, norm)
-    net: nn.Module = _MODELS[text].Discriminator(shape, config.channels, norm, attention=config.attention)
-    return net
+        return growing.Discriminator(shape, config.channels, **norm)
+    return _built_in(f"{spec.module}:Discriminator", shape, config, spec.d_arguments, **norm)
 
 
 def g_learning_rate(config: RunConfig) -> float:
-    return config.g_learning_rate or (_MLP_RATE if (config.generator or config.model) == "mlp" else _RATE)
+    return config.g_learning_rate or generator_of(config).learning_rate
 
 
 def d_learning_rate(config: RunConfig) -> float:
-    return config.d_learning_rate or (_MLP_RATE if (config.discriminator or config.model) == "mlp" else _RATE)
+    return config.d_learning_rate or discriminator_of(config).learning_rate
 
 
 def _seeded(
@@ -123,7 +117,7 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
     is_mlp = (config.generator or config.model) == "mlp" and "model" not in config.spec.ignores
     if not is_mlp or channels == 1 or min(height, width) < _PHOTO:
         return None
-    better = "painter or dcgan" if painter.suits(image_shape) else "dcgan or sngan"
+    better = "painter or dcgan" if FOR_PHOTOGRAPHS.suits(image_shape) else "dcgan or sngan"
     return (
         f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
         f"colours; --model {better} suits them"
@@ -132,7 +126,7 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
 
 def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
     """Runs both networks once. Raises ValueError that names the mismatch and the remedy."""
-    if config.model == PAINTER:
+    if model_of(config).sketches:
         count_parameters(generator, config, image_shape)
         return
     shape = net_shape(config, image_shape)
@@ -143,9 +137,9 @@ def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
     ):
         text = text or config.model
         # Built-in models run on the meta device, as they need much memory for large images.
-        with torch.no_grad(), torch.device("meta" if text in _MODELS else "cpu"):
+        with torch.no_grad(), torch.device("meta" if ":" not in text else "cpu"):
             net = (
-                make(config, image_shape) if text in _MODELS else _seeded(make, 0, config, image_shape).module
+                make(config, image_shape) if ":" not in text else _seeded(make, 0, config, image_shape).module
             )
             labels = [torch.zeros(2, dtype=torch.int64)] if shape.classes or shape.generators > 1 else []
             try:

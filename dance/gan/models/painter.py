@@ -15,26 +15,13 @@ import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor, nn
 
+from dance.gan.config.model_specs import FOR_PHOTOGRAPHS
 from dance.gan.models.from_noise import by_expert
 from dance.gan.models.gaussians import Gaussians, Layout
 from dance.gan.models.layers import NetShape, one_hot
 
 Fit = Mapping[str, Tensor]  # the Gaussians of one node, as `gaussians.fit` returns them
 
-# The settings of a new run, in place of the defaults of `RunConfig`.
-SETTINGS = {
-    "batch_size": 8,
-    "latent": 256,
-    "loss": "hinge",
-    "d_optimizer": "adam",
-    "g_optimizer": "muon",
-    "beta2": 0.99,
-    "ema": 0.998,
-    "d_learning_rate": 2e-3,
-    "g_learning_rate": 2e-3,
-    "evaluate_images": 1000,
-}
-SIDES = range(28, 129)  # pixels, of height and width
 THUMBNAIL = 16  # pixels on a side of the image that the first head sees
 _SKETCH_NUMEL, _SKETCH_NBYTES, _RANK = 1024, 90_000, 5
 _WIDTHS, _DEPTHS = (64, 64, 48, 32), (1, 3, 3, 1)  # at a sixteenth of the image's side, an eighth, ...
@@ -43,10 +30,6 @@ _FEATURES = (64, 128, 256)  # of ResNet-18; a node without a discriminator needs
 _HEAD = 64
 _MEASURED = 96  # samples from which BatchNorm's statistics are computed for evaluation
 _PROJECTION_SEED = 0x5EED
-
-
-def suits(image_shape: Sequence[int]) -> bool:
-    return image_shape[0] in (1, 3) and all(side in SIDES for side in image_shape[1:])
 
 
 def layout(shape: NetShape) -> Layout:
@@ -101,9 +84,9 @@ class Generator(nn.Module):
     def __init__(self, shape: NetShape) -> None:
         super().__init__()
         channels, height, width = shape.image
-        if not suits(shape.image):
+        if (sides := FOR_PHOTOGRAPHS.sides) and not FOR_PHOTOGRAPHS.suits(shape.image):
             raise ValueError(
-                f"model painter: takes grey or colour images of {SIDES[0]} to {SIDES[-1]} pixels a side, "
+                f"model painter: takes grey or colour images of {sides[0]} to {sides[-1]} pixels a side, "
                 f"got {width} x {height} with {channels} channels; add --image-size 64, or use --model dcgan"
             )
         self.shape = shape

@@ -18,7 +18,8 @@ import torch
 from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
-from dance.gan.config import PAINTER, RunConfig
+from dance.gan.config import RunConfig
+from dance.gan.config.model_specs import model_of
 from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import d_learning_rate, g_learning_rate, seeded_discriminator, seeded_generator
@@ -339,16 +340,16 @@ def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) ->
     seed = derive_seed(config.seed, 0, 0, "w", "init")
     net = seeded_generator(seed, config, image_shape, node_device(config))
     rates = Rates(learning_rate=g_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
-    kind: type[GNode] = _painting("PainterNode") if config.model == PAINTER else GNode
+    kind: type[GNode] = _node_class(model_of(config).g_node)
     if config.g_optimizer == "muon":
         shapes = [each.shape for each in net.parts(net.theta).values()]
         return kind(node, net, Muon(shapes, rates, net.theta.device), config)
     return kind(node, net, make_optimizer(config.g_optimizer, net.sizes, rates, net.theta.device), config)
 
 
-def _painting(name: str) -> Any:
-    """Returns a class from painting.py, which imports this module and so is imported lazily."""
-    return pkgutil.resolve_name(f"{__package__}.painting:{name}")
+def _node_class(name: str) -> Any:
+    """Returns the class that a `ModelSpec` names. Its module may import this one."""
+    return pkgutil.resolve_name(f"{__package__}.{name}")
 
 
 def discriminator_net(
@@ -361,7 +362,7 @@ def discriminator_net(
 def build_discriminator(config: RunConfig, optimizer: str, batches: Batches) -> DNode:
     batches = replace(batches, device=node_device(config))
     net = discriminator_net(config, tuple(batches.images.shape[1:]), batches.device)
-    kind: type[DNode] = _painting("CriticNode") if config.model == PAINTER else DNode
+    kind: type[DNode] = _node_class(model_of(config).d_node)
     return kind(batches.node, net, discriminator_optimizer(config, optimizer, net), batches, config)
 
 

@@ -15,6 +15,7 @@ from typing import IO, Any, NamedTuple
 
 from dance.base.threads import torch_threads
 from dance.errors import needed_by
+from dance.gan.config.model_specs import model_of
 from dance.gan.models.build import doubt
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node_data import is_private
@@ -33,7 +34,7 @@ from dance.distributed.exchange import Exchange, ProcessGroupExchange, Simulated
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms import gaussians
 from dance.gan.algorithms.base import build as build
-from dance.gan.config import PAINTER, RunConfig, under_torchrun
+from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.process import silent
 from dance.gan.config.simulation import parse_computing
 from dance.gan.config.validation import validate
@@ -51,7 +52,7 @@ from dance.gan.output.trained import PROGRAM
 from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
 from dance.gan.runner.rendezvous import MissedEndError, Rendezvous, RestartError
-from dance.gan.runner.resolving import Resolution, decided, for_images, resolve
+from dance.gan.runner.resolving import Images, Resolution, resolve
 from dance.gan.runner.resuming import Start, last_common
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop
@@ -105,10 +106,8 @@ def run(
         print(result.fid, result.bytes_sent)
     """
     with silent(not progress):
-        resolution = resolve(config, {*named, "model"} if models and choose else named, choose=choose)
-        if resolution.undecided is None:
-            _announce(resolution)
-        result = _train(resolution, data, models, on_evaluation)
+        named = {*named, "model"} if models and choose else named
+        result = _train(config, data, models, on_evaluation, named=named, choose=choose, announce=True)
         # After a stop only to replace an earlier export, which would be older than the run's pictures.
         if result.summary and (not result.interrupted or (result.folder / PROGRAM).exists()):
             export_run(result.folder, models)
@@ -124,13 +123,21 @@ def train(
     named: Collection[str] = (),
 ) -> Result:
     """Like `run`, but without exporting the generator, which takes seconds."""
-    return _train(resolve(config, named), data, models, on_evaluation)
+    return _train(config, data, models, on_evaluation, named=named)
 
 
 @plain_torch()
 def _train(
-    resolution: Resolution, data: Any, models: Models | None, on_evaluation: OnEvaluation | None
+    settings: RunConfig,
+    data: Any,
+    models: Models | None,
+    on_evaluation: OnEvaluation | None,
+    *,
+    named: Collection[str],
+    choose: bool = False,
+    announce: bool = False,
 ) -> Result:
+    resolution = resolve(settings, named, choose=choose)  # enough to read the images
     config, auto = resolution.config, resolution.auto
     given = data
     if data is not None and not isinstance(data, (ImageData, Folders)):
@@ -151,23 +158,20 @@ def _train(
         if config.tensorboard and os.environ.get("RANK", "0") == "0":
             check_tensorboard()
         found = None
-        if resolution.undecided is not None:  # before the folder, named after the algorithm, is claimed
+        if choose and config.resume is None:  # before the folder, named after the algorithm, is claimed
             found = None if apart else run_data(config, given)
-            resolution = decided(resolution, None if g or d else gaussians.shape_for(config, found))
+            resolution = resolve(settings, named, choose=True, images=_known_images(config, found))
+            own = {name: getattr(config, name) for name in ("data", "generator", "discriminator")}
+            config = dataclasses.replace(resolution.config, **own)
+            found = None if config.resume else found
+        if announce:
             _announce(resolution)
-            if resolution.config.algorithm != config.algorithm:
-                config = dataclasses.replace(resolution.config, data=config.data)
-                found = None if config.resume else found
         if apart:
             with Stop(apart=True) as stop:
                 return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
             found = found or run_data(config, given)
-            if resolution.named is not None and min(map(len, found.parts)) >= LEAST:
-                config, reason = for_images(config, resolution.named, found.parts[0].shape[1:])
-                if reason:
-                    say(reason)
             config = _checked(config, found)
             if config.simulate or config.num_nodes == 1:
                 count = config.num_nodes
@@ -185,6 +189,14 @@ def _train(
             return _in_processes(config, files, name, on_evaluation)
 
 
+def _known_images(config: RunConfig, data: RunData | None) -> Images | None:
+    """Returns what `resolve` may know of the images; None if they are unread, or too few for Gaussians."""
+    shape = gaussians.shape_for(config, data)
+    if shape is None and data is not None and min(map(len, data.parts)) >= LEAST:
+        return Images(data.parts[0].shape[1:], fill_classes=False)
+    return None if shape is None else Images(shape)
+
+
 def _announce(resolution: Resolution) -> None:
     if os.environ.get("LOCAL_RANK", "0") == "0":  # once at each machine
         if resolution.reason:
@@ -199,7 +211,7 @@ def _checked(config: RunConfig, data: RunData) -> RunConfig:
     channels, height, width = data.parts[0].shape[1:]
     check_models(config, (channels, height, width))
     check_limits(config, data)
-    if config.model == PAINTER and "model" not in config.spec.ignores:
+    if model_of(config).sketches and "model" not in config.spec.ignores:
         if (least := min(map(len, data.parts))) < LEAST:
             raise ValueError(
                 f"--model painter: a node has {least} images, and needs {LEAST}; use fewer --d-nodes"

@@ -13,7 +13,8 @@ from typing import Any
 from dance.base.files import write_atomic
 from dance.base.read_text import read_json
 from dance.errors import DanceError
-from dance.gan.config import AUTO, MODELS, PAINTER, RunConfig
+from dance.gan.config import AUTO, RunConfig
+from dance.gan.config.model_specs import MODEL_SPECS
 from dance.gan.config.named_settings import flat, kinds_by_name, value_of
 from dance.gan.config.settings import refusal
 from dance.sites.invitation import HUB, Invitation
@@ -149,7 +150,7 @@ class SiteJob(Job):
                 continue
             if name in self._named and value != own.get(name) and name not in ("epsilon", "delta"):
                 raise refusal(name, f"the hub's run has {value}, not {own.get(name)}; drop it to accept that")
-            if name in _NETWORKS and value not in (None, *MODELS, PAINTER, own[name]):
+            if name in _NETWORKS and value not in (None, *MODEL_SPECS, own[name]):
                 text = f"the hub's run uses the code {value}; if you have it and trust it, add this flag"
                 raise refusal(name, text)
             group, _, last = name.rpartition(".")

@@ -16,7 +16,8 @@ from dance.gan.algorithms.experts.hub import Hub, new_student
 from dance.gan.algorithms.experts.node import Expert
 from dance.gan.algorithms.experts.summary import CLASS_SIZE, CLUSTERS, SIZE, Summary, thumbnail_shape
 from dance.gan.algorithms.standalone import local_round
-from dance.gan.config import PAINTER, RunConfig
+from dance.gan.config import RunConfig
+from dance.gan.config.model_specs import model_of
 from dance.gan.config.simulation import WHOLE
 from dance.gan.nodes.network import HUB, NONE, content
 from dance.gan.nodes.node import prefixed
@@ -144,7 +145,7 @@ class Experts(Algorithm):
             return alone
         options = {"every": round_index - self.collected, "reports": network.is_auto}
         arrived = network.to_hub(EXPERT, changes, self.hub.first.shape, round_index, **options)
-        edges = [(node, HUB) for node in network.d_ids if self.config.model == PAINTER]
+        edges = [(node, HUB) for node in network.d_ids if model_of(self.config).sketches]
         self.hub.fits |= {node: fitted for (node, _), fitted in self._sketches(edges, round_index).items()}
         self.hub.receive(arrived)
         self.rounds |= dict.fromkeys(arrived, round_index)

@@ -17,7 +17,8 @@ from dance.codecs.packet import derive_seed
 from dance.errors import DanceError
 from dance.gan.algorithms.experts.plan import planned
 from dance.gan.algorithms.experts.summary import Summary
-from dance.gan.config import PAINTER, RunConfig
+from dance.gan.config import RunConfig
+from dance.gan.config.model_specs import model_of
 from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import g_learning_rate, net_shape, seeded_generator
@@ -100,7 +101,7 @@ class Hub:
     def module(self, *, raw: bool = False) -> nn.Module:
         """Returns the distilled generator; the mixture if there is none, or if `raw`."""
         config, shares = self.config, [self.shares[node - 1] for node in self.shown]
-        if config.model == PAINTER:
+        if model_of(config).sketches:
             fits = [self.fits[node] for node in self.shown]
             painters = Sketched(net_shape(config, self.shape), self._nets(), fits, shares)
             return FromNoise(painters, config.latent, config.drawn_shares)
