@@ -3,15 +3,22 @@
 from __future__ import annotations
 
 import io
+import logging
 from collections.abc import Mapping
 from dataclasses import replace
 from typing import Any
 
+import numpy as np
+
 from dance.data.arrays import from_arrays, image_key, label_key, named, part_of
 from dance.data.images import ImageData
-from dance.data.picture import Fit, as_array, fitted, pillow
+from dance.data.picture import Fit, Fitted, as_array, fitted, pillow
 from dance.data.pixels import PictureSet
 from dance.data.reading import with_bar
+
+_LOG = logging.getLogger("dance.data")
+_ATTACH = "dance.gan.attach (docs/own_gan.md)"
+_READ_AGAIN = 32  # items; a transform that changes a fifth of them is missed once in a thousand datasets
 
 
 def from_dataset(
@@ -22,7 +29,7 @@ def from_dataset(
     value_range: tuple[float, float] | None = None,
     fit: Fit | None = None,
 ) -> ImageData:
-    """Reads a map-style dataset into memory.
+    """Reads a map-style dataset into memory, once. It warns of random transforms, and of paired images.
 
     Args:
         dataset: A dataset whose items are images, (image, label, ...) or dicts with an image and optionally a
@@ -60,19 +67,34 @@ def from_dataset(
     pictures = PictureSet(name, fit, [len(source) for source in sources.values()])
     labels: dict[str, list[Any]] = {where: [] for where in sources}
     places = [(where, index) for where, source in sources.items() for index in range(len(source))]
+    first: list[Fitted] = []
     for where, index in with_bar(places, len(places), "reading the dataset"):
         item, known = f"{where}, item {index}", labels[where]
         try:
-            image, label = _divided(sources[where][index])
+            image, label = _divided(given := sources[where][index])
             picture = fitted(image, fit)
         except Exception as error:  # whatever a dataset, its transforms or pillow raise for an item
             kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
             raise ValueError(f"{item}: {kind}{error}") from error
         pictures.put(item, picture)
+        if where == name and index < _READ_AGAIN:
+            first.append(replace(picture, pixels=picture.pixels.copy()))
+        if where == name and index == 0 and (others := _other_images(given)):
+            left_out += [f"{key} of each item" for key in others if isinstance(given, Mapping)]
+            _LOG.warning(
+                f"warning: {name}: items have several images, and {', '.join(others)} is left out; to train "
+                f"on pairs of images use {_ATTACH}"
+            )
         if label is not None:
             known.append(_plain(label))
         if known and len(known) <= index:
             raise ValueError(f"{item}: every item must have a label, or none")
+    again = (fitted(_divided(dataset[index])[0], fit) for index in range(len(first)))
+    if not all(np.array_equal(one.pixels, other.pixels) for one, other in zip(first, again, strict=True)):
+        _LOG.warning(
+            f"warning: {name} has random transforms, but is read only once, so every image keeps its first "
+            f"draw; to augment in every step use --mirror or --augment, or your DataLoader with {_ATTACH}"
+        )
     known_labels = [known or None for known in labels.values()]
     return pictures.data(name, known_labels, class_names=_class_names(dataset), left_out=left_out)
 
@@ -88,6 +110,22 @@ def _divided(item: Any) -> tuple[Any, Any]:
     if _is_file(image):
         image = pillow().open(io.BytesIO(image["bytes"]) if image.get("bytes") else image["path"])
     return image, label
+
+
+def _other_images(item: Any) -> list[str]:
+    """Returns the names of an item's further images, such as masks, which are at least 8 x 8."""
+    others: dict[str, Any] = {}
+    if isinstance(item, Mapping) and not _is_file(item):
+        others = {repr(key): value for key, value in item.items() if key != image_key(item)}
+    elif isinstance(item, (tuple, list)):
+        others = {f"element {place}": value for place, value in enumerate(item) if place}
+    return [
+        key
+        for key, value in others.items()
+        if hasattr(value, "getexif")
+        or _is_file(value)
+        or (_is_array(value) and sum(side >= 8 for side in value.shape) > 1)
+    ]
 
 
 def _is_file(image: Any) -> bool:
@@ -147,7 +185,10 @@ def _check(where: str, source: Any) -> None:
     if isinstance(source, (str, bytes)) or hasattr(source, "__fspath__"):
         raise ValueError(f"{where}: {source!r} is a path; use it as RunConfig(data=...) or dance.data.load")
     if isinstance(source, DataLoader):
-        raise ValueError(f"{where}: a DataLoader gives batches; give its dataset, loader.dataset")
+        raise ValueError(
+            f"{where}: a DataLoader gives batches; give its dataset, loader.dataset, or a Subset if its "
+            f"sampler selects items; to keep the loader use {_ATTACH}"
+        )
     has_items = hasattr(source, "__len__") and hasattr(source, "__getitem__")
     if isinstance(source, IterableDataset) or not has_items:
         raise ValueError(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -68,6 +68,27 @@ def in_a_line(data: ImageData) -> str:
     if data.value_range is not None:
         text += "; black at {:,g} and white at {:,g}".format(*data.value_range)
     return text + left_out_text(data.left_out)
+
+
+def names_of_classes(data: ImageData) -> tuple[str, ...]:
+    """Returns the names of the classes; their numbers, as text, if they have none."""
+    return data.class_names or tuple(map(str, range(data.num_classes)))
+
+
+def renumbered(data: ImageData, classes: tuple[str, ...]) -> ImageData:
+    """Returns the data with labels that index `classes`. If a test label is not there, all are dropped."""
+    assert data.labels is not None
+    places = data.labels.new_tensor(
+        [classes.index(name) if name in classes else -1 for name in names_of_classes(data)]
+    )
+    tests = None if data.test_labels is None else places[data.test_labels]
+    return replace(
+        data,
+        labels=places[data.labels],
+        test_labels=None if tests is None or bool((tests < 0).any()) else tests,
+        num_classes=len(classes),
+        class_names=classes,
+    )
 
 
 def counted(number: int, what: str) -> str:

@@ -22,6 +22,7 @@ from dance.data.value_range import BYTES, Values, bytes_in, check_inside, scaled
 if TYPE_CHECKING:
     from PIL import Image
 
+NOT_IMAGES = "for tables, signals and volumes use dance.gan.attach (docs/own_gan.md)"
 NOT_FINITE = "values that are not finite; replace NaN and infinity by numbers"
 # Signatures of HEIC files (phone photos), after their first four bytes.
 HEIC = (b"ftypheic", b"ftypheix", b"ftyphevc", b"ftypmif1", b"ftypmsf1")
@@ -29,7 +30,9 @@ _GREY = ("1", "L", "LA", "La", "F")  # and I, I;16, I;16B ...
 _TO_GREY = np.array([0.299, 0.587, 0.114], np.float32)  # ITU-R 601, as pillow's convert("L")
 # Tags of Exif and TIFF. Orientation 1: upright; subfile type, bit 0: a thumbnail, bit 2: a mask; photometric
 # interpretation 0: zero is white.
-_ORIENTATION, _SUBFILE_TYPE, _PHOTOMETRIC = 274, 254, 262
+_ORIENTATION, _SUBFILE_TYPE, _PHOTOMETRIC, _BANDS = 274, 254, 262, 277
+_MORE_BANDS = "bands after the third"
+_OPACITY = "the last channel, taken for opacity over white (remove it first if it is a band such as infrared)"
 # Photos of 200 megapixels are read; a larger one takes more than a GB before it is resized.
 MOST_PIXELS = 250_000_000
 # A JPEG is decoded at 1/2, 1/4 or 1/8 where that leaves at least this many times the size asked for, and then
@@ -76,12 +79,13 @@ class Fitted:
 
     pixels: uint8, or float32 for more than 8 bits: in [-1, 1], or unscaled while the value range is unknown.
     values: statistics before resizing, for `range_of`; None if the range is known.
-    negative: the lowest value is white.
+    negative: the lowest value is white. dropped: what the image had besides its pixels, in words.
     """
 
     pixels: NDArray[Any]
     values: Values | None
     negative: bool = False
+    dropped: str = ""
 
 
 def fitted(picture: Any, fit: Fit) -> Fitted:
@@ -105,7 +109,13 @@ def fitted(picture: Any, fit: Fit) -> Fitted:
     image.load()
     if image.mode.startswith(("I", "F")):
         return fitted_array(np.asarray(image)[..., None], fit)
-    return _fitted_image(image, fit)
+    found = _fitted_image(image, fit)
+    bands = getattr(picture, "tag_v2", {}).get(_BANDS, 0)
+    return (
+        replace(found, dropped=_MORE_BANDS)
+        if image.mode == "RGBX" or bands > len(image.getbands())
+        else found
+    )
 
 
 def as_array(value: Any) -> NDArray[Any]:
@@ -125,7 +135,7 @@ def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
             values = Values(low=low, high=high, count=image.width * image.height, varied=low != high)
         elif span := fit.range_of_bytes:
             image = image.point(bytes_in(span).tolist() * len(image.getbands()))
-    image = _opaque(image)
+    image, was_transparent = _opaque(image)
     grey = image.mode in _GREY if fit.channels is None else fit.channels == 1
     if image.mode == "LAB":
         from PIL import ImageCms
@@ -135,7 +145,8 @@ def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
     if image.mode != ("L" if grey else "RGB"):
         image = image.convert("L" if grey else "RGB")
     pixels = np.asarray(image) if fit.size is None else _resized(image, fit.size, pad=fit.pad)
-    return Fitted(pixels=pixels[..., None] if pixels.ndim == 2 else pixels, values=values)
+    pixels = pixels[..., None] if pixels.ndim == 2 else pixels
+    return Fitted(pixels=pixels, values=values, dropped=_OPACITY if was_transparent else "")
 
 
 def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
@@ -163,7 +174,9 @@ def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
     if fit.exact and fit.value_range is not None:
         check_inside(values, fit.value_range)
     if channels in (2, 4):
-        raise ValueError(f"{channels} channels of {array.dtype}; opacity is read from 8-bit images only")
+        raise ValueError(
+            f"{channels} channels of {array.dtype}; opacity is read from 8-bit images only, so keep 1 or 3"
+        )
     levels = array.astype(np.float32)
     if fit.channels == 1 and channels == 3:
         levels = (levels @ _TO_GREY)[..., None]
@@ -206,20 +219,22 @@ def _channels_last(picture: Any) -> NDArray[Any]:
         return array
     if array.ndim == 3 and 1 <= array.shape[0] <= 4:
         return np.moveaxis(array, 0, 2)
-    raise ValueError(f"shape {array.shape}; expected (height, width) with 1, 3 or 4 channels or none")
+    raise ValueError(
+        f"shape {array.shape}; expected (height, width) with 1, 3 or 4 channels or none; {NOT_IMAGES}"
+    )
 
 
-def _opaque(image: Image.Image) -> Image.Image:
-    """Returns the image on white where it is transparent."""
+def _opaque(image: Image.Image) -> tuple[Image.Image, bool]:
+    """Returns the image on white where it is transparent, and whether it is so anywhere."""
     if image.mode not in ("RGBA", "LA", "PA", "RGBa", "La") and "transparency" not in image.info:
-        return image
+        return image, False
     grey = image.mode in _GREY
     if image.mode in ("RGBa", "La"):
         image = image.convert("RGBA" if image.mode == "RGBa" else "LA")
     clear = image.convert("RGBA")
-    if clear.getchannel("A").getextrema() != (255, 255):
+    if shows := clear.getchannel("A").getextrema() != (255, 255):
         clear = pillow().alpha_composite(pillow().new("RGBA", clear.size, "white"), clear)
-    return clear.convert("L" if grey else "RGB")
+    return clear.convert("L" if grey else "RGB"), shows
 
 
 @cache

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import os
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -11,8 +12,8 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.data.images import ImageData, classes_of, size_to_try
-from dance.data.picture import NOT_FINITE, Fit, Fitted, as_array, fitted_array
+from dance.data.images import ImageData, classes_of, counted, size_to_try
+from dance.data.picture import NOT_FINITE, NOT_IMAGES, Fit, Fitted, as_array, fitted_array
 from dance.data.reading import check_memory
 from dance.data.value_range import BYTES, Values, range_of, scaled
 from dance.errors import DanceError, PictureError
@@ -71,6 +72,7 @@ class PictureSet:
         self._bytes, self._deep = Values(), Values()  # of 8 bits, and of more
         self._unscaled: list[slice] = []  # images whose value range is not known yet
         self._negative: list[slice] = []
+        self._dropped: Counter[str] = Counter()
 
     def put(self, where: str, picture: Fitted) -> None:
         """Takes the next image, or block of them. Raises PictureError for another size than the first."""
@@ -95,6 +97,8 @@ class PictureSet:
         pixels = pixels if pixels.dtype == self._pixels.dtype else scaled(pixels, BYTES)
         self._pixels[place] = pixels.transpose(0, 3, 1, 2)  # grey is repeated for colour
         is_deep = picture.pixels.dtype == np.float32
+        if picture.dropped:
+            self._dropped[picture.dropped] += count
         if picture.negative:
             self._negative.append(place)
         if picture.values is not None:
@@ -148,6 +152,7 @@ class PictureSet:
                 np.negative(self._pixels[place], out=self._pixels[place])
         images = torch.split(pixels, self._counts)
         numbers = [None if part is None else torch.from_numpy(part) for part in classes.parts]
+        dropped = [f"in {counted(count, 'image')} {what}" for what, count in self._dropped.items()]
         return ImageData(
             name=name,
             images=images[0],
@@ -156,7 +161,7 @@ class PictureSet:
             test_labels=numbers[-1],
             num_classes=classes.count,
             class_names=classes.names,
-            left_out=(*left_out, *([f"labels ({classes.why_not})"] if classes.why_not else ())),
+            left_out=(*left_out, *dropped, *([f"labels ({classes.why_not})"] if classes.why_not else ())),
             value_range=span,
         )
 
@@ -218,5 +223,5 @@ def _channels_last(array: StoredArray) -> StoredArray:
                 return turned((shape[2], shape[3], shape[1]), lambda block: block.transpose(0, 2, 3, 1))
     raise PictureError(
         f"{where} has shape {shape}; expected (n, height, width), (n, height, width, 1 or 3) or "
-        "(n, 1 or 3, height, width); convert it with numpy.reshape or numpy.moveaxis"
+        f"(n, 1 or 3, height, width); convert it with numpy.reshape or numpy.moveaxis; {NOT_IMAGES}"
     )

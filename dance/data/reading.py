@@ -92,7 +92,8 @@ def check_memory(shape: Sequence[int], name: str) -> None:
         count, _, height, width = shape
         raise PictureError(
             f"{name}: {count:,} images of {width} x {height} need {need / 1e9:,.1f} GB of memory, and this "
-            f"machine has {have / 1e9:,.1f}; make them smaller with --image-size, or take fewer"
+            f"machine has {have / 1e9:,.1f}; make them smaller with --image-size, take fewer, or "
+            "keep your DataLoader with dance.gan.attach (docs/own_gan.md)"
         )
 
 

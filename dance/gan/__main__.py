@@ -1,4 +1,4 @@
-"""One process of a run: `python -m dance.gan CONFIG.json [DATA]`, under torchrun's variables, is one."""
+"""One process of a run, under torchrun's variables: `python -m dance.gan CONFIG.json [DATA [MODELS]]`."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import kinds_by_name
 from dance.gan.runner.engine import train
-from dance.gan.runner.sharing import received
+from dance.gan.runner.sharing import received, received_models
 
 
 def main(arguments: list[str]) -> int:
@@ -21,7 +21,10 @@ def main(arguments: list[str]) -> int:
     try:
         config = RunConfig.from_json(json.loads(Path(arguments[0]).read_text(encoding="utf-8")))
         data = received(arguments[1]) if len(arguments) > 1 else None
-        return INTERRUPTED if train(config, data=data, named=kinds_by_name()).interrupted else 0
+        models = received_models(arguments[2]) if len(arguments) > 2 else None
+        return (
+            INTERRUPTED if train(config, data=data, models=models, named=kinds_by_name()).interrupted else 0
+        )
     except KeyboardInterrupt:
         return INTERRUPTED
     except (DanceError, ValueError) as error:

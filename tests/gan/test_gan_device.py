@@ -16,7 +16,7 @@ pytest.importorskip("torch")
 import simulated_gpu
 import tiny_resnet
 import torch
-from short_training import CONVOLUTIONS, PAINTERS, RUNS, found, states_of, trained
+from short_training import CONVOLUTIONS, CUSTOM, PAINTERS, RUNS, found, states_of, trained
 from torch._subclasses import FakeTensorMode
 
 from dance.gan import RunConfig
@@ -64,6 +64,12 @@ def painted(name: str) -> list[str]:
         assert {d.net.theta.device for d in on_gpu.discriminators.values()} == {torch.device(GPU)}
         on_cpu = trained(name, "cpu", states_of(on_gpu), rounds=0)
         return [] if torch.allclose(on_gpu.sample(8), on_cpu.sample(8), atol=1e-3) else ["images"]
+
+
+def repeated(name: str) -> list[str]:
+    """What differs between two runs on a GPU that resume the CPU's, with dropout and buffers."""
+    one, other = (found(trained(name, GPU, states_of(trained(name, "cpu")))) for _ in range(2))
+    return [key for key in one if not torch.equal(one[key], other[key])]
 
 
 def whole_run() -> list[str]:
@@ -136,6 +142,7 @@ def work(library: str) -> dict[str, list[str]]:
     results = {name: differences(name) for name in RUNS} | {name: painted(name) for name in PAINTERS}
     return {
         **results,
+        **{name: repeated(name) for name in CUSTOM},
         WHOLE: whole_run(),
         "fakes": fakes(),
         "devices": devices(),
@@ -154,6 +161,11 @@ def ran() -> dict[str, list[str]]:
 @pytest.mark.slow
 @pytest.mark.parametrize("name", [*RUNS, WHOLE, "fakes", "faults"])
 def test_a_gpu_trains_with_the_bits_of_the_cpu(name: str) -> None:
+    assert ran()[name] == []
+
+
+@pytest.mark.parametrize("name", CUSTOM)
+def test_a_gpu_repeats_the_training_of_custom_networks(name: str) -> None:
     assert ran()[name] == []
 
 

@@ -12,7 +12,8 @@ from torch.nn.functional import softplus
 
 from dance.gan.config import MODELS, RunConfig
 from dance.gan.models import FlatModule, Models, NetShape, SpectralConv2d, SpectralLinear
-from dance.gan.models.build import check_models, discriminator, generator, seeded_discriminator
+from dance.gan.models.build import discriminator, generator, seeded_discriminator
+from dance.gan.models.checks import check_models
 from dance.gan.models.custom import factory_named, registered
 from dance.gan.models.layers import one_hot
 
@@ -191,10 +192,6 @@ def own_generator(shape: NetShape) -> nn.Module:
     return nn.Sequential(nn.Linear(shape.latent, 64), nn.Unflatten(1, shape.image), nn.Tanh())
 
 
-def normalising(shape: NetShape) -> nn.Module:
-    return nn.Sequential(nn.Flatten(), nn.BatchNorm1d(64), nn.Linear(64, 1))
-
-
 def wrong_shape(shape: NetShape) -> nn.Module:
     return nn.Sequential(nn.Flatten(), nn.Linear(64, 2))
 
@@ -219,9 +216,8 @@ def test_own_modules_by_name_and_by_hand() -> None:
         ("no_such_module:f", r"'no_such_module:f'.*module:function"),
         (f"{__name__}:no_such_function", "no_such_function"),
         (f"{__name__}:CONFIG", "RunConfig, not a function"),
-        (f"{__name__}:normalising", r"'1.num_batches_tracked' is state.*GroupNorm"),
-        (f"{__name__}:wrong_shape", r"gives \(2, 2\); it must give \(2, 1\)"),
-        (f"{__name__}:own_generator", r"cannot take \(2, 1, 8, 8\)"),
+        (f"{__name__}:wrong_shape", r"gives \(16, 2\); it must give \(16, 1\)"),
+        (f"{__name__}:own_generator", r"cannot take \(16, 1, 8, 8\)"),
     ],
 )
 def test_bad_own_modules_are_named(name: str, message: str) -> None:

@@ -221,14 +221,6 @@ def test_own_data_and_models_from_python(tmp_path: Path) -> None:
     result = run(config, data=Squares(), models=inner)
     assert result.rounds == 2
     assert result.summary["data"] == "dataset"
-    with pytest.raises(ValueError, match=r"cannot import a lambda.*simulate=True"):
-        run(
-            replace(config, simulate=False),
-            data=Squares(),
-            models=inner,
-        )
-    with pytest.raises(ValueError, match="drop data="):
-        run(CONFIG, data=Squares())
 
 
 @pytest.mark.slow

@@ -14,7 +14,8 @@ from torch.nn.functional import avg_pool2d
 
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.config.validation import validate
-from dance.gan.models.build import check_models, discriminator, generator
+from dance.gan.models.build import discriminator, generator
+from dance.gan.models.checks import check_models
 from dance.gan.models.growing import grow, grown
 
 pytestmark = pytest.mark.medium

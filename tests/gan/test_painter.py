@@ -26,7 +26,8 @@ from dance.gan.algorithms.experts.rounding import rounded
 from dance.gan.config import AcganConfig, ExpertsConfig
 from dance.gan.config.validation import validate
 from dance.gan.models import FlatModule, NetShape, gaussians, painter
-from dance.gan.models.build import check_models, net_shape
+from dance.gan.models.build import net_shape
+from dance.gan.models.checks import check_models
 from dance.gan.nodes.node import Batches, GNode, build_discriminator
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import Images, resolve

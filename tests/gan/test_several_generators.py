@@ -12,7 +12,8 @@ from torch.nn.functional import cross_entropy, softplus
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
 from dance.gan.config.validation import validate
-from dance.gan.models.build import check_models, generator
+from dance.gan.models.build import generator
+from dance.gan.models.checks import check_models
 from dance.gan.models.losses import loss_named, r1_penalty, told_apart
 from dance.gan.nodes.node import Batches, build_discriminator, drawn_labels
 

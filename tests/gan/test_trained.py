@@ -229,13 +229,13 @@ def test_the_manual_opens_the_generator_of_a_default_run(
     text = (Path(__file__).parents[2] / "docs/runs.md").read_text()
     section = text.partition("## Use the generator")[2].partition("\n## ")[0]
     blocks = re.findall(r"```python\n(.*?)```", section, re.S)
-    assert len(blocks) == 3
+    assert len(blocks) == 2
     monkeypatch.chdir(tmp_path)
-    flags = ["--d-nodes", "2", "--rounds", "1", "--evaluate-images", "20", "--simulate"]
+    flags = ["--d-nodes", "2", "--evaluate-images", "20", "--evaluate-accuracy", "off", "--simulate"]
     assert cli.main(["train", *flags, "--out", "runs/first"]) == 0
     names: dict[str, Any] = {}
     for block in blocks:
         exec(block, names)
         assert names["images"].shape == (16, 1, 8, 8)
         monkeypatch.chdir(tmp_path / "runs/first")
-    assert '{"noise_size": 65, "image_shape": [1, 8, 8]' in capsys.readouterr().out
+    assert "algorithm: gaussians" in capsys.readouterr().out  # as in the quickstart

@@ -11,7 +11,8 @@ from torch import Tensor, nn
 
 from dance.gan import AcganConfig, RunConfig, load_generator, run
 from dance.gan.config.validation import validate
-from dance.gan.models.build import check_models, discriminator
+from dance.gan.models.build import discriminator
+from dance.gan.models.checks import check_models
 from dance.gan.models.losses import loss_named, r1_penalty
 
 pytestmark = pytest.mark.medium

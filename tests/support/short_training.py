@@ -7,6 +7,7 @@ from typing import Any
 
 import torch
 from frozen_runs import RUNS as SHORT
+from own_networks import LATENT
 from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
@@ -41,6 +42,12 @@ PAINTERS = {
     )
     for algorithm, more in (("ac-gan", {"conditional": True}), ("experts", {"codecs": {"model": "none"}}))
 }
+_OWN = {
+    "latent": LATENT,
+    "generator": "own_networks:generator",
+    "discriminator": "own_networks:discriminator",
+}
+CUSTOM = {f"custom networks, {name}": replace(SHORT[name], **_OWN) for name in ("hub", "experts")}
 ROUNDS = 4
 CLASSES = 4
 States = list[tuple[dict[str, Tensor], dict[str, Any]]]
@@ -49,7 +56,7 @@ States = list[tuple[dict[str, Tensor], dict[str, Any]]]
 @plain_torch()
 def trained(name: str, device: str, states: States | None = None, rounds: int = ROUNDS) -> Algorithm:
     """Trains the run of that name for `rounds`, from the beginning or from the `states` of all its nodes."""
-    config = replace((RUNS | PAINTERS)[name], device=device, batch_size=5, num_classes=CLASSES)
+    config = replace((RUNS | PAINTERS | CUSTOM)[name], device=device, batch_size=5, num_classes=CLASSES)
     if config.algorithm == "ac-gan" and config.layout == "adaptive":  # switches within these rounds
         config = replace(config, acgan=replace(config.acgan, sync_period=1, switch_after=1))
     random = torch.Generator().manual_seed(0)

@@ -7,12 +7,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any
 
-import torch
-
 from dance.base.write_text import visible
 from dance.codecs import Codec
 from dance.data import ImageData
-from dance.data.images import shape_text
+from dance.data.images import names_of_classes, renumbered, shape_text
 from dance.errors import DanceError
 from dance.gan.by_hand.container import File
 from dance.gan.config import MODELS, RunConfig
@@ -120,7 +118,7 @@ def class_names(images: ImageData) -> tuple[str, ...]:
     check_labels(images)
     if images.labels is None:
         raise DanceError(f"{visible(images.name)} has no labels; put each class into a folder of its own")
-    return images.class_names or tuple(map(str, range(images.num_classes)))
+    return names_of_classes(images)
 
 
 def held_classes(images: ImageData) -> list[str]:
@@ -137,15 +135,7 @@ def relabelled(images: ImageData, classes: tuple[str, ...]) -> ImageData:
             f"the plan has no class {visible(unknown[0])}; give the same --data as for `dance by-hand "
             "summary`, or start again with a summary of these images"
         )
-    places = torch.tensor([classes.index(name) if name in classes else -1 for name in class_names(images)])
-    tests = None if images.test_labels is None else places[images.test_labels]
-    return replace(
-        images,
-        labels=places[images.labels],
-        test_labels=None if tests is None or bool((tests < 0).any()) else tests,
-        num_classes=len(classes),
-        class_names=classes,
-    )
+    return renumbered(images, classes)
 
 
 def sketches_in(file: File, terms: NodePlan) -> Fit:

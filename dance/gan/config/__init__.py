@@ -134,9 +134,9 @@ class RunConfig:
     """Networks of G and D: mlp, dcgan (from 8 x 8 pixels), sngan (residual, made for 32 x 32) or painter (28
     to 128 pixels; it needs a pretrained ResNet-18). Unless given, photographs get the painter."""
     generator: str | None = None
-    """Override the model's generator: mlp, dcgan, sngan or your own as module:function (docs/tutorial.md)."""
+    """Replace the model's generator: mlp, dcgan, sngan, or yours as module:name (docs/own_networks.md)."""
     discriminator: str | None = None
-    """Override the model's discriminator, likewise."""
+    """Replace the model's discriminator, likewise."""
     d_norm: Norm | None = None
     """Normalization in the discriminator: none, spectral or layer; None: the model's (sngan: spectral)."""
     latent: int = 64

@@ -12,6 +12,8 @@ from dance.gan.config.specs import ALIASES, SPECS, Optimizer
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
 
+# The remedy for what `run` cannot take.
+USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
 # Ways to weigh feedback (dance.gan.models.losses).
 SCHEMES = get_args(Weights)
 NEED_ODDS = ("f2a", "ua")  # these read a logit as the log of the odds that an image is real

@@ -42,6 +42,8 @@ class AlgorithmSpec:
     """Whether node 0 is no D-Node."""
     check_data: Callable[[Any, str, bool], None] = lambda *_: None
     """Raises ValueError for data that does not fit; also takes its name, and whether it has labels."""
+    start_equal: Callable[[Any], Sequence[str]] = lambda _: ("generator", "discriminator")
+    """The networks that must have the same initial weights at all nodes."""
     d_optimizer: Optimizer = "block-adam"
     """The default optimizer of its discriminators, unless its group of settings has one."""
     learning_rates: Mapping[str, float] = field(default_factory=dict)
@@ -113,6 +115,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         },
         codecs={"model": "int4", "centre": "int8"},
         kinds=lambda _: ("centre", "expert"),
+        start_equal=lambda _: ("generator",),
         d_optimizer="adam",  # no second moment is shared
         # On CIFAR-10, after 300 rounds of 64 images, the FID was 40 with it, and 46 with half of it. Other
         # algorithms have the paper's rate, 2e-4, which is made for hundreds of thousands of rounds.
@@ -149,6 +152,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         ),
         phases=_acgan_phases,
         has_hub=_acgan_has_hub,
+        start_equal=lambda config: ("generator",) * (config.layout != "model-parallel") + ("discriminator",),
         resizable=lambda _: True,
     ),
     "md-gan": AlgorithmSpec(
@@ -162,6 +166,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         },
         kinds=lambda _: ("image", "feedback", "model"),
         phases=lambda _: 3,
+        start_equal=lambda _: (),
         shares_batches=True,
         resizable=lambda _: True,
     ),

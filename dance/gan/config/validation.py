@@ -15,7 +15,15 @@ from dance.bandwidth import parse_links
 from dance.gan.config import MODELS, RunConfig, codec_text, under_torchrun
 from dance.gan.config.model_specs import MODEL_SPECS, model_of, sizing
 from dance.gan.config.process import check_device
-from dance.gan.config.settings import NEED_ODDS, AcganConfig, AlgorithmSettings, check_fields, one_of, refusal
+from dance.gan.config.settings import (
+    NEED_ODDS,
+    USE_ATTACH,
+    AcganConfig,
+    AlgorithmSettings,
+    check_fields,
+    one_of,
+    refusal,
+)
 from dance.gan.config.simulation import parse_computing, parse_losses
 from dance.gan.config.specs import SPECS
 
@@ -40,6 +48,23 @@ _RANGES: dict[str, tuple[Callable[[Any], bool], str]] = {
     ),
     "image_channels": (lambda x: x in (None, 1, 3), "1 (grey) or 3 (colour)"),
 }
+
+
+def check_names(config: RunConfig) -> None:
+    """Raises ValueError for an object, such as a module or an optimizer, where a setting takes a name."""
+    for name in ("model", "generator", "discriminator", "loss", "d_optimizer", "g_optimizer", "augment"):
+        value = getattr(config, name)
+        for each in value if isinstance(value, tuple | list) else [value]:
+            if not isinstance(each, str | None):
+                remedy = "pass networks as run(config, models=Models(...))"
+                if name not in ("model", "generator", "discriminator"):
+                    remedy = f"for your own losses, optimizers, schedulers and augmentation {USE_ATTACH}"
+                raise ValueError(f"{name}: expected a name, got a {type(each).__name__}; {remedy}")
+    if not isinstance(config.data, str):
+        raise ValueError(
+            f"data: expected a name or a path, got a {type(config.data).__name__}; "
+            "pass it as run(config, data=...)"
+        )
 
 
 def validate(config: RunConfig, *, world_size: bool = True) -> None:
@@ -132,7 +157,7 @@ def _check_networks(config: RunConfig) -> None:
             if conflict and getattr(config, name) != getattr(RunConfig, name):
                 raise refusal(name, text)
     if ":" in both[1] and config.d_norm is not None:
-        remedy = "build it in with dance.gan.models.SpectralLinear and SpectralConv2d, and drop --d-norm"
+        remedy = "build it into the module, and drop --d-norm"
         raise refusal("d_norm", f"{config.d_norm!r} has no effect on {config.discriminator}; {remedy}")
 
 

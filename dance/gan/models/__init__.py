@@ -1,7 +1,4 @@
-"""The networks of a GAN: multilayer perceptrons, DCGAN, a residual SNGAN, and the user's own.
-
-None keeps running batch statistics: they are not parameters, and averaging models would invalidate them.
-"""
+"""The networks of a GAN: multilayer perceptrons, DCGAN, a residual SNGAN, the painter, and the user's own."""
 
 from dance.errors import needed_by
 

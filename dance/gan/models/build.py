@@ -11,12 +11,13 @@ import torch
 from torch import Tensor, nn
 
 from dance.gan.config import RunConfig
-from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, discriminator_of, generator_of, model_of
+from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, discriminator_of, generator_of
 from dance.gan.models import growing
-from dance.gan.models.custom import factory_named
+from dance.gan.models.adapting import adapted
 from dance.gan.models.flat import FlatModule
 from dance.gan.models.layers import NetShape
 from dance.gan.models.losses import loss_named
+from dance.gan.models.torch_defaults import seeded
 
 _PHOTO = 24  # pixels a side; smaller colour images may be icons
 _LARGE = 128  # pixels a side; above this a round on a CPU takes seconds
@@ -32,7 +33,7 @@ def generator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     """Returns a generator with fresh weights. Raises ValueError where the model cannot make such images."""
     shape, spec = net_shape(config, image_shape), generator_of(config)
     if spec.module is None:
-        return factory_named(config.generator or config.model)(shape)
+        return adapted(config.generator or config.model, "generator", shape, config.batch_size)
     if config.grow_rounds:
         return growing.Generator(shape, config.channels)
     return _built_in(f"{spec.module}:Generator", shape, config, spec.g_arguments)
@@ -70,7 +71,7 @@ def discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
 def _discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     shape, spec = net_shape(config, image_shape), discriminator_of(config)
     if spec.module is None:
-        return factory_named(config.discriminator or config.model)(shape)
+        return adapted(config.discriminator or config.model, "discriminator", shape, config.batch_size)
     norm = {} if spec.d_norm is None else {"norm": config.d_norm or spec.d_norm}
     if config.grow_rounds:
         return growing.Discriminator(shape, config.channels, **norm)
@@ -92,9 +93,8 @@ def _seeded(
     image_shape: Sequence[int],
     device: torch.device | None = None,
 ) -> FlatModule:
-    """Returns a network initialized on the CPU from `seed`, preserving the CPU's random state."""
-    with torch.random.fork_rng(devices=[]):
-        torch.manual_seed(seed)
+    """Returns a network initialized on the CPU from `seed`, preserving the caller's random state."""
+    with seeded(seed, device):
         return FlatModule(make(config, image_shape).to(device))
 
 
@@ -122,29 +122,3 @@ def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
         f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
         f"colours; --model {better} suits them"
     )
-
-
-def check_models(config: RunConfig, image_shape: Sequence[int]) -> None:
-    """Runs both networks once. Raises ValueError that names the mismatch and the remedy."""
-    if model_of(config).sketches:
-        count_parameters(generator, config, image_shape)
-        return
-    shape = net_shape(config, image_shape)
-    logits = loss_named(config.loss).discriminators + (shape.generators > 1)
-    for text, make, given, wanted in (
-        (config.generator, generator, (2, shape.latent), (2, *shape.image)),
-        (config.discriminator, discriminator, (2, *shape.image), (2, logits)),
-    ):
-        text = text or config.model
-        # Built-in models run on the meta device, as they need much memory for large images.
-        with torch.no_grad(), torch.device("meta" if ":" not in text else "cpu"):
-            net = (
-                make(config, image_shape) if ":" not in text else _seeded(make, 0, config, image_shape).module
-            )
-            labels = [torch.zeros(2, dtype=torch.int64)] if shape.classes or shape.generators > 1 else []
-            try:
-                made = tuple(net(torch.zeros(given), *labels).shape)
-            except (RuntimeError, TypeError) as error:
-                raise ValueError(f"model {text}: cannot take {given}: {error}") from error
-            if made != wanted:
-                raise ValueError(f"model {text}: {given} gives {made}; it must give {wanted}")

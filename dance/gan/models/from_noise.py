@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-import copy
 import math
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
+
+from dance.gan.models.copies import copied
 
 _MANY, _NARROW = 32, 101  # least noise columns for the ratio; turns of the angle otherwise
 
@@ -80,7 +81,7 @@ class FromNoise(nn.Module):
 
     def __init__(self, net: nn.Module, latent: int, shares: Sequence[float] = ()) -> None:
         super().__init__()
-        self.net = copy.deepcopy(net).requires_grad_(False).eval()
+        self.net = copied(net).requires_grad_(False).eval()
         self.choice = Choice(shares) if shares else None
         self.latent = latent
         self.noise_size = latent + (self.choice is not None)

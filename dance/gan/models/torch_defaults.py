@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import random
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+import numpy as np
 import torch
 
 from dance.codecs.packet import derive_seed
@@ -28,6 +30,27 @@ def plain_torch() -> Iterator[None]:
             yield
     finally:
         torch.set_default_dtype(dtype)
+
+
+@contextmanager
+def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
+    """Seeds the global generators of torch, NumPy and Python in the block, and then restores them.
+
+    A user's modules and Datasets draw from these. device: a GPU whose generator is seeded too.
+    """
+    gpus = [device.index or 0] if device is not None and device.type == "cuda" else []
+    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
+    try:
+        with torch.random.fork_rng(devices=gpus):
+            on_gpus = [each for index, each in enumerate(torch.cuda.default_generators) if index in gpus]
+            for generator in (torch.default_generator, *on_gpus):
+                generator.manual_seed(seed)
+            random.seed(seed)
+            np.random.seed(seed % 2**32)  # noqa: NPY002
+            yield
+    finally:
+        random.setstate(python)
+        np.random.set_state(numpy)  # noqa: NPY002
 
 
 def rng(seed: int, step: int, node: int, key: str, phase: str) -> torch.Generator:

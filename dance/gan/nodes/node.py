@@ -1,8 +1,8 @@
 """G-Nodes and D-Nodes: pure steps on tensors, no messages; the algorithms do the communication.
 
-Noise and batches are functions of (run seed, round, node), so a node has no random state to save. So are the
-labels of generated images in a conditional run: G-Nodes and D-Nodes derive them alike, and they need not
-travel. They reveal nothing about any node's data: their shares are those of the config, or equal.
+Noise, batches and dropout are functions of (run seed, round, node), so a node has no random state to save. So
+are the labels of generated images in a conditional run: G-Nodes and D-Nodes derive them alike, and they need
+not travel. They reveal nothing about any node's data: their shares are those of the config, or equal.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 import math
 import pkgutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
 
@@ -19,19 +19,24 @@ from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
 from dance.gan.config import RunConfig
-from dance.gan.config.model_specs import model_of
+from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of, model_of
 from dance.gan.config.process import node_device
 from dance.gan.models import FlatModule
 from dance.gan.models.build import d_learning_rate, g_learning_rate, seeded_discriminator, seeded_generator
+from dance.gan.models.checks import couples_samples
+from dance.gan.models.copies import batch_norms, for_inference
 from dance.gan.models.from_noise import FromNoise
 from dance.gan.models.growing import grow
 from dance.gan.models.losses import Discriminate, gradient_penalty, loss_named, r1_penalty, told_apart
 from dance.gan.models.manual_backward import manual_discriminator, manual_generator
 from dance.gan.models.painter import Fit
-from dance.gan.models.torch_defaults import rng
+from dance.gan.models.torch_defaults import rng, seeded
 from dance.gan.nodes.augment import augmented, mirrored
 from dance.gan.nodes.node_data import NodeData
 from dance.gan.nodes.optimizers import Ema, Muon, Optimizer, Rates, decayed, make_optimizer
+
+# The prefixes, in a node's state, of the buffers and frozen parameters of its networks.
+G_STATE, D_STATE = "g_state.", "d_state."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -97,6 +102,8 @@ def _repeated(weights: Tensor, generator: torch.Generator) -> Tensor:
 class _Node:
     """A network with its optimizer. Its methods take tensors of any device, and return those of its own."""
 
+    _is_custom: bool
+
     def __init__(self, node: int, net: FlatModule, optimizer: Optimizer, config: RunConfig) -> None:
         self.node, self.net, self.optimizer, self.config = node, net, optimizer, config
         self._round = 0  # of the last images, or of the last local step
@@ -111,6 +118,12 @@ class _Node:
         if self.config.grow_rounds and grow(self.net.module, self.config.grow_rounds, round_index):
             # Adam's first steps for weights that had no gradients would be 30 times as long as others.
             self.optimizer.reset()
+
+    def _random_layers(self, step: int, key: str) -> AbstractContextManager[None]:
+        """Seeds the dropout and the noise within a custom network, for the passes in the block."""
+        if not self._is_custom:
+            return nullcontext()
+        return seeded(derive_seed(self.config.seed, step, self.node, key, "layers"), self.device)
 
     def _labels(self, num_images: int, batch: int | None = None) -> list[Tensor]:
         """Returns the labels of generated images, in batches of `batch`; none in a run without labels."""
@@ -133,6 +146,7 @@ class GNode(_Node):
         self._keys: list[int] = []
         self._output: Tensor | None = None
         self._manual = manual_generator(net)
+        self._is_custom = generator_of(config) is CUSTOM
 
     def generate(self, round_index: int, keys: Sequence[int]) -> dict[int, Tensor]:
         """Returns a batch of images for each key (a D-Node, or a batch's number), ready for feedback."""
@@ -140,7 +154,8 @@ class GNode(_Node):
         self._begin(round_index)
         self._keys = list(keys)
         network = self._manual or self.net.module
-        self._output = network(noise, *self._labels(len(noise), self.batch_size))
+        with self._random_layers(round_index, "generate"):
+            self._output = network(noise, *self._labels(len(noise), self.batch_size))
         return dict(zip(keys, torch.split(self._output.detach(), self.batch_size), strict=True))
 
     def generate_for(self, d: DNode, round_index: int) -> Tensor:
@@ -179,13 +194,15 @@ class GNode(_Node):
         given = [torch.randn(num_images, self.config.latent, generator=random).to(self.device)]
         if shares := self.config.drawn_shares:
             given.append(shown_labels(num_images, len(shares)).to(self.device))
-        with self._evaluated(raw=raw), torch.no_grad():
+        with self._evaluated(raw=raw), torch.no_grad(), self._random_layers(0, "sample"):
             network = self.network()
             parts = zip(*(torch.split(each, self.at_once) for each in given), strict=True)
             return torch.cat([network(*part) for part in parts]).cpu()
 
     def network(self) -> nn.Module:
         """Returns the module that maps noise, and labels if there are any, to images."""
+        if self._is_custom:
+            return for_inference(self.net.module, self.config.latent, self.config.drawn_shares)
         return self.net.module
 
     def module(self, *, raw: bool = False) -> FromNoise:
@@ -207,10 +224,10 @@ class GNode(_Node):
 
     def state_dict(self) -> dict[str, Tensor]:
         state = prefixed("ema.", self.ema.state_dict()) | prefixed("g_solver.", self.optimizer.state_dict())
-        return {"w": self.net.theta, **state}
+        return {"w": self.net.theta, **prefixed(G_STATE, self.net.state()), **state}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self.net.theta.copy_(state["w"])
+        self.net.load(state["w"], under(G_STATE, state))
         self.ema.load_state_dict(under("ema.", state))
         self.optimizer.load_state_dict(under("g_solver.", state))
 
@@ -220,7 +237,12 @@ class GNode(_Node):
 
 
 class DNode(_Node):
-    """One discriminator, its optimizer and its private images."""
+    """One discriminator, its optimizer and its private images.
+
+    It is trained on real and generated images in one batch. With BatchNorm every other pass has both kinds
+    too, as their statistics alone would make it another function. A network that compares the images of a
+    batch in another way, such as by their standard deviation, gets each kind by itself.
+    """
 
     def __init__(
         self, node: int, net: FlatModule, optimizer: Optimizer, batches: Batches, config: RunConfig
@@ -240,6 +262,14 @@ class DNode(_Node):
         self.fakes_of_one: int | None = None
         self._changes = 0  # batches augmented so far in this round
         self.d_loss = self.g_loss = math.nan  # of the last step
+        self._is_custom = discriminator_of(config) is CUSTOM
+        self._mixes = self._is_custom and bool(batch_norms(net.module))
+        self._separates = (
+            self._is_custom
+            and not self._mixes
+            and couples_samples(net.module, "discriminator", config, batches.images.shape[1:])
+        )
+        self._reals: list[Tensor] = []  # the last batch, and its labels if there are any
 
     def local_update(self, round_index: int, fakes: Tensor) -> None:
         """Takes the round's local steps: own real batches against the same `fakes` (n, c, h, w)."""
@@ -269,17 +299,24 @@ class DNode(_Node):
             if with_r1:
                 self._manual.add_r1(self.r1 * self.r1_every, len(reals))
             return
-        logits = self.net.module(self._seen(both[0]), *both[1:])
-        real_logits, fake_logits = logits.split([len(reals), len(fakes)])
-        loss = self.loss.real(real_logits) + self.loss.fake(fake_logits)
-        self.d_loss = loss.item()
-        if with_r1:
-            loss = loss + self.r1 * self.r1_every * r1_penalty(self._given(real_labels), reals)
-        if self.gradient_penalty:
-            pairs = reals[torch.arange(len(fakes)) % len(reals)]
-            mix = self.mix(number, len(fakes))
-            penalty = gradient_penalty(self._given(fake_labels), pairs, fakes, mix)
-            loss = loss + self.gradient_penalty * penalty
+        self._reals = [reals, *real_labels]
+        with self._random_layers(number, "step"):
+            if self._separates:
+                real_logits, fake_logits = self._logits(reals, real_labels), self._logits(fakes, fake_labels)
+            else:
+                real_logits, fake_logits = torch.split(
+                    self._logits(both[0], both[1:]), [len(reals), len(fakes)]
+                )
+            loss = self.loss.real(real_logits) + self.loss.fake(fake_logits)
+            self.d_loss = loss.item()
+            if with_r1:
+                penalty = r1_penalty(self._given(real_labels, [fakes, *fake_labels]), reals)
+                loss = loss + self.r1 * self.r1_every * penalty
+            if self.gradient_penalty:
+                pairs = reals[torch.arange(len(fakes)) % len(reals)]
+                mix = self.mix(number, len(fakes))
+                penalty = gradient_penalty(self._given(fake_labels, both), pairs, fakes, mix)
+                loss = loss + self.gradient_penalty * penalty
         self.net.backward(loss)
 
     def step(self, round_index: int) -> None:
@@ -297,7 +334,8 @@ class DNode(_Node):
             self.g_loss = loss / len(images)
             return self._manual.at_images(slopes).view(images.shape)
         points = images.detach().to(self.device).requires_grad_(True)
-        total = self.loss.generator(self.net.module(self._seen(points), *labels))
+        with self._random_layers(self._round, "feedback"):
+            total = self.loss.generator(self._logits(points, labels, self._reals))
         self.g_loss = total.item() / len(images)
         (gradient,) = torch.autograd.grad(total, points)
         return gradient
@@ -305,14 +343,25 @@ class DNode(_Node):
     def logit_gradients(self, images: Tensor) -> tuple[Tensor, Tensor]:
         """Returns the gradient of the logit at each image, and the logits, (n,)."""
         points = images.detach().to(self.device).requires_grad_(True)
-        logits = self.net.module(self._seen(points), *self._labels(len(images)))
+        with self._random_layers(self._round, "feedback"):
+            logits = self._logits(points, self._labels(len(images)), self._reals)
         self.g_loss = self.loss.generator(logits).item() / len(images)
         (gradient,) = torch.autograd.grad(logits.sum(), points)
         return gradient, logits.detach().view(-1)
 
-    def _given(self, labels: list[Tensor]) -> Discriminate:
-        """Returns the discriminator as a function of images alone, with these labels (if any) bound."""
-        return lambda images: self.net.module(self._seen(images), *labels)[:, : self.loss.discriminators]
+    def _logits(self, images: Tensor, labels: Sequence[Tensor], others: Sequence[Tensor] = ()) -> Tensor:
+        """Returns the logits of images. others: images, and labels, that join their batch under BatchNorm."""
+        logits: Tensor
+        if self._mixes and others:
+            both, *classes = (torch.cat(pair) for pair in zip([images, *labels], others, strict=True))
+            logits = self.net.module(self._seen(both), *classes)[: len(images)]
+        else:
+            logits = self.net.module(self._seen(images), *labels)
+        return logits
+
+    def _given(self, labels: Sequence[Tensor], others: Sequence[Tensor]) -> Discriminate:
+        """Returns the discriminator as a function of images alone; the arguments are those of `_logits`."""
+        return lambda images: self._logits(images, labels, others)[:, : self.loss.discriminators]
 
     def _seen(self, images: Tensor) -> Tensor:
         """Returns the discriminator's input: augmented, differently in each call of a round."""
@@ -328,17 +377,24 @@ class DNode(_Node):
         return torch.rand(num_pairs, 1, 1, 1, generator=random).to(self.device)
 
     def state_dict(self) -> dict[str, Tensor]:
-        return {"theta": self.net.theta, **prefixed("d_solver.", self.optimizer.state_dict())}
+        state = prefixed(D_STATE, self.net.state()) | prefixed("d_solver.", self.optimizer.state_dict())
+        return {"theta": self.net.theta, **state}
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
-        self.net.theta.copy_(state["theta"])
+        self.net.load(state["theta"], under(D_STATE, state))
         self.optimizer.load_state_dict(under("d_solver.", state))
+
+
+def generator_net(
+    config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
+) -> FlatModule:
+    """Returns the generator that all G-Nodes of a run start from; device: None is the CPU."""
+    return seeded_generator(derive_seed(config.seed, 0, 0, "w", "init"), config, image_shape, device)
 
 
 def build_generator(config: RunConfig, image_shape: Sequence[int], node: int) -> GNode:
     """Returns a G-Node; all G-Nodes of a run start from the same weights."""
-    seed = derive_seed(config.seed, 0, 0, "w", "init")
-    net = seeded_generator(seed, config, image_shape, node_device(config))
+    net = generator_net(config, image_shape, node_device(config))
     rates = Rates(learning_rate=g_learning_rate(config), beta1=config.beta1, beta2=config.beta2)
     kind: type[GNode] = _node_class(model_of(config).g_node)
     if config.g_optimizer == "muon":
@@ -378,6 +434,11 @@ def prefixed(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
 
 def under(prefix: str, state: Mapping[str, Tensor]) -> dict[str, Tensor]:
     return {name.removeprefix(prefix): tensor for name, tensor in state.items() if name.startswith(prefix)}
+
+
+def is_sound(name: str, tensor: Tensor) -> bool:
+    """Returns whether an entry of a node's state is finite; a buffer, such as a mask, may hold infinity."""
+    return not tensor.isnan().any() if G_STATE in name or D_STATE in name else bool(tensor.isfinite().all())
 
 
 def fits_state(fits: Mapping[int, Fit]) -> dict[str, Tensor]:

@@ -17,12 +17,21 @@ from torch import Tensor
 from dance.base.write_text import visible
 from dance.data import Fit, ImageData, load, node_folder
 from dance.data.folder_layout import test_folder
-from dance.data.images import counted, in_a_line, left_out_text, shape_text, size_to_try
+from dance.data.images import (
+    classes_of,
+    counted,
+    in_a_line,
+    left_out_text,
+    names_of_classes,
+    renumbered,
+    shape_text,
+    size_to_try,
+)
 from dance.data.load import load_path
 from dance.data.partitions import partition
 from dance.data.sources import names
 from dance.data.value_range import BYTES, UnclearRangeError
-from dance.distributed.toolkit import Gather
+from dance.distributed.toolkit import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
@@ -61,11 +70,13 @@ class NodeData:
 class Folders:
     """The images in the folders of D-Nodes, by their numbers from 1, and in PATH/test, if there is one.
 
-    A process that starts the nodes of a run reads all folders once, before it starts them.
+    A process that starts the nodes of a run reads all folders once, before it starts them. given: they
+    are no folders, but the datasets that a caller has passed.
     """
 
     nodes: Mapping[int, ImageData]
     public: ImageData | None
+    given: bool = False
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -91,8 +102,7 @@ def run_data(
     Raises ValueError or DanceError that names the problem and the remedy.
     """
     if config.partition == FOLDERS:
-        if isinstance(data, ImageData):
-            raise ValueError("partition folders: the data is read from folders; drop data=, give their path")
+        assert not isinstance(data, ImageData)
         found, name = _from_folders(config, None if config.spec.pooled else gather, data), config.data
         found = _pooled(found) if config.spec.pooled else found
     else:
@@ -113,6 +123,11 @@ def run_data(
         remedy = "use a folder with a sub-folder for each class, or drop --conditional"
         raise refusal("conditional", f"the images of {name} have no labels; {remedy}")
     if config.conditional and config.num_classes not in (0, found.num_classes):
+        if config.resume is not None:
+            raise ValueError(
+                f"resume: the run has {config.num_classes} classes, and {name} has {found.num_classes}; give "
+                "data with the run's classes, or start without --resume"
+            )
         raise refusal("num_classes", f"{config.num_classes}, but the data has {found.num_classes}; drop it")
     return found
 
@@ -162,14 +177,14 @@ def parts_of(config: RunConfig, data: ImageData, here: Container[int] | None = N
     for number, index in enumerate(indices):
         chosen = torch.from_numpy(np.asarray(index))
         own = None if data.labels is None else data.labels[chosen]
-        needed = here is None or alone or _first_d(config) + number in here
+        needed = here is None or alone or first_d_node(config) + number in here
         images = data.images[chosen] if needed else torch.empty(len(index), *data.shape, device="meta")
         source = data.source if len(index) else None
         parts.append(NodeData(images=images, labels=own, class_names=data.class_names, source=source))
     return parts
 
 
-def _first_d(config: RunConfig) -> int:
+def first_d_node(config: RunConfig) -> int:
     """Returns the id of the first D-Node, which follows the G-Nodes."""
     return 1 if config.spec.pooled else config.num_nodes - config.d_nodes
 
@@ -183,14 +198,14 @@ def _check_sizes(config: RunConfig, batch: int, counts: Sequence[int], what: str
                 f"{config.algorithm}: a node needs {LEAST} images, but {holds}; use fewer --d-nodes"
             )
     elif least < batch:
-        raise ValueError(
-            f"batch_size: {batch} images a batch, but {holds}; use a smaller --batch-size or fewer --d-nodes"
-        )
+        fits = least * config.batch_size // batch  # standalone multiplies it by the nodes
+        remedy = f"use --batch-size {fits}, or fewer --d-nodes" if fits else "use fewer --d-nodes"
+        raise ValueError(f"batch_size: {batch} images a batch, but {holds}; {remedy}")
 
 
 def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None) -> RunData:
     """Reads the folders of this process's D-Nodes, and gathers number and shape of the others' images."""
-    root, first_d = Path(config.data).expanduser(), _first_d(config)
+    root, first_d = Path(config.data).expanduser(), first_d_node(config)
     here = list(range(first_d + config.d_nodes)) if gather is None else [int(os.environ["RANK"])]
     failure: DanceError | None = None
     nodes: dict[int, ImageData] = {}
@@ -198,6 +213,9 @@ def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None
         folders = read or _read_folders(config, root, here, nodes)
     except DanceError as error:  # raised after the other nodes have been notified
         folders, failure = Folders(nodes=nodes, public=None), error
+    classes: tuple[str, ...] = ()
+    if config.conditional and not config.spec.private:
+        folders, classes = _with_common_classes(folders, gather)
     own = {number: data for number, data in folders.nodes.items() if first_d + number - 1 in here}
     mine = torch.stack([_described(own.get(node - first_d + 1)) for node in range(first_d + config.d_nodes)])
     if failure is not None:
@@ -217,14 +235,14 @@ def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None
         raise DanceError(f"partition folders: the images of {who} cannot be read; its own terminal says why")
     described = rows[first_d:].tolist()
     _check_alike(config, described)
-    _check_sizes(
-        config, config.batch_size, [row[0] for row in described], f"the images in its folder below {root}"
-    )
+    where = "its dataset" if folders.given else f"its folder below {root}"
+    _check_sizes(config, config.batch_size, [row[0] for row in described], f"the images in {where}")
     first, real = described[0], folders.public if 0 in here else None
     shape = first[1:4]
     if real is not None and list(real.shape) != shape:
+        where = "test" if folders.given else str(root / "test")
         raise DanceError(
-            f"{root / 'test'}: images are {shape_text(real.shape)}, of node-1 {shape_text(first[1:4])}; "
+            f"{where}: images are {shape_text(real.shape)}, of node-1 {shape_text(first[1:4])}; "
             "add --image-size and --image-channels"
         )
     parts = []
@@ -237,9 +255,35 @@ def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None
             )
         else:
             labels = torch.empty(row[0], dtype=torch.int64, device="meta") if row[4] > 0 else None
-            parts.append(NodeData(images=torch.empty(row[0], *shape, device="meta"), labels=labels))
+            images = torch.empty(row[0], *shape, device="meta")
+            parts.append(NodeData(images=images, labels=labels, class_names=classes))
     lines = _lines(config.data if 0 in here else None, described, own, real)
     return RunData(parts=parts, real=real, num_classes=first[4], lines=lines, folders=folders)
+
+
+def _with_common_classes(folders: Folders, gather: Gather | None) -> tuple[Folders, tuple[str, ...]]:
+    """Numbers the classes of given datasets alike, though a node may lack some; returns their names too."""
+    labelled = {
+        number: data for number, data in folders.nodes.items() if folders.given and data.labels is not None
+    }
+    own = {"classes": [names_of_classes(data) for data in labelled.values()]}
+    lists = {
+        (*each,) for node in (gather and gather_settings(own, gather)) or [own] for each in node["classes"]
+    }
+    if not lists:
+        return folders, ()
+    classes = (
+        next(iter(lists))
+        if len(lists) == 1
+        else classes_of([[name for each in lists for name in each]]).names
+    )
+    nodes = {number: renumbered(data, classes) for number, data in labelled.items()}
+    public = folders.public
+    if public is not None and public.labels is not None:
+        known = {*names_of_classes(public)} <= {*classes}
+        unlabelled = replace(public, labels=None, test_labels=None, num_classes=0, class_names=())
+        public = renumbered(public, classes) if known else unlabelled
+    return replace(folders, nodes={**folders.nodes, **nodes}, public=public), classes
 
 
 def _read_folders(
@@ -248,7 +292,7 @@ def _read_folders(
     """Reads the folders of this process's nodes, also into `nodes`, which keeps them after an error."""
     unclear: DanceError | None = None
     for number in range(1, config.d_nodes + 1):
-        if _first_d(config) + number - 1 in here:
+        if first_d_node(config) + number - 1 in here:
             folder = node_folder(root, number, alone=_alone_on_machine(config))
             try:
                 nodes[number] = as_declared(config, load_path(folder, fit_of(config)))
@@ -278,7 +322,8 @@ def _check_alike(config: RunConfig, described: Sequence[Sequence[int]]) -> None:
         if config.conditional and row[4:6] != first[4:6]:
             raise DanceError(
                 f"partition folders: the classes (sub-folders) of node-{number} are not those of node-1; a "
-                "conditional run needs the same names at every node, empty folders where a class is missing"
+                "conditional run needs the same names at every node, empty folders where a class is missing "
+                "(a Dataset needs labels, and names its classes in the attribute `classes`)"
             )
         if any(row[6:]):  # of more than 8 bits
             ranges.setdefault(tuple(row[6:]), number)
@@ -337,7 +382,7 @@ def _alone_on_machine(config: RunConfig) -> bool:
         return config.d_nodes == 1
     first = int(os.environ["RANK"]) - int(os.environ.get("LOCAL_RANK", "0"))
     end = first + int(os.environ.get("LOCAL_WORLD_SIZE", "1"))
-    return end - max(first, _first_d(config)) == 1
+    return end - max(first, first_d_node(config)) == 1
 
 
 def is_private(config: RunConfig) -> bool:

@@ -8,8 +8,8 @@ from typing import Any
 
 from torch import Tensor
 
-from dance.base.write_text import in_shell
 from dance.gan.output import checkpoint
+from dance.gan.output.commands import sample_command
 
 BEST = "best"
 Line = Mapping[str, Any]
@@ -61,4 +61,5 @@ def remedy(run: Path) -> str:
     if (kept := checkpoint.latest(run / BEST, 0)) is None:
         return again
     best = f"the best generator, of round {checkpoint.round_of(kept)}"
-    return f"`dance sample {in_shell(run / BEST)}` uses {best}; or {again}"
+    config = checkpoint.config_of(kept, checkpoint.load(kept, 0))
+    return f"{sample_command(run / BEST, config)} uses {best}; or {again}"

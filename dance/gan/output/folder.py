@@ -18,7 +18,7 @@ from dance.gan.config import RunConfig
 from dance.gan.metrics import Evaluation, Evaluator, usefulness
 from dance.gan.metrics.network import BATCH
 from dance.gan.metrics.usefulness import MOST_IMAGES, membership
-from dance.gan.models.torch_defaults import rng
+from dance.gan.models.torch_defaults import rng, seeded
 from dance.gan.nodes.node import shown_labels
 from dance.gan.nodes.node_data import FOLDERS
 from dance.gan.output import collapse
@@ -266,6 +266,6 @@ def interpolated(module: nn.Module, seed: int, num_classes: int) -> Tensor:
     given = [noise.flatten(0, 1)]
     if num_classes:
         given.append((torch.arange(rows) % num_classes).repeat_interleave(STEPS))
-    with torch.no_grad():
+    with torch.no_grad(), seeded(seed):
         images: Tensor = module(*given)
     return images

@@ -20,6 +20,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from dance.codecs.packet import derive_seed
 from dance.errors import DanceError
 from dance.gan.algorithms.base import build_evaluated
 from dance.gan.algorithms.experts.hub import Mixture
@@ -27,10 +28,10 @@ from dance.gan.config import RunConfig
 from dance.gan.models import Models
 from dance.gan.models.build import count_parameters
 from dance.gan.models.build import generator as built_generator
-from dance.gan.models.custom import registered
+from dance.gan.models.custom import is_known, registered
 from dance.gan.models.from_noise import Choice
 from dance.gan.models.gaussians import LEAST, Gaussians
-from dance.gan.models.torch_defaults import plain_torch, rng
+from dance.gan.models.torch_defaults import plain_torch, rng, seeded
 from dance.gan.nodes.node_data import RunData, declared_range, is_private, run_data
 from dance.gan.output import checkpoint
 from dance.gan.output.progress import say
@@ -130,7 +131,7 @@ class TrainedGenerator(nn.Module):
             noise = torch.randn(BLOCK, self.noise_size, generator=rng(seed, start, 0, "noise", "sample"))
             labels = shown[torch.arange(start, start + BLOCK) % len(shown)] if len(shown) else None
             count = min(BLOCK, num_images - start)
-            with torch.no_grad():
+            with torch.no_grad(), seeded(derive_seed(seed, start, 0, "layers", "sample"), device):
                 images = self(noise.to(device), labels)[:count]
             yield images, None if labels is None else labels[:count]
 
@@ -202,6 +203,12 @@ def load_generator(
     config = checkpoint.config_of(newest, saved)
     with registered((models or Models()).generator, "generator") as own:
         config = dataclasses.replace(config, generator=own or config.generator)
+        if not is_known(config.generator):
+            exported = f", or use {folder / PROGRAM}" * (folder / PROGRAM).exists()
+            raise ValueError(
+                f"the generator of {folder} was given from Python; give it again, as "
+                f"dance.gan.load_generator({str(folder)!r}, models=Models(generator=...)){exported}"
+            )
         known = saved.meta.get("images") or {}
         shape = image_shape or known.get("shape") or _old_shape(config, saved.tensors["w"].numel(), folder)
         names = known.get("class_names") or [str(n) for n in range(config.num_classes)]

@@ -5,14 +5,14 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Mapping
 
-import torch
 from torch import Tensor
 
-from dance.base.write_text import in_shell
 from dance.distributed.exchange import Exchange
 from dance.errors import NonFiniteError
 from dance.gan.config import RunConfig
 from dance.gan.models.build import d_learning_rate, g_learning_rate
+from dance.gan.nodes.node import is_sound
+from dance.gan.output.commands import resume_command
 from dance.gan.output.rows import REPORT
 
 _MB = 1e6
@@ -64,15 +64,17 @@ class Budget:
 _WHOSE = {
     "w": "the generator's parameters",
     "ema": "the generator's parameters",
+    "g_state": "the generator's buffers",
     "g_solver": "the states of the generator's optimizer",
     "theta": "the discriminator's parameters",
+    "d_state": "the discriminator's buffers",
     "d_solver": "the states of the discriminator's optimizer",
 }
 
 
 def check_finite(tensors: Mapping[str, Tensor]) -> str | None:
     """Returns the part of a node's state that is not finite, in words, or None."""
-    bad = [name for name, tensor in tensors.items() if not bool(torch.isfinite(tensor).all())]
+    bad = [name for name, tensor in tensors.items() if not is_sound(name, tensor)]
     if not bad:
         return None
     known = [name.partition(".")[0] for name in bad if name.partition(".")[0] in _WHOSE]
@@ -83,8 +85,7 @@ def check_finite(tensors: Mapping[str, Tensor]) -> str | None:
 def diverged(what: str, config: RunConfig, done: int, saved: int) -> NonFiniteError:
     """Returns the error of a run in which `what` is not finite after `done` rounds, `saved` of them saved."""
     if saved:
-        rest = f"the last good checkpoint is of round {saved}: resume with `dance train --resume "
-        rest += f"{in_shell(config.folder)}` and a"
+        rest = f"the last good checkpoint is of round {saved}: resume with {resume_command(config)} and a"
     else:
         rest = "no checkpoint was written before; start again with a"
     return NonFiniteError(

@@ -16,10 +16,16 @@ from typing import IO, Any, NamedTuple
 from dance.base.threads import torch_threads
 from dance.errors import needed_by
 from dance.gan.config.model_specs import model_of
+from dance.gan.config.validation import check_names
 from dance.gan.models.build import doubt
+from dance.gan.models.checks import check_models
+from dance.gan.nodes.given_data import read_given
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node_data import is_private
+from dance.gan.output.commands import resume_command
 from dance.gan.output.trained import export_run
+from dance.gan.runner.agreement import check_networks
+from dance.gan.runner.sharing import shared_models
 
 with needed_by(__name__):
     import torch
@@ -28,8 +34,7 @@ with needed_by(__name__):
 from dance.bandwidth import parse_links
 from dance.base.files import claimed
 from dance.base.launch import launch, orphaned
-from dance.base.write_text import in_shell
-from dance.data import ImageData, from_dataset
+from dance.data import ImageData
 from dance.distributed.exchange import Exchange, ProcessGroupExchange, SimulatedExchange
 from dance.errors import DanceError, NonFiniteError, PeerError
 from dance.gan.algorithms import gaussians
@@ -39,12 +44,11 @@ from dance.gan.config.process import silent
 from dance.gan.config.simulation import parse_computing
 from dance.gan.config.validation import validate
 from dance.gan.models import Models
-from dance.gan.models.build import check_models
-from dance.gan.models.custom import is_here_only, registered
+from dance.gan.models.custom import registered
 from dance.gan.models.gaussians import LEAST
 from dance.gan.models.pretrained import resnet18
 from dance.gan.models.torch_defaults import plain_torch
-from dance.gan.nodes.node_data import FOLDERS, Folders, RunData, fit_of, run_data, with_classes
+from dance.gan.nodes.node_data import FOLDERS, Folders, RunData, run_data, with_classes
 from dance.gan.output import checkpoint
 from dance.gan.output.following import Follower, OnEvaluation, check_tensorboard
 from dance.gan.output.progress import say
@@ -53,7 +57,7 @@ from dance.gan.runner.agreement import RUN, agreed, check_data
 from dance.gan.runner.privacy import check_before_reading, check_limits, own_name, redact
 from dance.gan.runner.rendezvous import MissedEndError, Rendezvous, RestartError
 from dance.gan.runner.resolving import Images, Resolution, resolve
-from dance.gan.runner.resuming import Start, last_common
+from dance.gan.runner.resuming import Start, last_common, remedies_for
 from dance.gan.runner.sharing import shared
 from dance.gan.runner.stopping import Stop
 from dance.gan.runner.training import Result as Result
@@ -85,7 +89,9 @@ def run(
     Args:
         config: The settings.
         data: An ImageData, a Dataset or arrays (see `dance.data.from_dataset`), in place of `config.data`.
-        models: Custom networks; functions that cannot be imported by name need `config.simulate`.
+            With the partition "folders" each D-Node has its own: under torchrun every process passes it, and
+            node 0 test images or None; else pass ``{"node-1": ..., "node-2": ..., "test": ...}``.
+        models: Custom networks. For your own losses, optimizers or inputs use `dance.gan.attach`.
         on_evaluation: Called with each new line of metrics.jsonl, in this process; under torchrun in that of
             node 0. An exception there ends the run.
         progress: Whether to print progress.
@@ -137,14 +143,16 @@ def _train(
     choose: bool = False,
     announce: bool = False,
 ) -> Result:
+    check_names(settings)
     resolution = resolve(settings, named, choose=choose)  # enough to read the images
     config, auto = resolution.config, resolution.auto
-    given = data
-    if data is not None and not isinstance(data, (ImageData, Folders)):
-        given = from_dataset(data, fit=fit_of(config))
+    with remedies_for(config):
+        given = read_given(config, data)
     if isinstance(given, ImageData):
         given = own_name(config, given)
         config = dataclasses.replace(config, data=given.name)
+    elif given is not None and given.given:
+        config = dataclasses.replace(config, data="datasets")
     models = models or Models()
     with (
         registered(models.generator, "generator") as g,
@@ -171,8 +179,9 @@ def _train(
                 return _Rank(config, given, on_evaluation, auto, stop).train()
         name = os.urandom(7).hex()
         with claimed(config.folder, name, say):
-            found = found or run_data(config, given)
-            config = _checked(config, found)
+            with remedies_for(config):
+                found = found or run_data(config, given)
+                config = _checked(config, found)
             if config.simulate or config.num_nodes == 1:
                 count = config.num_nodes
                 computing = parse_computing(config.compute, config.stragglers, count, config.seed)
@@ -185,6 +194,8 @@ def _train(
                 with Stop() as stop:
                     return _run(config, exchange, found, stop, start, name, on_evaluation)
             files = [shared(found)]
+            if any(":" in text for text in (config.generator, config.discriminator) if text):
+                files.append(shared_models(models))
             del found, given  # the processes map the file
             return _in_processes(config, files, name, on_evaluation)
 
@@ -209,7 +220,10 @@ def _checked(config: RunConfig, data: RunData) -> RunConfig:
     """Returns the config with its data's classes. Raises ValueError where data and networks do not fit."""
     config = with_classes(config, data)
     channels, height, width = data.parts[0].shape[1:]
-    check_models(config, (channels, height, width))
+    warnings = check_models(config, (channels, height, width))
+    if RUN not in os.environ and os.environ.get("LOCAL_RANK", "0") == "0":  # once at each machine
+        for text in warnings:
+            _LOG.warning("warning: %s", text)
     check_limits(config, data)
     if model_of(config).sketches and "model" not in config.spec.ignores:
         if (least := min(map(len, data.parts))) < LEAST:
@@ -225,12 +239,6 @@ def _in_processes(
     config: RunConfig, data: Sequence[IO[bytes]], name: str, on_evaluation: OnEvaluation | None
 ) -> Result:
     """Starts a process for each node of the run `name`, waits, and reads the result from its folder."""
-    for text in (config.generator, config.discriminator):
-        if text is not None and is_here_only(text):
-            raise ValueError(
-                "models: other processes cannot import a lambda, an inner function or one of a script; put "
-                "it into a module of its own, or use RunConfig(simulate=True)"
-            )
     done = 0
     if config.resume is not None:  # so that a damaged checkpoint is reported once, not by every process
         done = checkpoint.round_of(checkpoint.newest_readable(Path(config.resume)))
@@ -262,8 +270,7 @@ def _in_processes(
             if saved is None:
                 raise
             raise DanceError(
-                f"{error}; round {checkpoint.round_of(saved)} is saved: "
-                f"`dance train --resume {in_shell(config.folder)}` resumes it"
+                f"{error}; round {checkpoint.round_of(saved)} is saved: resume with {resume_command(config)}"
             ) from error
     if not file.exists() or file.stat().st_mtime_ns == before:  # stopped before the first round
         return Result(folder=config.folder, rounds=0, interrupted=True)
@@ -338,16 +345,17 @@ class _Rank:
         gather, node = rendezvous.all_gather if rendezvous else _all_gather, int(os.environ["RANK"])
         config, name = agreed(self.config, gather, auto=auto)
         validate(config)
-        if self.data is None:
-            check_before_reading(config, node)
+        check_before_reading(config, node, self.data)
         # The run that a late node would join may have been stopped and have ended.
         if rendezvous is None or not rendezvous.late:
             self.stop.join(name, node, config.num_nodes, rendezvous.notes if rendezvous else None)
-        with claimed(config.folder, name, say):
+        with claimed(config.folder, name, say), remedies_for(config):
             found = run_data(config, self.data, gather)
             if found.real is not None and config.partition != FOLDERS:
                 check_data(found.real, gather, private=is_private(config))
-        return _Prepared(_checked(config, found), name, found)
+        config = _checked(config, found)
+        check_networks(config, found.parts[0].shape[1:], gather)
+        return _Prepared(config, name, found)
 
     def _with_others(self, prepared: _Prepared, auto: bool, rendezvous: Rendezvous | None) -> Result:
         """Trains from the newest common checkpoint; with `auto` from the start if there is none."""

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from functools import cached_property, partial
 from typing import Any
 
 from dance.base.store import digest_of
+from dance.data.images import shape_text
 from dance.distributed.exchange import SimulatedExchange
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config import RunConfig
@@ -74,6 +75,7 @@ class LocalNodes:
             exchange.lost = self._losses(self.done)
         for node in sorted(here - exchange.lost):
             saved = checkpoint.load(folder, node)
+            self._check_shape(saved.meta.get("images", {}).get("shape", self.images["shape"]))
             states[node], own = (saved.tensors, saved.meta["algorithm"]), saved.meta["traffic"]
             traffic = {"columns": own["columns"], "rows": traffic["rows"] + own["rows"]}
             exchange.links.load_state_dict(saved.meta["links"])
@@ -98,6 +100,13 @@ class LocalNodes:
         else:
             for node, state in states.items():
                 self.algorithm.restore(node, *state)
+
+    def _check_shape(self, saved: Sequence[int]) -> None:
+        if [*saved] != self.images["shape"]:
+            raise ValueError(
+                f"resume: the run's images are {shape_text(saved)}, and those of {self.config.data} "
+                f"{shape_text(self.images['shape'])}; give data like the run's, or start without --resume"
+            )
 
     def continue_with(self, states: Mapping[int, State], joined: frozenset[int], done: int) -> None:
         """Continues after `done` rounds with the nodes that the exchange has now; all of them call it.

@@ -14,7 +14,7 @@ from dance.gan.algorithms.moments import account
 from dance.gan.algorithms.moments.terms import params_of, unprotected
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal
-from dance.gan.nodes.node_data import FOLDERS, RunData, is_one_node, is_private
+from dance.gan.nodes.node_data import FOLDERS, Folders, RunData, is_one_node, is_private
 from dance.gan.runner.agreement import RUN
 
 
@@ -27,10 +27,16 @@ def own_name(config: RunConfig, data: ImageData) -> ImageData:
     return replace(data, name=f"own {data.name}") if data.name in names() else data
 
 
-def check_before_reading(config: RunConfig, node: int) -> None:
+def check_before_reading(config: RunConfig, node: int, given: ImageData | Folders | None = None) -> None:
     """Raises DanceError if a node with a limit is to run without noise, before it sends even a count."""
     root, number = Path(config.data).expanduser(), node - config.num_nodes + config.d_nodes + 1
-    if not (config.spec.private or config.spec.pooled) and root.exists():
+    if config.spec.private or config.spec.pooled:
+        return
+    if given is not None:
+        account.check(
+            [each.source for each in (given.nodes.values() if isinstance(given, Folders) else [given])], None
+        )
+    elif root.exists():
         if config.partition != FOLDERS:
             account.check([None if config.data in names() else root], None)
         elif number > 0:

@@ -20,6 +20,7 @@ from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.recovery import transfer
 from dance.errors import DanceError, PeerError
 from dance.gan.algorithms.base import Algorithm, silenced
+from dance.gan.nodes.node import is_sound
 from dance.gan.nodes.node_data import NodeData
 
 State = tuple[dict[str, Tensor], dict[str, Any]]  # as `Algorithm.state` returns it
@@ -52,7 +53,7 @@ def regrouped(
         for node, state in _handed_over(made, donor, sorted(joined), states.get(donor), round_index).items():
             with _checked(donor):
                 tensors, meta = state
-                if not all(bool(torch.isfinite(each).all()) for each in tensors.values()):
+                if not all(is_sound(name, each) for name, each in tensors.items()):
                     raise ValueError("it is not finite")
                 made.restore(node, tensors, meta)
     made.admit(joined)
@@ -102,6 +103,7 @@ def _handed_over(
         return {node: unpack(bytearray(packed)) for node in joined}
     (own,), nets = exchange.nodes, (*made.generators.values(), *made.discriminators.values())
     most = (_COPIES + exchange.num_nodes) * sum(each.net.theta.nbytes for each in nets) + _SLACK_NBYTES
+    most += sum(tensor.nbytes for each in nets for tensor in each.net.state().values())
     present = sorted({*range(exchange.num_nodes)} - exchange.lost)
     arrived = transfer(exchange.group, present, dict.fromkeys(joined, donor), lambda: state, most)
     if own == donor and state is not None:

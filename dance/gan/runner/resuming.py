@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import dataclasses
 import os
-from collections.abc import Collection
-from contextlib import suppress
+import re
+from collections.abc import Collection, Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -102,6 +103,19 @@ def resumed(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
     changes["device"] = config.device
     changes["out"] = config.out or str(home)  # also where the folder was moved since
     return dataclasses.replace(saved, **changes)
+
+
+@contextmanager
+def remedies_for(config: RunConfig) -> Iterator[None]:
+    """Rewords errors about a resumed run's data whose remedy is a setting that only a new run can change."""
+    try:
+        yield
+    except (ValueError, DanceError) as error:
+        problem, _, remedy = str(error).partition("; ")
+        flags = {flag.replace("-", "_") for flag in re.findall(r"--([a-z][a-z-]*)", remedy)}
+        if config.resume is not None and flags - {*_FREE, "data"}:
+            error.args = (f"{problem}; give data like the run's, or start without --resume and {remedy}",)
+        raise
 
 
 @dataclass(frozen=True)

@@ -114,7 +114,8 @@ class Training(LocalNodes):
     def _open_folder(self, real: ImageData | None, start: Start | None) -> RunFolder:
         config, done = self.config, None if start is None else self.done
         if real is None and not is_private(config):  # which has said why
-            say(f"no {config.data}/test at the G-Node: images are drawn, score and FID are not measured")
+            what = f"{config.data}/test" if Path(config.data).is_dir() else "test images"
+            say(f"no {what} at the G-Node: images are drawn, score and FID are not measured")
         scored = None if self._offline else real
         folder = RunFolder(config, self.images, self.stop, scored=scored, shown=real, resume_round=done)
         if done is not None:

@@ -37,7 +37,7 @@ class LowRankAverage:
     def __init__(self, network: Network, start: FlatModule, rank: int) -> None:
         self.network = network
         settings = PowerSGD(rank=rank)
-        tensors = [tensor for _, tensor in sorted(start.module.named_parameters())]
+        tensors = start.parts(start.theta).values()
         # (rows, columns, rank) of each tensor; rank 0: unfactored.
         self.shapes = [
             (len(each) if each.dim() else 1, math.prod(each.shape[1:]), settings.rank_of(each.shape))

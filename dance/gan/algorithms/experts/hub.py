@@ -18,16 +18,18 @@ from dance.errors import DanceError
 from dance.gan.algorithms.experts.plan import planned
 from dance.gan.algorithms.experts.summary import Summary
 from dance.gan.config import RunConfig
-from dance.gan.config.model_specs import model_of
+from dance.gan.config.model_specs import CUSTOM, generator_of, model_of
 from dance.gan.config.process import node_device
+from dance.gan.config.settings import refusal
 from dance.gan.models import FlatModule
 from dance.gan.models.build import g_learning_rate, net_shape, seeded_generator
+from dance.gan.models.copies import for_inference
 from dance.gan.models.from_noise import Choice, FromNoise, by_expert
 from dance.gan.models.manual_backward import manual_generator
 from dance.gan.models.painter import Fit, Sketched
-from dance.gan.models.torch_defaults import rng
+from dance.gan.models.torch_defaults import rng, seeded
 from dance.gan.nodes.network import HUB
-from dance.gan.nodes.node import build_generator, fits_in, fits_state, shown_labels
+from dance.gan.nodes.node import G_STATE, build_generator, fits_in, fits_state, prefixed, shown_labels, under
 from dance.gan.nodes.optimizers import Rates, decayed, make_optimizer
 
 BATCH = 128
@@ -49,6 +51,8 @@ class Hub:
         self.shares = [size / sum(self.sizes) for size in self.sizes]
         g = build_generator(config, shape, HUB)
         self.first, self._at_once = g.net.theta.cpu(), g.at_once
+        # The initial buffers and the frozen parameters, which no node sends.
+        self._state = {name: tensor.cpu() for name, tensor in g.net.state().items()}
         self.fits: dict[int, Fit] = {}  # the sketches of painters
         self.received: dict[int, Tensor] = {}
         self.shown: dict[int, Tensor] = {}
@@ -75,7 +79,8 @@ class Hub:
         if not self.config.experts.distil or self.student is not None:
             return False
         tell(f"distilling the experts into one generator, in {self.config.experts.distil:,} rounds")
-        self.student = distill(self._mixture().to(node_device(self.config)), self.config, self.shape)
+        with seeded(self.config.seed, device := node_device(self.config)):
+            self.student = distill(self._mixture().to(device), self.config, self.shape)
         return True
 
     def _mixture(self) -> Mixture:
@@ -90,9 +95,13 @@ class Hub:
         nets = []
         for theta in self.shown.values():
             net = seeded_generator(0, self.config, self.shape)
-            net.theta.copy_(theta)
-            nets.append(net.module)
+            net.load(theta, self._state)
+            nets.append(self._for_inference(net))
         return nets
+
+    def _for_inference(self, net: FlatModule, shares: Sequence[float] = ()) -> nn.Module:
+        is_custom = generator_of(self.config) is CUSTOM
+        return for_inference(net.module, self.config.latent, shares) if is_custom else net.module
 
     @property
     def has_raw(self) -> bool:
@@ -107,7 +116,7 @@ class Hub:
             return FromNoise(painters, config.latent, config.drawn_shares)
         if self.student is None or raw:
             return self._mixture()
-        return FromNoise(self.student.module, self.config.latent, shares).cpu()
+        return FromNoise(self._for_inference(self.student, shares), self.config.latent, shares).cpu()
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images from the same noise each time, from every expert its exact share."""
@@ -116,7 +125,7 @@ class Hub:
         module = self.module(raw=raw).to(device)
         given = [torch.cat([noise, even_column(num_images).unsqueeze(1)], 1)[:, : module.noise_size]]
         given += [shown_labels(num_images, config.num_classes)] if config.conditional else []
-        with torch.no_grad():
+        with torch.no_grad(), seeded(config.seed, device):
             parts = zip(*(torch.split(each.to(device), self._at_once) for each in given), strict=True)
             return torch.cat([module(*part) for part in parts]).cpu()
 
@@ -126,21 +135,26 @@ class Hub:
             state["received"] = torch.stack([*self.received.values()])
             if len(self.received) < len(self.sizes):
                 state["received.nodes"] = torch.tensor([*self.received])
-        return state if self.student is None else {**state, "student": self.student.theta}
+        if self.student is not None:
+            state |= {"student": self.student.theta, **prefixed(f"student.{G_STATE}", self.student.state())}
+        return state | prefixed(G_STATE, self._state)
 
     def load_state_dict(self, state: Mapping[str, Tensor]) -> None:
         """Loads a state, also one of more or fewer nodes; new nodes are weighted by their images."""
         saved, count = state["shares"].tolist(), len(self.shares)
         part = 1.0 if len(saved) == count else sum(self.shares[: len(saved)]) / sum(saved[:count])
         self.shares[: len(saved)] = [part * share for share in saved[:count]]
-        self.fits = fits_in(state)
+        self.fits, self._state = (
+            fits_in(state),
+            {name: each.clone() for name, each in under(G_STATE, state).items()},
+        )
         if "received" in state:
             nodes = state.get("received.nodes", torch.arange(len(saved)) + 1).tolist()
             received = zip(nodes, state["received"].clone(), strict=True)
             self.received = self.shown = {node: theta for node, theta in received if node <= count}
         if "student" in state and len(saved) == count:
             self.student = new_student(self.config, self.shape, len(self.received))
-            self.student.theta.copy_(state["student"])
+            self.student.load(state["student"], under(f"student.{G_STATE}", state))
 
 
 def new_student(config: RunConfig, image_shape: Sequence[int], num_experts: int) -> FlatModule:
@@ -148,12 +162,15 @@ def new_student(config: RunConfig, image_shape: Sequence[int], num_experts: int)
 
     Its first layer has weights for each expert, and all others are shared. Custom networks get a class.
     """
-    if ":" in (config.generator or config.model):
-        config = dataclasses.replace(config, conditional=True, num_classes=num_experts)
-    else:
-        config = dataclasses.replace(config, mixture=num_experts)
-    seed = derive_seed(config.seed, 0, 0, "w", "init")
-    return seeded_generator(seed, config, image_shape, node_device(config))
+    seed, device = derive_seed(config.seed, 0, 0, "w", "init"), node_device(config)
+    if generator_of(config) is not CUSTOM:
+        return seeded_generator(seed, dataclasses.replace(config, mixture=num_experts), image_shape, device)
+    config = dataclasses.replace(config, conditional=True, num_classes=num_experts)
+    try:
+        return seeded_generator(seed, config, image_shape, device)
+    except ValueError as error:
+        text = f"the generator must take an expert's number as a label if shape.classes is {num_experts}"
+        raise refusal("experts.distil", f"{text}; drop it") from error
 
 
 def distill(mixture: Mixture, config: RunConfig, image_shape: Sequence[int]) -> FlatModule:

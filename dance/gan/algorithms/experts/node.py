@@ -28,6 +28,7 @@ from dance.gan.algorithms.experts.summary import (
 from dance.gan.config import RunConfig
 from dance.gan.models import FlatModule
 from dance.gan.models.painter import Fit, Generator, painting
+from dance.gan.models.torch_defaults import seeded
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 from dance.gan.nodes.node_data import NodeData
@@ -83,15 +84,14 @@ class Expert:
         config, batches = self.config, self.d.batches
         net = build_generator(config, self.data.shape[1:], HUB).net
         first = net.theta.clone()
-        net.theta.copy_(self.g.ema.average)
-        seed = derive_seed(config.seed, 0, self.node, "noise", "finish")
-        if config.experts.spread > 1:
-            spread_out(
-                net, config.latent, variance(self.data.images, batches.weights), config.experts.spread, seed
-            )
-        module = net.module
+        net.load(self.g.ema.average, self.g.net.state())
+        module, seed = net.module, derive_seed(config.seed, 0, self.node, "noise", "finish")
         paint = painting(module.shape, module, [self.fitted]) if isinstance(module, Generator) else None
-        return rounded(net, first, codec, config.latent, seed, paint).cpu()
+        with seeded(seed, net.theta.device):
+            if config.experts.spread > 1:
+                wanted = variance(self.data.images, batches.weights)
+                spread_out(net, config.latent, wanted, config.experts.spread, seed)
+            return rounded(net, first, codec, config.latent, seed, paint).cpu()
 
 
 def variance(images: Tensor, weights: Tensor | None = None) -> float:
@@ -135,6 +135,8 @@ def _layer_of_noise(module: nn.Module, noise: Tensor) -> nn.Linear | None:
     """Returns the linear layer for which scaling the weights equals scaling the noise, or None."""
     for layer in module.modules():
         if type(layer) is nn.Linear and layer.in_features == noise.shape[1]:
+            if not (isinstance(layer.weight, nn.Parameter) and layer.weight.requires_grad):  # it is not sent
+                return None
             expected = module(2 * noise)
             layer.weight.mul_(2)
             found = module(noise)

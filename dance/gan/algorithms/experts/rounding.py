@@ -48,8 +48,10 @@ def rounded(
     for name, layer in net.module.named_modules():
         if type(layer) is not kind or not isinstance(layer, nn.Linear | nn.Conv2d):
             continue
-        inputs = _inputs(paint or net.module, layer, noise)
         names = [f"{name}.weight"] if layer.bias is None else [f"{name}.weight", f"{name}.bias"]
+        if not views[0].keys() >= {*names}:  # frozen, shared with another layer, or computed
+            continue
+        inputs = _inputs(paint or net.module, layer, noise)
         own = [torch.cat([view[each].view(len(layer.weight), -1) for each in names], 1) for view in views]
         wanted, step, pinned = own
         found = _by_columns(wanted, step, pinned, inputs[:, : wanted.shape[1]], codec.levels)

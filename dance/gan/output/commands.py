@@ -1,0 +1,31 @@
+"""The commands that messages recommend for a run, in the form that works for how it was started."""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+
+from dance.base.write_text import in_shell
+from dance.data.sources import names
+from dance.gan.config import RunConfig, under_torchrun
+from dance.gan.models.custom import is_here_only
+
+RUN = "DANCE_RUN"  # the environment variable in which a launcher gives the run's name
+
+
+def resume_command(config: RunConfig) -> str:
+    """Returns how to resume a run, to follow "resume with"."""
+    flag = f"--resume {in_shell(config.folder)}"
+    if under_torchrun() and not config.simulate and RUN not in os.environ:
+        return f"every machine's command and `{flag}`"
+    has_own_data = config.data not in names() and not Path(config.data).exists()
+    if has_own_data or is_here_only(config.generator) or is_here_only(config.discriminator):
+        return f"the same call of `run`, RunConfig(resume={str(config.folder)!r})"
+    return f"`dance train {flag}`"
+
+
+def sample_command(folder: Path, config: RunConfig) -> str:
+    """Returns how to sample from the generator in a folder."""
+    if is_here_only(config.generator):
+        return f"`dance.gan.load_generator({str(folder)!r}, models=...)`"
+    return f"`dance sample {in_shell(folder)}`"
