@@ -54,9 +54,9 @@ class AllReduce:
 
     def _run(self) -> None:
         for number, rows in enumerate(self._windows):
-            self._rows = rows
             if number:
                 self._call.next_window()
+            self._rows = rows  # only now: until then threads accept the messages of the previous window
             self._start_window()
             if not number:
                 for buffer in self._buffers:
