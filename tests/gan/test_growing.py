@@ -116,7 +116,7 @@ def test_a_run_grows_saves_its_size_and_goes_on_from_there(tmp_path: Path) -> No
         ({"model": "dcgan"}, "--model sngan, or drop --grow-rounds"),
         ({"discriminator": "nets:judge"}, "--model sngan"),
         ({"attention": True}, "drop --attention or --grow-rounds"),
-        ({"algorithm": "experts"}, "use standalone"),
+        ({"algorithm": "experts"}, "use --algorithm standalone"),
         ({"stack": "on"}, "--stack off"),
     ],
 )

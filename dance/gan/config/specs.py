@@ -109,8 +109,8 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         settings=("experts",),
         refuses={
             "conditional": "experts train without labels, as a node may lack some classes; drop it, or use "
-            "ac-gan or --model painter",
-            "grow_rounds": "experts do not send how far they have grown; use standalone",
+            "--algorithm ac-gan; --model painter takes labels too",
+            "grow_rounds": "experts do not send how far they have grown; use --algorithm standalone",
             "mixture": "experts are several generators already; drop it",
         },
         codecs={"model": "int4", "centre": "int8"},
@@ -202,7 +202,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "standalone": AlgorithmSpec(
         builder="standalone:Standalone",
         ignores=("codec", "round_ms", "outlier"),
-        refuses={"megabytes": "standalone sends nothing; limit it by --rounds"},
+        refuses={"megabytes": "standalone sends nothing; drop it, and limit the run by --rounds"},
         sends_while_training=False,
         pooled=True,
     ),

@@ -182,7 +182,7 @@ def _check_layout(config: RunConfig) -> None:
         raise refusal("g_nodes", f"{text}; use --g-nodes 1 or --layout model-parallel")
     if settings.attachment == "partition" and config.d_nodes < config.g_nodes:
         text = f"partition needs a D-Node for each of {config.g_nodes} G-Nodes, got {config.d_nodes}"
-        raise refusal("acgan.attachment", f"{text}; use more --d-nodes or --acgan.attachment all")
+        raise refusal("acgan.attachment", f"{text}; use --acgan.attachment all, or more --d-nodes")
     if config.layout == "adaptive" and settings.g_sync != "delta":
         text = f"the adaptive layout exchanges delta, got {settings.g_sync}; use --layout data-parallel"
         raise refusal("acgan.g_sync", text)
@@ -258,7 +258,8 @@ def _check_simulation(config: RunConfig) -> None:
     if config.stack == "on" and config.conditional:
         raise refusal("stack", "labels are not supported in a stack; use --stack off or drop --conditional")
     if config.stack == "on" and (config.augment or config.mirror):
-        raise refusal("stack", "a stack changes no images; use --stack off, or drop --augment and --mirror")
+        given = " and ".join(f"--{name}" for name in ("augment", "mirror") if getattr(config, name))
+        raise refusal("stack", f"a stack changes no images; use --stack off, or drop {given}")
     if config.outlier is not None and (config.simulate or not config.outlier > 1.0):
         raise refusal(
             "outlier", f"expected more than 1, and a run without --simulate, got {config.outlier:g}"
