@@ -116,7 +116,7 @@ docs: .venv/installed  ## build the manual into build/docs; fails on warnings
 bench: .venv/installed  ## measure the kernels on this machine
 	$(BIN)/dance bench
 
-wheels: .venv/installed  ## wheels for all versions of Python, with and without CUDA, and the source archive, each tried: an hour
+wheels: .venv/installed  ## wheels for all versions of Python, with and without CUDA and for aarch64, and the source archive, each tried: an hour
 	$(PIP) auditwheel patchelf
 	$(TOOLS) tests/wheels/run.sh
 

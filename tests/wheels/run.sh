@@ -1,14 +1,23 @@
 #!/usr/bin/env bash
 # Builds wheels that run on older Linux distributions too, tries each beside NumPy alone, and installs from the source archive.
-#   run.sh [KIND...]   cuda: into dist/; cpu, without CUDA: into dist/cpu/; sdist: the source archive. All three without arguments.
+#   run.sh [KIND...]   cuda: into dist/; cpu, without CUDA: into dist/cpu/; arm, for aarch64 without CUDA, cross-compiled and tried
+#                      under qemu: into dist/; sdist: the source archive. All four without arguments.
 # PYTHONS names the versions of Python (found or fetched by uv), ARCHITECTURES those of GPUs. Kernels are compiled once for all,
-# by the nvcc 12.8 that cmake/nvcc.sh finds.
+# by the nvcc 12.8 that cmake/nvcc.sh finds. Wheels for the Python of .venv also run the README's collectives beside torch.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 root=$PWD
 work=$root/build/wheels
 read -ra pythons <<<"${PYTHONS:-3.10 3.11 3.12 3.13 3.13t}"
-[ $# -gt 0 ] || set -- cuda cpu sdist
+[ $# -gt 0 ] || set -- cuda cpu arm sdist
+if [[ " $* " == *" arm "* ]]; then
+  for tool in aarch64-linux-gnu-g++ qemu-aarch64 micromamba; do
+    command -v $tool >/dev/null && continue
+    echo "wheels for aarch64 need $tool: apt-get install g++-aarch64-linux-gnu qemu-user, and install micromamba." \
+      "tests/wheels/run.sh cuda cpu sdist builds the rest." >&2
+    exit 2
+  done
+fi
 mkdir -p "$work"
 export VIRTUAL_ENV='' UV_LINK_MODE=copy
 
@@ -22,39 +31,74 @@ same_files() {
   diff <(git ls-files dance dance-stubs | sort) <(sort "$1") || { echo "the package lacks files (<) or has others (>)" >&2; exit 1; }
 }
 
-# wheel KIND PYTHON: builds one wheel and tries it.
-wheel() {
-  local kind=$1 python=$work/python-$2 out=$root/dist cuda=ON
-  if [ "$kind" = cpu ]; then out=$root/dist/cpu cuda=OFF; else CUDACXX=$(cmake/nvcc.sh); export CUDACXX; fi
-  uv venv --quiet --clear --no-project --python "$2" "$python"
+version_of() {
+  "$1" -c 'import sys; print("%d.%d%s" % (*sys.version_info[:2], sys.abiflags))'
+}
+
+# build KIND PYTHON [SETTING=VALUE...]: leaves a wheel with these settings of CMake in $work/new.
+build() {
+  local kind=$1 python=$2
+  shift 2
   rm -rf "$work/new" "$work/$kind/CMakeCache.txt"
-  PYTHONPATH=$work/tools "$python/bin/python" - "$work" "$kind" "$cuda" "${ARCHITECTURES:-all}" >"$work/$kind.log" 2>&1 <<'PYTHON' ||
+  PYTHONPATH=$work/tools "$python" - "$work" "$kind" DANCE_MANYLINUX=ON "$@" >"$work/$kind.log" 2>&1 <<'PYTHON' ||
 import sys
 from scikit_build_core.build import build_wheel
 
-work, kind, cuda, architectures = sys.argv[1:]
-build_wheel(f"{work}/new", {
-    "build-dir": f"{work}/{kind}",
-    "cmake.define.DANCE_MANYLINUX": "ON",
-    "cmake.define.DANCE_CUDA": cuda,
-    "cmake.define.DANCE_CUDA_ARCHITECTURES": architectures,
-})
+work, kind, *settings = sys.argv[1:]
+defines = dict(f"cmake.define.{each}".split("=", 1) for each in settings)
+build_wheel(f"{work}/new", {"build-dir": f"{work}/{kind}", **defines})
 PYTHON
     { tail -n 40 "$work/$kind.log"; exit 1; }
-  "$python/bin/python" -m zipfile -l "$work"/new/*.whl | awk 'NR > 1 && !/\.dist-info\/|^dance\/_core\.c/ {print $1}' >"$work/files"
+  "$python" -m zipfile -l "$work"/new/*.whl | awk 'NR > 1 && !/\.dist-info\/|^dance\/_core\.c/ {print $1}' >"$work/files"
   same_files "$work/files"
-  # Writes the oldest distributions that the module's symbols allow into the name.
-  auditwheel repair --wheel-dir "$work/new" "$work"/new/*.whl >>"$work/$kind.log" 2>&1 || { tail -n 20 "$work/$kind.log"; exit 1; }
-  local made
-  made=$(ls "$work"/new/*manylinux*.whl)
-  mkdir -p "$out" && mv "$made" "$out/"
-  made=$out/$(basename "$made")
-  uv pip install --quiet --python "$python" --only-binary :all: numpy
-  uv pip install --quiet --python "$python" --no-deps "$made"
-  echo "${made#"$root"/}: $(stat -c %s "$made") bytes"
-  (cd "$work/new" && "$python/bin/python" "$root/tests/wheels/trial.py" "$cuda" "${ARCHITECTURES:-all}")
 }
 
+# publish KIND FOLDER: writes the oldest distributions that the module's symbols allow into the wheel's name, and sets `made`.
+publish() {
+  auditwheel repair --wheel-dir "$work/new" "$work"/new/*.whl >>"$work/$1.log" 2>&1 || { tail -n 20 "$work/$1.log"; exit 1; }
+  made=$(ls "$work"/new/*manylinux*.whl)
+  mkdir -p "$2" && mv "$made" "$2/"
+  made=$2/$(basename "$made")
+  echo "${made#"$root"/}: $(stat -c %s "$made") bytes"
+}
+
+# wheel KIND ENVIRONMENT: builds a wheel for this machine and tries it.
+wheel() {
+  local kind=$1 python=$2/bin/python out=$root/dist cuda=ON made
+  if [ "$kind" = cpu ]; then out=$root/dist/cpu cuda=OFF; else CUDACXX=$(cmake/nvcc.sh); export CUDACXX; fi
+  build "$kind" "$python" DANCE_CUDA=$cuda DANCE_CUDA_ARCHITECTURES="${ARCHITECTURES:-all}"
+  publish "$kind" "$out"
+  uv pip install --quiet --python "$python" --only-binary :all: numpy
+  uv pip install --quiet --python "$python" --no-deps "$made"
+  (cd "$work/new" && "$python" "$root/tests/wheels/trial.py" "$cuda" "${ARCHITECTURES:-all}")
+  [ "$(version_of "$python")" = "$own_version" ] || return 0
+  # torch is that of .venv, behind the wheel on the path.
+  local where='import os, torch; print(os.path.dirname(os.path.dirname(torch.__file__)))'
+  "$root/.venv/bin/python" -c "$where" >"$2/lib/python$own_version/site-packages/torch.pth"
+  "$python" tests/wheels/snippet.py "$python" "$python"
+}
+
+# arm_wheel ENVIRONMENT: cross-compiles for the same version of Python on aarch64, and tries the wheel under qemu.
+arm_wheel() {
+  local python=$1/bin/python version arm made
+  version=$(version_of "$python")
+  arm=$work/aarch64-$version
+  tests/arm/python.sh "$version" "$arm"
+  _PYTHON_HOST_PLATFORM=linux-aarch64 SETUPTOOLS_EXT_SUFFIX=.cpython-${version/./}-aarch64-linux-gnu.so \
+    build arm "$python" DANCE_CUDA=OFF CMAKE_TOOLCHAIN_FILE="$root/tests/arm/toolchain.cmake" PYBIND11_USE_CROSSCOMPILING=ON \
+    Python_INCLUDE_DIR="$arm/conda/include/python$version"
+  publish arm "$root/dist"
+  # Bytecode is compiled here, ten times as fast as under qemu. The platform refuses a wheel that needs a newer glibc.
+  local install=(uv pip install --quiet --python "$python" --python-platform aarch64-manylinux_2_28 --only-binary :all:
+    --compile-bytecode --target "$arm/site")
+  "${install[@]}" --reinstall-package dance-gan "$made"
+  (cd "$work/new" && "$arm/python" "$root/tests/wheels/trial.py" OFF)
+  [ "$version" = "$own_version" ] || return 0
+  "${install[@]}" torch==2.9.1  # later versions bring gigabytes of CUDA libraries
+  "$python" tests/wheels/snippet.py "$root/.venv/bin/python" "$arm/python"
+}
+
+own_version=$(version_of "$root/.venv/bin/python")
 for kind in "$@"; do
   if [ "$kind" = sdist ]; then
     rm -rf "$work/sdist" && mkdir -p dist
@@ -68,6 +112,10 @@ for kind in "$@"; do
     uv pip install --quiet --python "$work/python-sdist" --config-setting cmake.define.DANCE_CUDA=OFF "$archive"
     (cd "$work/sdist" && "$work/python-sdist/bin/python" "$root/tests/wheels/trial.py" OFF && "$work/python-sdist/bin/dance" info)
   else
-    for python in "${pythons[@]}"; do wheel "$kind" "$python"; done
+    for python in "${pythons[@]}"; do
+      environment=$work/python-$(basename "$python")
+      uv venv --quiet --clear --no-project --python "$python" "$environment"
+      if [ "$kind" = arm ]; then arm_wheel "$environment"; else wheel "$kind" "$environment"; fi
+    done
   fi
 done

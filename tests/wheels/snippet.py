@@ -1,0 +1,47 @@
+"""Runs the README's collectives in an empty folder, with one rank for each Python: ``snippet.py PYTHON...``.
+
+It starts the ranks itself, because torchrun cannot start those of an emulated Python.
+"""
+
+from __future__ import annotations
+
+import os
+import re
+import socket
+import subprocess
+import sys
+import tempfile
+from pathlib import Path
+
+README = Path(__file__).parents[2] / "README.md"
+
+
+def free_port() -> int:
+    with socket.socket() as listener:
+        listener.bind(("127.0.0.1", 0))
+        return int(listener.getsockname()[1])
+
+
+def main(*pythons: str) -> None:
+    """Fails unless all ranks run to the end."""
+    blocks = re.findall(r"^```python\n(.*?)^```", README.read_text(), re.MULTILINE | re.DOTALL)
+    code = next(block for block in blocks if "all_reduce(" in block)
+    shared = {"MASTER_ADDR": "127.0.0.1", "MASTER_PORT": str(free_port()), "WORLD_SIZE": str(len(pythons))}
+    shared |= {"GLOO_SOCKET_IFNAME": "lo", "OMP_NUM_THREADS": "1"}
+    with tempfile.TemporaryDirectory() as folder:
+        ranks = [
+            subprocess.Popen([python, "-c", code], cwd=folder, env=os.environ | shared | {"RANK": str(rank)})
+            for rank, python in enumerate(pythons)
+        ]
+        try:
+            for python, each in zip(pythons, ranks, strict=True):
+                if each.wait(timeout=900) != 0:
+                    sys.exit(f"the README's snippet failed with {python}")
+        finally:
+            for each in ranks:
+                each.kill()
+    print(f"  the README's collectives ran on {len(pythons)} ranks")
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])
