@@ -40,7 +40,7 @@ PATTERNS = [
     ("search the garbage collector", r"gc\.get_(objects|referrers)", FILES, 1),
     ("use the sites of a group", r"\b(hierarchy_of|Hierarchy|SitesOver|TwoLevelCall)\b", FILES, 5),
     ("ask for an invitation, in the library", r"(?<!def )is_invited\(\)", LIBRARY, 0),
-    ("name the painter's constant", r"\bPAINTER\b", FILES, 12),
+    ("name the painter's constant", r"\bPAINTER\b", FILES, 3),
     ("use private members of a replica's owner", r"\b_?(local|node|fresh)\._[a-z]", LIBRARY, 0),
     ("pass settings as an unpacked tuple", r"[(\s]\*(options|rest|seeds)[,)]", ABOVE_CODECS, 0),
 ]
