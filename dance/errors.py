@@ -58,6 +58,7 @@ PACKAGES = {
     "matplotlib": ("matplotlib", "gan"),
     "pooch": ("pooch", "gan"),
     "jinja2": ("jinja2", "gan"),
+    "cloudpickle": ("cloudpickle", "gan"),
     "fsspec": ("fsspec", "patches"),
     "asyncssh": ("asyncssh", "sites"),
     "filelock": ("filelock", "gan"),

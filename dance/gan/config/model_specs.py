@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, TypeAlias
 
-if TYPE_CHECKING:
-    from dance.gan.config import RunConfig
+Config: TypeAlias = Any  # a `RunConfig`, whose module imports this one
 
 PAINTER = "painter"
 
@@ -43,7 +42,7 @@ class ModelSpec:
     """The rounds between two gossips in a new run of ac-gan, which is then model parallel by default."""
     expert_batches: int | None = None
     """The batches per round in a new run of experts; None: their own default."""
-    unsupported: Callable[[RunConfig], Mapping[str, object]] = lambda _: {}
+    unsupported: Callable[[Config], Mapping[str, object]] = lambda _: {}
     """The flags that it does not support, each with whether the config has it."""
 
     def suits(self, image_shape: Sequence[int]) -> bool:
@@ -51,12 +50,12 @@ class ModelSpec:
         channels, *sides = image_shape
         return self.sides is None or (channels in (1, 3) and all(side in self.sides for side in sides))
 
-    def refused(self, config: RunConfig) -> str | None:
+    def refused(self, config: Config) -> str | None:
         """Returns the first flag of the config that it does not support, or None."""
         return next((flag for flag, given in self.unsupported(config).items() if given), None)
 
 
-def _unsupported_by_painter(config: RunConfig) -> Mapping[str, object]:
+def _unsupported_by_painter(config: Config) -> Mapping[str, object]:
     return {
         **{f"--{name}": getattr(config, name) for name in ("generator", "discriminator", "attention")},
         "--d-norm": config.d_norm,
@@ -111,21 +110,21 @@ CUSTOM = ModelSpec(module=None)
 FOR_PHOTOGRAPHS = MODEL_SPECS[PAINTER]
 
 
-def model_of(config: RunConfig) -> ModelSpec:
+def model_of(config: Config) -> ModelSpec:
     """Returns the record of the run's model."""
     return MODEL_SPECS.get(config.model, CUSTOM)
 
 
-def generator_of(config: RunConfig) -> ModelSpec:
+def generator_of(config: Config) -> ModelSpec:
     """Returns the record of the run's generator, which may be that of another model."""
     return MODEL_SPECS.get(config.generator or config.model, CUSTOM)
 
 
-def discriminator_of(config: RunConfig) -> ModelSpec:
+def discriminator_of(config: Config) -> ModelSpec:
     """Returns the record of the run's discriminator, which may be that of another model."""
     return MODEL_SPECS.get(config.discriminator or config.model, CUSTOM)
 
 
-def sizing(config: RunConfig) -> set[str]:
+def sizing(config: Config) -> set[str]:
     """Returns the settings that the run's built-in networks take as arguments."""
     return {*generator_of(config).g_arguments.values(), *discriminator_of(config).d_arguments.values()}
