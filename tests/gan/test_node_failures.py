@@ -54,6 +54,8 @@ class Spoilt(nn.Module):
         self.layer = nn.Linear(torch.Size(shape.image).numel(), 1)
 
     def forward(self, images: Tensor) -> Tensor:
+        if not torch.is_grad_enabled():  # a node probes a new copy before it takes a peer's weights
+            return self.layer(images.flatten(1))  # type: ignore[no-any-return]
         Spoilt.calls += 1
         node, weights = os.environ.get("RANK"), self.layer.weight.detach()
         if node == "2":
