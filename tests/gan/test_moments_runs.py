@@ -192,7 +192,7 @@ def test_a_limit_refuses_runs_without_noise_also_resumed_ones() -> None:
         lambda: by_hand.summary("photos/node-1", "A", "a.summary"),
         lambda: by_hand.summary(load("photos/node-1"), "A", "a.summary"),
     ):
-        with pytest.raises(DanceError, match="this one adds no noise; take --epsilon 3 or less"):
+        with pytest.raises(DanceError, match=r"this one adds no noise; .*take --epsilon 3 or less"):
             refused()
     train(replace(config, algorithm="standalone"))  # which sends nothing
     assert runs() == [0, 0, 0]

@@ -114,7 +114,8 @@ def remedies_for(config: RunConfig) -> Iterator[None]:
         problem, _, remedy = str(error).partition("; ")
         flags = {flag.replace("-", "_") for flag in re.findall(r"--([a-z][a-z-]*)", remedy)}
         if config.resume is not None and flags - {*_FREE, "data"}:
-            error.args = (f"{problem}; give data like the run's, or start without --resume and {remedy}",)
+            other_data = "" if "epsilon" in flags else "give data like the run's, or "
+            error.args = (f"{problem}; {other_data}start without --resume and {remedy}",)
         raise
 
 
