@@ -71,8 +71,8 @@ def at_rank(out: Path, epochs: int) -> None:
             link.mbps = SLOW_MBPS if stats["steps"] >= epochs * STEPS_AN_EPOCH // 2 else FAST_MBPS
             history.append({**stats, "true_mbps": link.mbps})
             if gan.is_main and stats["steps"] % (5 * STEPS_AN_EPOCH) == 1:
-                codec = stats["codecs"]["image"].partition(":")[0]
-                print(f"step {stats['steps']}: {link.mbps:g} Mbit/s, codec {codec}", file=sys.stderr)
+                codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
+                print(f"step {stats['steps']}: {link.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
 
         given[2 if gan.is_main else 3].register_step_post_hook(note)
         return gan

@@ -1,6 +1,6 @@
 """Image quality and bytes of `dance.gan.attach` in both layouts, beside central training and two baselines.
 
-    python -m benchmarks.own_gan              about 25 minutes on two cores; downloads DINOv2
+    python -m benchmarks.own_gan              about 45 minutes on two cores; downloads DINOv2
 
 Four sites hold Fashion-MNIST sorted by class. All methods use the same networks, optimizer and steps. Ours
 run in processes over gloo, with the codecs that "auto" reaches on a slow link; their bytes are the kernel's
@@ -105,7 +105,7 @@ def runs(config: Config, seed: int) -> Iterator[tuple[str, torch.Tensor, dict[st
 
 
 def page(found: Findings, steps: int) -> str:
-    central = statistics.mean([each["kid"] for each in found.of(method=CENTRAL)] or [float("nan")])
+    central = statistics.mean([each["kid"] for each in found.of(method=CENTRAL)] or [0.0])
     rows = []
     for method in found.values("method"):
         kids, classes, nbytes = (
@@ -114,7 +114,7 @@ def page(found: Findings, steps: int) -> str:
         kid, megabytes = statistics.mean(kids), statistics.mean(nbytes) / 1e6
         each_seed = ", ".join(f"{each:.2f}" for each in kids)
         rows.append(
-            [method, f"{kid:.2f}", each_seed, f"{kid / central:.2f}", f"{min(classes)}", f"{megabytes:.1f}"]
+            [method, f"{kid:.2f}", each_seed, f"{kid / central:.2f}" if central else "-", f"{min(classes)}", f"{megabytes:.1f}"]
         )
     columns = ["method", "KID", "each seed", "times central", "fewest classes", f"MB a site in {steps} steps"]
     return table(columns, rows, left=1)
