@@ -114,7 +114,14 @@ def page(found: Findings, steps: int) -> str:
         kid, megabytes = statistics.mean(kids), statistics.mean(nbytes) / 1e6
         each_seed = ", ".join(f"{each:.2f}" for each in kids)
         rows.append(
-            [method, f"{kid:.2f}", each_seed, f"{kid / central:.2f}" if central else "-", f"{min(classes)}", f"{megabytes:.1f}"]
+            [
+                method,
+                f"{kid:.2f}",
+                each_seed,
+                f"{kid / central:.2f}" if central else "-",
+                f"{min(classes)}",
+                f"{megabytes:.1f}",
+            ]
         )
     columns = ["method", "KID", "each seed", "times central", "fewest classes", f"MB a site in {steps} steps"]
     return table(columns, rows, left=1)
