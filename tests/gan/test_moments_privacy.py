@@ -294,7 +294,7 @@ def test_nodes_compare_nothing_that_one_image_changes(private: bool) -> None:
 
         check_data(ImageData(name="mine", num_classes=CLASSES, **own), gather, private=private)
         said.append(sent)
-    assert torch.equal(torch.stack(said[0]), torch.stack(said[1])) == private
+    assert torch.equal(torch.cat(said[0]), torch.cat(said[1])) == private
 
 
 @pytest.mark.parametrize("private", [False, True])

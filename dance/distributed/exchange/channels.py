@@ -63,7 +63,7 @@ class Channels:
                 raise ValueError(f"a message to node {peer} has {len(data):,} bytes, the limit is 1 GiB")
         # All lengths go first, so that each measurement includes the wait for a shared uplink.
         for peer, data in messages.items():
-            self._post(peer, torch.tensor([len(data)], device="cpu"), _LENGTH)
+            self._post(peer, torch.tensor([len(data)], dtype=torch.int64, device="cpu"), _LENGTH)
         for peer, data in messages.items():
             body, room = torch.frombuffer(data, dtype=torch.uint8), self._rooms[peer]
             self._post(peer, body[:room], _BODY)
