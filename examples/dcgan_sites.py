@@ -1,6 +1,8 @@
 """Trains a DCGAN on handwritten digits at three sites, each of which has other digits. Rank 0 is the G-Node.
 
-torchrun --standalone --nproc-per-node 4 examples/dcgan_sites.py
+    torchrun --standalone --nproc-per-node 4 examples/dcgan_sites.py
+
+With `python examples/dcgan_sites.py --site 2` one site trains alone.
 """
 
 import argparse
