@@ -117,7 +117,8 @@ class Execution:
         if call is None:
             transport = Direct(group, self.stats, self.device)
         elif self.over_wire:
-            transport = Gloo(self.state.wire, call, self.stats, meters=bool(self._choices))
+            meters = bool(self._choices or self.request.window_nbytes)
+            transport = Gloo(self.state.wire, call, self.stats, meters=meters)
         else:
             from dance.distributed.nccl import Nccl
 

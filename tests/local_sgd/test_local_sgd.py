@@ -135,8 +135,7 @@ def resume(
     other.load_state_dict(state)
     assert other.round == stop // 3
     resumed = go(other, again, range(stop, steps))
-    assert (other.round, other.raw_bytes) == (local.round, local.raw_bytes)
-    assert abs(other.bytes_sent - local.bytes_sent) <= 2 * 144  # the framing of packets that are timed
+    assert (other.round, other.bytes_sent) == (local.round, local.bytes_sent)
     return uninterrupted, resumed
 
 

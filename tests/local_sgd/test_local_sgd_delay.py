@@ -92,9 +92,7 @@ def resume(rank: int) -> dict[str, bool]:
         other.load_state_dict(state)
         same[f"resumed at {stop}"] = go(other, again, rank, range(stop, 25)) == expected
         same[f"copied at {stop}"] = go(copied, copied_tensors, rank, range(stop, 25)) == expected
-        # The group announces every 16th small packet, in 144 bytes of framing; a run has fewer than 16.
-        same[f"bytes at {stop}"] = abs(other.bytes_sent - local.bytes_sent) <= 144
-        same[f"raw bytes at {stop}"] = other.raw_bytes == local.raw_bytes
+        same[f"bytes at {stop}"] = other.bytes_sent == local.bytes_sent
     return same
 
 

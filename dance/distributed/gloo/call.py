@@ -11,7 +11,7 @@ time that a sender spends computing first is not counted.
 
 Announcing costs a round trip. So a small message that repeats an earlier one, and is the only one of its
 phase, is sent whole (`wire.Doorway`). It cannot be timed, so every 16th is still announced, and all are in a
-call that a policy learns from.
+call that a policy learns from, or that has windows, as those of training methods that tune themselves do.
 
 Tags follow from the number of the call, so that stray messages of a faulty peer are never received by a later
 call. The first message of a phase has the same tag in every collective, and its header says which call it
@@ -580,9 +580,8 @@ class WireCall:
         start_s = time.perf_counter()
         buffer = message.finalize(self.rank, self._call_bits | self._flags)
         self._finalize_s += time.perf_counter() - start_s
-        num_bytes = buffer.numel()
         message.uses += 1
-        is_small = is_only and buffer is message.buffer and num_bytes <= WHOLE_NBYTES
+        is_small = (num_bytes := buffer.numel()) <= WHOLE_NBYTES and is_only and buffer is message.buffer
         if is_small and not self._meters and message.uses % _METERED != 1:
             for target in targets:
                 self._send(message.whole(), target, self._tag)
