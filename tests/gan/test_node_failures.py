@@ -155,7 +155,8 @@ def test_a_spoilt_model_is_replaced_by_that_of_a_peer(
     for call in SPOILT:
         before, after = own[: call - 1], own[call - 1 :]
         assert not abs(after[0]) < SANE
-        taken = next(weights for weights in after if abs(weights) < SANE)
+        # A rebuilt network is probed once with its initial weights, before it takes the peer's.
+        _, taken, *_ = (weights for weights in after if abs(weights) < SANE)
         assert taken in peer
         assert taken not in before
     assert all(abs(weights) < SANE for weights in [*peer, *after[after.index(taken) :]])
