@@ -25,7 +25,10 @@ from processes import run_ranks, wait_for
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
-EXAMPLES = sorted({*(ROOT / "examples").glob("*.py")} - {*(ROOT / "examples").glob("demo*.py")})
+# The demo has a test below, and the example with two commands has one in tests/patches/test_serving.py.
+EXAMPLES = sorted(
+    path for path in (ROOT / "examples").glob("*.py") if not path.stem.startswith(("demo", "serve"))
+)
 RANKS = "--nproc-per-node"
 
 

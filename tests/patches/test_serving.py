@@ -227,6 +227,9 @@ def test_a_model_with_fused_experts_and_a_float32_router_meets_its_checkpoint(tm
 @pytest.mark.slow
 def test_the_example_ends_with_equal_weights(tmp_path: Path) -> None:
     example = Path(__file__).parents[2] / "examples" / "serve_weights.py"
-    printed = subprocess.check_output([sys.executable, example], cwd=tmp_path, text=True, timeout=HANGS_S)
+    command = f"{sys.executable} {example} {{}} runs/weights"
+    both = f"{command.format('serve')} & {command.format('train')} && wait $!"
+    printed = subprocess.check_output(["sh", "-c", both], cwd=tmp_path, text=True, timeout=HANGS_S)
+    assert len(example.read_text().splitlines()) <= 60
     first, second = re.findall(r"ends with (\w+)", printed)
     assert first == second
