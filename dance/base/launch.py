@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any
 
@@ -78,6 +78,7 @@ def launch(
             start_new_session=True,  # so that Ctrl-C arrives only once, forwarded by this process
         )
 
+    kills = kills_for_memory()
     codes, came = supervise(start, num_processes, poll, restarts)
     # Processes that were stopped, or only lost a peer, did not cause the failure.
     innocent = (0, INTERRUPTED, -signal.SIGTERM, LOST)
@@ -93,9 +94,28 @@ def launch(
         return False
     rank, code = next(iter(failed.items()))
     text = f"failed with exit code {code}; its message is above"
-    if code == -signal.SIGKILL:
-        text = "was killed, perhaps out of memory; use fewer --d-nodes, a smaller network or --simulate"
+    if code < 0:
+        text = ended_by(-code, kills, "; use fewer --d-nodes, a smaller network or --simulate")
     raise DanceError(f"node {rank} of {num_processes} {text}")
+
+
+def kills_for_memory() -> list[str]:
+    """Returns Linux's count of the processes that it has killed for lack of memory."""
+    with suppress(OSError):
+        lines = Path("/proc/vmstat").read_text().splitlines()
+        return [line for line in lines if line.startswith("oom_kill ")]
+    return []
+
+
+def ended_by(number: int, kills: list[str], to_save_memory: str = "") -> str:
+    """Says what is known of a process that a signal ended; `kills` is `kills_for_memory()` at its start."""
+    text = f"was ended by signal {number} ({signal.strsignal(number)})"
+    if number != signal.SIGKILL:
+        return f"{text}; PYTHONFAULTHANDLER=1 shows where"
+    if kills_for_memory() == kills:
+        return text
+    text += "; the kernel has run out of memory during this run, and `dmesg` says what it killed"
+    return text + to_save_memory
 
 
 def variables(port: int, world: int, local_world: int, threads: int = 1) -> dict[str, str]:

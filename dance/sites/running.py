@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import os
 import resource
-import signal
 import socket
 import subprocess
 import tempfile
@@ -176,7 +175,7 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
         return subprocess.Popen(command, env=own, start_new_session=True)
 
     end.running, end.program.has_met = plan, False
-    kills = _kills_for_memory()
+    kills = launch.kills_for_memory()
     try:
         codes, _ = launch.supervise(start, len(ranks), partial(_follow, end, plan), end.job.restarts)
     except _NewPlanError:
@@ -185,22 +184,8 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
         return None
     code = next(filter(None, codes.values()), 0)
     if code < 0 and -code not in launch.STOPPING:
-        text = f"a process of {name} was ended by signal {-code} ({signal.strsignal(-code)})"
-        if -code == signal.SIGKILL and _kills_for_memory() != kills:
-            text += "; the kernel has run out of memory during this run, and `dmesg` says what it killed"
-        elif -code != signal.SIGKILL:
-            text += "; PYTHONFAULTHANDLER=1 shows where"
-        raise DanceError(text)
+        raise DanceError(f"a process of {name} {launch.ended_by(-code, kills)}")
     return launch.INTERRUPTED if code < 0 else code
-
-
-def _kills_for_memory() -> list[str]:
-    """Returns Linux's count of the processes that it has killed for lack of memory."""
-    with suppress(OSError):
-        return [
-            line for line in Path("/proc/vmstat").read_text().splitlines() if line.startswith("oom_kill ")
-        ]
-    return []
 
 
 def _follow(end: End, plan: Plan) -> None:
