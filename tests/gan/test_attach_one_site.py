@@ -45,6 +45,7 @@ def second_generator(g, noise, other, optimizer):
 MISUSES = {
     "a penalty through the generator": path_length,
     "a penalty by the noise": lambda g, z, *_: torch.autograd.grad(g(z.requires_grad_())[0].sum(), z),
+    "VQGAN's adaptive weight": lambda g, z, *_: torch.autograd.grad(g(z)[0].sum(), g.synthesis.weight),
     "an encoder before it": lambda g, z, other, _: g(other(z))[0].sum().backward(),
     "weight decay by hand": lambda g, *_: sum(each.square().sum() for each in g.parameters()),
     "a moving average": lambda g, *_: [

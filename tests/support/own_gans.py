@@ -14,6 +14,7 @@ from torch.nn import functional as F  # noqa: N812
 from torch.nn.utils import clip_grad_norm_, clip_grad_value_
 from torch.nn.utils.parametrizations import spectral_norm
 from torch.optim.swa_utils import AveragedModel, get_ema_multi_avg_fn
+from torch.utils.checkpoint import checkpoint
 from torch.utils.data import DataLoader, TensorDataset
 
 BATCH, EPOCHS = 8, 2
@@ -265,9 +266,39 @@ def bfloat16_weights(attach):
     return two_discriminators(attach, torch.bfloat16)
 
 
+def relativistic(attach):
+    """Steps that fail under DDP: BatchNorm called twice before one backward pass, and unused layers.
+
+    The generator also recomputes its activations. See pytorch#175024, BasicSR#322 and stylegan2-pytorch#243.
+    """
+
+    class Generator(nn.Module):
+        def __init__(self):
+            super().__init__()
+            self.first, self.last, self.unused = mlp(4, 8, 8, norm=nn.BatchNorm1d), mlp(8, 6), mlp(2, 2)
+
+        def forward(self, noise):
+            return self.last(checkpoint(self.first, noise, use_reentrant=False))
+
+    g, d = Generator(), nn.ModuleDict({"score": mlp(6, 8, 1, norm=nn.BatchNorm1d), "decoder": mlp(6, 6)})
+    g_adam, d_adam = adams(g, d)
+    loader = loader_of(6)
+    gan = attach(g, d, g_adam, d_adam)
+
+    def step(number, real, _):
+        fakes = [g(torch.randn(BATCH, 4)) for _ in range(2)]
+        high, low = d["score"](real), d["score"](fakes[0].detach())
+        decoded = F.mse_loss(d["decoder"](real), real) if number == 1 else 0
+        descend(d_adam, d_loss(high - low.mean(), low - high.mean()) + decoded)
+        descend(g_adam, sum(d_loss(d["score"](fake), d["score"](real)) for fake in fakes))
+
+    epochs(gan, loader, step)
+    return g, d
+
+
 SCRIPTS = [
     *(dcgan, penalty_on_a_table, nested_volumes, scheduled_signals, mixed_precision, bfloat16_autocast),
-    *(two_discriminators, bfloat16_weights),
+    *(two_discriminators, bfloat16_weights, relativistic),
 ]
 
 

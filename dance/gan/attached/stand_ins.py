@@ -49,6 +49,8 @@ class _StandIn(Tensor):
         own = next(each for each in _flat([*args, *kwargs.values()]) if isinstance(each, _StandIn))
         gradients, index, label = own._remote
         reads = func.__name__ == "__get__" if is_property else True
+        if func is torch.autograd.grad:  # its name is that of the attribute
+            refuse(f"the derivative by {label} (torch.autograd.grad)")
         if name in ("data", "detach") and reads:
             return own
         if name in ("__repr__", "__format__"):
