@@ -56,9 +56,12 @@ test: .venv/installed  ## the tests but for the slow ones: 12 minutes on two cor
 test-fast: .venv/installed  ## the quick tests that start no process, with four cases of each: 90 seconds
 	$(PYTEST) $(PARALLEL) -m "not (processes or medium or slow or shaped)" --cases 4
 
+# CI names the suites whose sources have not changed in UNCHANGED; see .ci/suites.
+CHANGED = $(foreach suite,$(UNCHANGED),and not $(suite))
 test-all: test  ## all tests: also the slow ones, and as root those that measure shaped links, alone
-	$(PYTEST) $(PARALLEL) -m "slow and not shaped"
-	$(PYTEST) -m shaped
+	$(PYTEST) $(PARALLEL) -m "slow and not shaped $(CHANGED)"
+	$(PYTEST) -m "shaped $(CHANGED)"
+	$(if $(UNCHANGED),,.ci/suites passed)
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the
@@ -101,7 +104,7 @@ lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/mypy && $(BIN)/mypy tests/typed_use.py
 	$(BIN)/lint-imports && $(BIN)/python tests/house/counts.py
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
-	git ls-files 'csrc/*.cpp' | xargs -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
+	$(if $(filter native,$(UNCHANGED)),true,git ls-files 'csrc/*.cpp') | xargs -r -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())')
 
 format:  ## rewrite sources in the project's format

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from ptx import build
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
 
 WHOLE = "DANCE_PTX_WHOLE" in os.environ
 

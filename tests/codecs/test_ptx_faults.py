@@ -10,7 +10,7 @@ import numpy as np
 import pytest
 from ptx import build
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
 
 PROGRAM = (Path(build.__file__).parent / "total.ptx").read_text()
 GROUPS, THREADS = 5, 64

@@ -24,7 +24,7 @@ from benchmarks.markdown import command_of, table  # noqa: E402
 from benchmarks.testbed.ranks import Loopback  # noqa: E402
 from benchmarks.testbed.trial import trial  # noqa: E402
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.benchmarks]
 
 
 def test_a_command_is_told_without_folders() -> None:

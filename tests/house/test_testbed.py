@@ -25,7 +25,7 @@ from benchmarks.testbed.ranks import Loopback, Ranks  # noqa: E402
 from benchmarks.testbed.replay import Replay, parse_steps  # noqa: E402
 from dance.bandwidth import Trace  # noqa: E402
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.benchmarks]
 
 TRANSFER = [sys.executable, str(ROOT / "tests" / "support" / "shaped_transfer.py")]
 TESTBED = [sys.executable, "-m", "benchmarks.testbed"]

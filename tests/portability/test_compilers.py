@@ -16,7 +16,7 @@ import pytest
 
 pybind11 = pytest.importorskip("pybind11")
 ROOT = Path(__file__).parents[2]
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
 
 
 def configure(folder, compiler, *settings):
@@ -66,14 +66,12 @@ def need(compiler):
         pytest.skip(f"needs {compiler}: apt-get install g++-11 clang-14")
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("compiler", ["g++-11", "clang++-14"])
 def test_the_oldest_compilers_compile_the_core(compiler, tmp_path):
     need(compiler)
     compile_all(tmp_path, configure(tmp_path, compiler))
 
 
-@pytest.mark.slow
 def test_the_core_compiles_for_macos(tmp_path):
     """With macOS's C headers and libc++, which come with Zig, and this machine's Python.h."""
     zig = Path(pytest.importorskip("ziglang").__path__[0])

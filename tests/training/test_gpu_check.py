@@ -17,7 +17,7 @@ from test_gpu_streams import before_messages
 from benchmarks import gpu_overlap, hierarchy
 from dance.distributed.streams import SideStream
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.benchmarks]
 
 
 def verdicts(rank: int) -> tuple[bool, bool, int]:
