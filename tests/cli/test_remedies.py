@@ -14,6 +14,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import tiny_dino
 from PIL import Image
 
 import dance
@@ -182,6 +183,54 @@ def test_every_remedy_leads_to_a_command_that_works(
         assert len(earlier) < 4, f"{shlex.join(words)}: {message}"
         assert not any(sorted(each) in map(sorted, earlier) for each in remedies), message
         todo += [[*earlier, words, each] for each in remedies]
+
+
+INVITE = "invite hub.example:4000"
+BENCH = "bench --codec int8 --numel 4Ki --repetitions 1"
+RACE = "race --steps 1 --only DDP --task text"
+JUDGE = "--count 16 --network dinov2-small"
+# Remedies that take a value, or are another command: the mistake, what its message says, and ways to obey.
+IN_WORDS = [
+    (f"{INVITE} b", "`dance invite hub.invitation NAME`", ["invite hub.invitation b", f"{INVITE} b --out o"]),
+    (
+        "invite hub.invitation a",
+        "or --withdraw it",
+        ["invite hub.invitation b", "invite hub.invitation a --withdraw a"],
+    ),
+    ("data fetch digits", "use it as --data digits", [f"train --data digits {_TINY}"]),
+    ("data spent nothing", "give the folder or file of the images", ["data spent grey.npz"]),
+    (f"{RACE} --by-class", "leave --by-class out", [RACE]),
+    (f"{BENCH} --codec int9", "did you mean int8:block=256", [f"{BENCH} --codec int8:block=256"]),
+    (f"{BENCH} --numel 0", "for example 4096", [f"{BENCH} --numel 4096"]),
+    (
+        "calibrate --numel 4Ki --codec int9",
+        "int8:block=256",
+        ["calibrate --numel 4Ki --codec int8:block=256"],
+    ),
+    ("codecs --no-speed --codec int9", "int8:block=256", ["codecs --no-speed --codec int8:block=256"]),
+    (f"evaluate nothing {JUDGE}", "give a run's folder", [f"evaluate plain {JUDGE}"]),
+    (f"evaluate plain.npy {JUDGE}", "add --data", [f"evaluate plain.npy --data grey.npz {JUDGE}"]),
+    ("sample plain --out uneven", "choose another --out", ["sample plain --out other"]),
+    ("compare --resume plain", "dance train --resume FOLDER", ["train --resume plain --rounds 2"]),
+    ("inf", "did you mean 'info'", ["info"]),
+]
+
+
+@pytest.mark.parametrize(("mistake", "says", "remedies"), IN_WORDS, ids=[each[0] for each in IN_WORDS])
+def test_remedies_in_words_work(mistake, says, remedies, prepared, tmp_path, monkeypatch, capsys) -> None:
+    monkeypatch.setattr("dance.gan.runner.engine.export_run", lambda *_: None)
+    monkeypatch.setattr("dance.gan.output.folder._evaluator", lambda *_: None)
+    for number, remedy in enumerate(remedies):
+        monkeypatch.chdir(folder := shutil.copytree(prepared, tmp_path / str(number)))
+        if mistake.startswith("invite"):
+            assert cli.main(f"{INVITE} a".split()) == 0
+        if mistake.startswith("evaluate"):
+            tiny_dino.write(folder)
+        before = contents(folder)
+        assert cli.main(mistake.split()) != 0
+        assert says in capsys.readouterr().err
+        assert contents(folder) == before
+        assert cli.main(remedy.split()) == 0, capsys.readouterr().err
 
 
 def messages() -> Iterator[tuple[str, str]]:
