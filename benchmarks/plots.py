@@ -1,0 +1,216 @@
+"""Draws the plots of the manual from the stored results; it measures nothing.
+
+    python -m benchmarks.plots          reads benchmarks/results, writes docs/images
+
+Each plot names the command, the machine and the version that gave its results.
+"""
+
+from __future__ import annotations
+
+import argparse
+import json
+import statistics
+import sys
+from collections import defaultdict
+from collections.abc import Callable, Mapping, Sequence
+from itertools import cycle
+from pathlib import Path
+from typing import Any
+
+import matplotlib
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure
+from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
+
+from benchmarks.targets import NOTHING_SENT
+
+RESULTS = Path(__file__).parent / "results"
+IMAGES = Path(__file__).parents[1] / "docs" / "images"
+Stored = Mapping[str, Any]
+
+OURS = ("#0b5cad", "#1f9e89", "#7b4fc4", "#3fa7f0", "#c2408f")
+OTHERS = ("#555555", "#d9730d", "#999999", "#8a5a2b", "#b8a000")
+STYLE = {
+    "font.size": 10,
+    "axes.titlesize": 10,
+    "axes.spines.top": False,
+    "axes.spines.right": False,
+    "axes.axisbelow": True,
+    "grid.color": "#e4e4e4",
+    "legend.frameon": False,
+    "svg.hashsalt": "dance",  # equal results give equal files
+}
+NUMEL = 1 << 24  # beyond the caches
+NUM_PEERS = 3
+NOTHING_MB = 1e-3  # what a method that sends nothing may spend on barriers
+KERNELS = {
+    ("int8", "encode"): "int8, encode",
+    ("int8", "encode_feedback"): "int8, encode with feedback",
+    ("int8", "decode_add"): "int8, decode and add",
+    ("int4", "encode"): "int4, encode",
+    ("int4", "decode_add"): "int4, decode and add",
+    ("sign", "encode_feedback"): "sign, encode with feedback",
+    ("qsgd", "encode"): "qsgd, encode",
+    ("topk", "encode"): "top 1 %, encode",
+}
+LINKS = {"10mbit": "10\nMbit/s", "100mbit": "100\nMbit/s", "1gbit": "1\nGbit/s", "loopback": "loopback"}
+
+
+def kernels(results: Path) -> Figure:
+    """Returns bars of the speed of each kernel and of its fastest peers, from the newest measurement."""
+    stored = max(map(_read, sorted(results.glob("cpu_*.json"))), key=lambda each: each["machine"]["date"])
+    speeds: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
+    for row in stored["bench"]["results"]:
+        if row["numel"] == NUMEL and row["peer"] != NOTHING_SENT:
+            speeds[row["codec"].partition(":")[0], row["operation"]][row["peer"] or "dance"] = row["gb_s"]
+    cases = [case for case in KERNELS if len(speeds[case]) > 1]
+    figure = _figure(
+        "Kernels beside their fastest peers: GB/s on one thread", stored, 1.0 + 1.3 * -(-len(cases) // 2)
+    )
+    first = None
+    for index, case in enumerate(cases):
+        axes = figure.add_subplot(-(-len(cases) // 2), 2, index + 1, sharex=first)
+        first = first or axes
+        peers = sorted(speeds[case].keys() - {"dance"}, key=speeds[case].__getitem__, reverse=True)
+        names = ["dance", *peers[:NUM_PEERS]]
+        colours = [OURS[0], *[OTHERS[2]] * NUM_PEERS]
+        bars = axes.barh([*map(_short, names)], [speeds[case][name] for name in names], color=colours)
+        axes.bar_label(bars, fmt="%.1f", padding=3, fontsize=9)
+        axes.set_ylim(NUM_PEERS + 0.5, -0.6)
+        axes.margins(x=0.14)
+        axes.tick_params(length=0, labelsize=9, labelbottom=False)
+        axes.spines["bottom"].set_visible(False)
+        axes.set_title(KERNELS[case], loc="left", fontweight="bold", fontsize=9)
+    return figure
+
+
+def time_by_link(results: Path) -> Figure:
+    """Returns curves of the median time of `all_reduce` over the rate of the link, for each codec."""
+    stored = _read(results / "collectives.json")
+    worlds = _grouped(stored["records"], "ranks")
+    figure = _figure("Time of all_reduce by link speed", stored, 4.2)
+    panels = figure.subplots(1, len(worlds), sharey=True, squeeze=False)[0]
+    for axes, (ranks, records) in zip(panels, worlds.items(), strict=True):
+        colours = cycle(OURS)
+        for codec, own in _grouped(records, "codec").items():
+            own = sorted(
+                (each for each in own if each["link"] in LINKS), key=lambda r: [*LINKS].index(r["link"])
+            )
+            ms_per_mb = [1e3 * statistics.median(each["seconds"]) / (4e-6 * each["numel"]) for each in own]
+            look = {"color": OTHERS[0], "ls": "--"} if codec.startswith("torch") else {"color": next(colours)}
+            axes.plot([LINKS[each["link"]] for each in own], ms_per_mb, marker="o", label=codec, **look)
+        axes.set(title=f"{ranks} ranks", yscale="log")
+        _plain(axes.yaxis)
+        axes.tick_params(axis="x", labelsize=9)
+        axes.grid()
+    panels[0].set_ylabel("milliseconds per MB of float32")
+    panels[-1].legend(loc="upper left", bbox_to_anchor=(1.02, 1))
+    return figure
+
+
+def quality_by_bytes(results: Path) -> Figure:
+    """Returns the held-out loss of each method of fine-tuning over the bytes that it sent."""
+    stored = _read(results / "fine_tuning.json")
+    figure = _figure("Fine-tuning distilgpt2 on two ranks: quality by bytes", stored, 4.2)
+    axes = figure.subplots()
+    ways = _grouped(stored["records"], "way")
+    methods = {}
+    for way, records in ways.items():
+        rates = _grouped(records, "rate")
+        methods |= {f"{way}, lr {rate:g}" if len(rates) > 1 else way: own for rate, own in rates.items()}
+    _by_bytes(axes, methods, "loss")
+    axes.set(xlabel="MB sent by a rank", ylabel="held-out loss (lower is better)")
+    return figure
+
+
+def gan_by_bytes(results: Path) -> Figure:
+    """Returns the KID of each method of training a GAN over the bytes of a site."""
+    stored = _read(results / "own_gan.json")
+    figure = _figure("A DCGAN at four sites: quality by bytes", stored, 4.2)
+    axes = figure.subplots()
+    methods = _grouped([each for each in stored["records"] if not each["method"].endswith("alone")], "method")
+    _by_bytes(axes, methods, "kid")
+    axes.set(xlabel="MB per site", ylabel="KID (lower is better)", ylim=(0, None))
+    return figure
+
+
+PLOTS: Sequence[Callable[[Path], Figure]] = (kernels, time_by_link, quality_by_bytes, gan_by_bytes)
+
+
+def _by_bytes(axes: Axes, methods: Mapping[str, Sequence[Stored]], measure: str) -> None:
+    """Draws each method's mean and range over its seeds; a method that sends nothing is a level line."""
+    ours, others, markers = cycle(OURS), cycle(OTHERS), cycle("osD^vPX*<>h")
+    for name, records in methods.items():
+        values = [each[measure] for each in records]
+        mean = statistics.mean(values)
+        megabytes = statistics.mean(each["nbytes"] for each in records) / 1e6
+        colour = next(ours if name.startswith("dance") else others)
+        if megabytes < NOTHING_MB:
+            axes.axhline(mean, color=colour, ls="--", lw=1, label=name)
+        else:
+            bars = [[mean - min(values)], [max(values) - mean]]
+            axes.errorbar([megabytes], [mean], bars, fmt=next(markers), color=colour, capsize=3, label=name)
+    axes.set_xscale("log")
+    axes.margins(x=0.1)
+    low, high = axes.get_xlim()
+    if high < 100 * low:
+        axes.xaxis.set_major_locator(LogLocator(subs=(1, 2, 5)))
+    _plain(axes.xaxis)
+    axes.grid()
+    axes.legend(loc="upper left", bbox_to_anchor=(1.02, 1), fontsize=9)
+
+
+def _figure(title: str, stored: Stored, height: float) -> Figure:
+    figure = Figure(figsize=(8.4, height), layout="constrained")
+    figure.suptitle(title, fontweight="bold")
+    machine = stored["machine"]
+    where = f"{machine['cpu']}, {machine['cpus']} CPUs, {machine['cpu_target']}, dance {machine['dance']}"
+    figure.supxlabel(f"{stored['command']}\n{where}", fontsize=8, color=OTHERS[0])
+    return figure
+
+
+def _plain(axis: Any) -> None:
+    """Writes the ticks of a logarithmic axis as plain numbers."""
+    axis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
+    axis.set_minor_formatter(NullFormatter())
+
+
+def _short(peer: str) -> str:
+    """Returns a peer's name without the steps around its kernel, such as ", add, sub"."""
+    name = peer.replace("embedding_bag_", "")
+    for step in (", unpack", ", add", ", sub"):
+        name = name.replace(step, "")
+    return name
+
+
+def _grouped(records: Sequence[Stored], key: str) -> dict[Any, list[Stored]]:
+    groups = defaultdict(list)
+    for record in records:
+        groups[record[key]].append(record)
+    return groups
+
+
+def _read(path: Path) -> Stored:
+    return dict(json.loads(path.read_text()))
+
+
+def main(arguments: Sequence[str]) -> int:
+    parser = argparse.ArgumentParser(
+        "python -m benchmarks.plots", description=__doc__, formatter_class=argparse.RawTextHelpFormatter
+    )
+    parser.add_argument(
+        "--out", type=Path, default=IMAGES, help="folder for the plots (default: docs/images)"
+    )
+    parser.add_argument("--format", choices=("svg", "png", "pdf"), default="svg", help="(default: svg)")
+    parsed = parser.parse_args(arguments)
+    parsed.out.mkdir(parents=True, exist_ok=True)
+    with matplotlib.rc_context(STYLE):
+        for plot in PLOTS:
+            path = parsed.out / f"{plot.__name__}.{parsed.format}"
+            plot(RESULTS).savefig(path, metadata={"Date": None} if parsed.format == "svg" else None)
+            print(f"wrote {path}")
+    return 0
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
