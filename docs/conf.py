@@ -52,6 +52,7 @@ MODULES = [
     "dance",
     "dance.codecs",
     "dance.distributed",
+    "dance.distributed.exchange",
     "dance.distributed.members",
     "dance.ddp",
     "dance.fsdp",

@@ -1,0 +1,59 @@
+"""The plots of the manual show the stored results."""
+
+from __future__ import annotations
+
+import json
+import re
+from pathlib import Path
+
+import pytest
+
+from benchmarks import plots
+
+pytestmark = pytest.mark.medium
+
+ROOT = Path(__file__).parents[2]
+
+
+def store(path, date="2030-01-01", **content):
+    machine = {"cpu": "a CPU", "cpus": 2, "cpu_target": "avx2", "dance": "9.9", "date": date}
+    path.write_text(json.dumps({"command": "python -m it", "machine": machine, **content}))
+
+
+def test_bars_are_the_kernel_and_its_fastest_peers_in_the_newest_run(tmp_path):
+    def bench(speeds, numel=1 << 24):
+        row = {"codec": "int8:block=256", "operation": "encode", "numel": numel}
+        return [{**row, "peer": peer, "gb_s": speed} for peer, speed in speeds.items()]
+
+    speeds = {"a": 1.0, None: 5.0, "b": 7.0, plots.NOTHING_SENT: 9.0, "c": 2.0, "d": 3.0}
+    store(tmp_path / "cpu_a.json", bench={"results": bench(speeds) + bench({None: 50.0}, numel=1 << 16)})
+    store(tmp_path / "cpu_b.json", date="2029-01-01", bench={"results": bench({None: 8.0, "a": 8.0})})
+    (axes,) = plots.kernels(tmp_path).axes
+    assert [label.get_text() for label in axes.get_yticklabels()] == ["dance", "b", "d", "c"]
+    assert [bar.get_width() for bar in axes.patches] == [5.0, 7.0, 3.0, 2.0]
+
+
+def test_times_are_medians_per_megabyte_from_the_slowest_link_on(tmp_path):
+    row = {"ranks": 2, "codec": "int8"}
+    fast = {**row, "link": "1gbit", "numel": 1_000_000, "seconds": [0.008, 0.009, 0.001]}
+    slow = {**row, "link": "10mbit", "numel": 500_000, "seconds": [0.4]}
+    store(tmp_path / "collectives.json", records=[fast, slow])
+    (line,) = plots.time_by_link(tmp_path).axes[0].lines
+    assert [*line.get_ydata()] == pytest.approx([200.0, 2.0])
+
+
+def test_points_are_means_over_seeds_and_a_method_without_bytes_is_a_line(tmp_path):
+    runs = [("dance", 2e6, 3.0), ("dance", 4e6, 4.0), ("alone", 100, 5.0)]
+    records = [{"way": way, "rate": 0.1, "nbytes": nbytes, "loss": loss} for way, nbytes, loss in runs]
+    store(tmp_path / "fine_tuning.json", records=records)
+    (axes,) = plots.quality_by_bytes(tmp_path).axes
+    (point,) = axes.containers
+    assert point.lines[0].get_xydata().tolist() == [[3.0, 3.5]]
+    assert [*axes.lines[-1].get_ydata()] == [5.0, 5.0]
+
+
+def test_the_command_draws_the_plots_that_the_manual_shows(tmp_path):
+    assert plots.main(["--out", str(tmp_path)]) == 0
+    manual = "".join(page.read_text() for page in (ROOT / "docs").glob("*.md"))
+    shown = {*re.findall(r"\(images/(\w+\.svg)\)", manual)} - {"race.svg"}  # which `dance race` draws
+    assert {path.name for path in tmp_path.iterdir()} == shown
