@@ -109,12 +109,6 @@ def test_collectives_under_torchrun(tmp_path: Path) -> None:
     assert 0 < sent < raw  # what "auto" decides is its own, the last call is int8
 
 
-@pytest.mark.slow
-def test_gossip_under_torchrun(tmp_path: Path) -> None:
-    sent, raw = torchrun(block("docs/training.md", "dance.ChocoGossip("), 4, tmp_path)
-    assert raw > 10 * sent > 0
-
-
 def test_encode_by_hand(tmp_path: Path) -> None:
     size, lost = run(block("docs/codecs.md", "encode_feedback"), tmp_path).splitlines()
     assert size == f"{64 + (1 << 20) + 4 * 4096} bytes for {4 << 20}"

@@ -1,0 +1,264 @@
+"""The manual is true: its code and commands run as printed, and the names that it uses exist."""
+
+from __future__ import annotations
+
+import contextlib
+import importlib
+import io
+import os
+import pkgutil
+import re
+import shlex
+import subprocess
+import sys
+from functools import cache
+from importlib.metadata import metadata
+from importlib.util import find_spec
+from pathlib import Path
+
+import pytest
+import tiny_dino
+import torch
+from processes import HANGS_S, run_ranks
+
+from dance import cli
+
+ROOT = Path(__file__).parents[2]
+PAGES = ["README.md", *sorted(f"docs/{path.name}" for path in (ROOT / "docs").glob("*.md"))]
+# The tutorials run in tests/sites/test_tutorial.py and tests/gan/test_by_hand.py.
+FIRST_STEPS = ["README.md", "docs/index.md", "docs/install.md", "docs/quickstart.md"]
+
+
+def blocks(page, *languages):
+    found = re.findall(r"^```(\S*)\n(.*?)^```", (ROOT / page).read_text(), re.DOTALL | re.MULTILINE)
+    return [text for language, text in found if not languages or language in languages]
+
+
+def block(page, words):
+    (found,) = (each for each in blocks(page, "python", "diff") if words in each)
+    return found
+
+
+def commands(text):
+    """Returns the words of each command line of a block."""
+    lines = text.replace("\\\n", " ").splitlines()
+    return [words for line in lines if (words := shlex.split(line, comments=True))]
+
+
+# ---- Python
+
+
+def _script(rank, folder, codes):
+    """Runs blocks one after the other; returns what they printed, and the weights of their last `model`."""
+    os.chdir(folder)
+    torch.distributed.init_process_group = lambda backend: None  # the group exists
+    torch.manual_seed(rank)
+    names = {}
+    with contextlib.redirect_stdout(io.StringIO()) as printed:
+        for code in codes:
+            exec(code, names)
+    model = names.get("model")
+    return printed.getvalue(), model and torch.nn.utils.parameters_to_vector(model.parameters()).tolist()
+
+
+def run(folder, first, *more):
+    """Runs blocks on as many ranks as a comment in the first one says."""
+    ranks = re.search(r"--nproc-per-node (\d+)", first)
+    return run_ranks(_script, int(ranks[1]) if ranks else 1, str(folder), [first, *more])
+
+
+def bytes_of(printed):
+    return [*map(int, re.findall(r"(\d+) bytes instead of (\d+)", printed)[0])]
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("page", ["README.md", "docs/index.md"])
+def test_the_scripts_of_the_front_pages_run(page, tmp_path):
+    assert blocks(page, "python")
+    for code in blocks(page, "python"):
+        first, *others = (weights for _, weights in run(tmp_path, code))
+        assert all(each == first for each in others)
+
+
+@pytest.mark.processes
+def test_the_front_page_sends_a_quarter_of_the_bytes(tmp_path):
+    count = "print('{bytes_sent} bytes instead of {raw_bytes}'.format(**dance.distributed.stats()))"
+    sent, raw = bytes_of(run(tmp_path, block("docs/index.md", "a quarter"), count)[0][0])
+    assert 0.25 < sent / raw < 0.26  # a byte for each element, and a scale for 256
+
+
+@pytest.mark.processes
+def test_gossip_sends_few_bytes(tmp_path):
+    sent, raw = bytes_of(run(tmp_path, block("docs/training.md", "dance.ChocoGossip("))[0][0])
+    assert raw > 10 * sent > 0
+
+
+@pytest.mark.processes
+def test_each_rank_prints_the_link_from_the_other(tmp_path):
+    for rank, (printed, _) in enumerate(run(tmp_path, block("docs/bandwidth.md", "dd.probe()"))):
+        assert re.fullmatch(rf"from rank {1 - rank}: \d+ Mbit/s, [\d.]+ ms\n", printed)
+
+
+@pytest.mark.parametrize(
+    ("page", "words"), [("docs/bandwidth.md", "meter.observe"), ("docs/exchange.md", "exchange.deliver")]
+)
+def test_a_block_prints_what_its_comments_say(page, words, capsys):
+    exec(code := block(page, words), {})
+    assert capsys.readouterr().out.splitlines() == re.findall(r"^print\(.*# (.*)$", code, re.MULTILINE)
+
+
+@pytest.mark.processes
+def test_a_resumed_script_ends_as_an_uninterrupted_one(tmp_path):
+    page = "docs/saving.md"
+    script = block(page, "saved.resume()")
+    assert "saved.resume(), 40" in script
+    for name in ("whole", "stopped"):
+        (tmp_path / name).mkdir()
+    whole = run(tmp_path / "whole", script, block(page, "full_state_dict(dst=0)"))
+    assert run(tmp_path / "stopped", script.replace("saved.resume(), 40", "saved.resume(), 25")) != whole
+    assert run(tmp_path / "stopped", script) == whole
+    untrained = script.partition("\nsaved = ")[0]
+    assert run(tmp_path / "whole", untrained, block(page, 'torch.load("last.pt")')) == whole
+
+
+@pytest.mark.processes
+def test_the_changes_of_the_readme_train_a_gan_over_sites(tmp_path):
+    """The networks and the step are those of docs/own_gan.md, and the loop is the README's."""
+    before, _, loop = blocks("docs/own_gan.md", "python")[0].partition("gan = dance.gan.attach(")
+    step = "".join(re.findall(r"^ {8}(?!torch\.save).*\n", loop, re.MULTILINE)).replace("real", "batch")
+    diff = block("README.md", "dance.gan.attach(")
+    lines = "".join(line[2:] for line in diff.splitlines(keepends=True) if not line.startswith("-"))
+    lines, found = re.subn(r"^ +\.\.\..*\n", step, lines, flags=re.MULTILINE)
+    assert found == 1
+    before = before.replace('int(os.environ.get("RANK", 1))', "torch.distributed.get_rank()")
+    run(tmp_path, f"{before}epochs = 2  # --nproc-per-node 3", lines, "gan.close()")
+    assert torch.load(tmp_path / "generator.pt")["1.num_batches_tracked"] == 20  # ten batches an epoch
+
+
+# ---- command lines
+
+# Flags that are added, so that a command takes seconds.
+BRIEFLY = {
+    "bench": ["--numel", "4Ki", "--repetitions", "1"],
+    "evaluate": ["--count", "16"],
+    "race": ["--steps", "2"],
+    "train": ["--evaluate-images", "20"],
+}
+LAUNCHERS = {"torchrun": "torch.distributed.run", "dance": "dance"}
+
+
+def launch(words, page):
+    """Starts train.py, which is the first script of the page."""
+    Path("train.py").write_text(blocks(page, "python")[0])
+    command = [sys.executable, "-m", LAUNCHERS[words[0]], *words[1:]]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=HANGS_S, check=False)
+    assert done.returncode == 0, done.stderr
+    sent, raw = bytes_of(done.stdout)
+    assert 0 < sent < raw
+
+
+def kind_of(words):
+    """Returns how a command line is tested, or None."""
+    if words[0] == "make":  # tests/house/test_house.py finds the target, and CI runs them
+        return "make"
+    if words[:2] == ["pip", "install"]:  # as `make test` does in CI
+        extras = ",".join(re.findall(r"\.\[(.*)\]", words[-1])).split(",")
+        return "pip" if {*extras} <= {*metadata("dance-gan").get_all("Provides-Extra")} else None
+    if examples := [word for word in words if word.startswith("examples/")]:  # tests/house/test_examples.py
+        docstring = (ROOT / examples[0]).read_text().split('"""')[1]
+        return "example" if shlex.join(words) in docstring else None
+    if words[0] in LAUNCHERS and "train.py" in words:
+        return "launch"
+    return "dance" if words[0] == "dance" else None
+
+
+@pytest.mark.parametrize("page", FIRST_STEPS)
+def test_no_block_of_the_first_steps_is_left_out(page):
+    for text in blocks(page, "sh"):
+        assert [words for words in commands(text) if kind_of(words) is None] == []
+    for text in blocks(page, "diff"):  # the first runs in tests/house/test_readme.py
+        assert "transformers.Trainer(" in text or "dance.gan.attach(" in text
+    known = blocks(page, "python", "sh", "diff", "text", "{toctree}")
+    assert [text for text in blocks(page) if text not in known] == []
+    if page not in ("README.md", "docs/index.md"):
+        launches = [words for text in blocks(page, "sh") for words in commands(text) if "train.py" in words]
+        assert len(blocks(page, "python")) == len(launches) <= 1
+
+
+@pytest.mark.slow
+@pytest.mark.processes
+def test_the_commands_of_the_first_steps_run(tmp_path, monkeypatch, capsys):
+    pytest.importorskip("transformers")
+    monkeypatch.chdir(tmp_path)
+    tiny_dino.write(tmp_path)
+    monkeypatch.setenv("DANCE_PRETRAINED", str(tmp_path))
+    monkeypatch.setenv("DANCE_CACHE", str(tmp_path))
+    lines = {
+        tuple(words): page for page in FIRST_STEPS for text in blocks(page, "sh") for words in commands(text)
+    }
+    for words, page in lines.items():
+        if kind_of([*words]) == "launch":
+            launch(words, page)
+        elif kind_of([*words]) == "dance":
+            code = cli.main([*words[1:], *BRIEFLY.get(words[1], [])])
+            printed = capsys.readouterr()
+            if "cuda" in words and not torch.cuda.is_available():  # tests/cli/test_bench_gpu.py simulates one
+                assert code == 1
+                assert "--device cpu" in printed.err
+            else:
+                assert code == 0, (words, printed.err)
+                assert printed.out
+    assert (tmp_path / "digits.png").is_file()
+
+
+# ---- names
+
+
+@cache
+def flags_of(*command):
+    with contextlib.redirect_stdout(io.StringIO()) as printed, contextlib.suppress(SystemExit):
+        cli.main([*command, "--help", "all"])
+    assert printed.getvalue().startswith("usage: dance"), f"dance {' '.join(command)} is no command"
+    flags = {*re.findall(r"--[\w.-]*\w", printed.getvalue())}
+    return flags | {flag.replace("--", "--no-") for flag in flags}
+
+
+def code_of(page):
+    """Returns the lines of a page's blocks, and what stands between backticks elsewhere."""
+    text = (ROOT / page).read_text()
+    inline = re.findall(r"`([^`]+)`", re.sub(r"^```.*?^```", "", text, flags=re.DOTALL | re.MULTILINE))
+    lines = "".join(blocks(page)).replace("\\\n", " ").splitlines()
+    return [" ".join(each.split()) for each in (*inline, *lines)]
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("page", PAGES)
+def test_commands_flags_and_modules_exist(page):
+    for code in code_of(page):
+        if found := re.match(r"dance ((?:by-hand|data|calibrate) [a-z]+|[a-z][a-z-]*)([^#]*)", code):
+            own = found[2].partition(".py")[0]  # what follows a script is the script's
+            assert {*re.findall(r"(?<= )--[\w.-]*\w", own)} <= flags_of(*found[1].split()), code
+        for module in re.findall(r"python -m ((?:dance|benchmarks)[\w.]*)", code):
+            assert find_spec(module), code
+        for name in re.findall(r"(?<![\w./\"-])dance(?:\.\w+)+", code):
+            if not name.endswith((".py", ".tar.gz")):
+                resolve(name)
+
+
+def resolve(name):
+    try:
+        return pkgutil.resolve_name(name)
+    except AttributeError:  # a module that its package does not import
+        return importlib.import_module(name)
+
+
+def test_the_page_of_environment_variables_lists_those_of_the_source():
+    sources = [*(ROOT / "dance").rglob("*.py"), *(ROOT / "csrc").rglob("*.*"), *(ROOT / "cuda").rglob("*.*")]
+    source = "\n".join(path.read_text() for path in sources)
+    own = {*re.findall(r'"(DANCE_[A-Z_]+)"', source)}
+    reads = r'(?:environ(?:\.get|\.setdefault|\.pop)?[\[(]|getenv\(|from_environment\()"([A-Z_]+)"'
+    read = {*re.findall(reads, source), *re.findall(r'"([A-Z_]+)" (?:not )?in os\.environ', source)}
+    rows = re.findall(r"^\| (`.*?) \|", (ROOT / "docs" / "environment.md").read_text(), re.MULTILINE)
+    listed = {*re.findall(r"`(\w+)`", " ".join(rows))}
+    through_libraries = {"GLOO_SOCKET_IFNAME", "HTTPS_PROXY", "NO_PROXY", "HF_HUB_OFFLINE", "TMPDIR"}
+    assert listed == own | read | through_libraries, "docs/environment.md needs a row for each variable"
