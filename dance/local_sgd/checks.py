@@ -118,6 +118,7 @@ class Checks:
         stepped: Whether the checks of the first step are done.
         resumed: The input of those checks after a snapshot was loaded.
         told_unsent: Whether `sync` has warned about large residuals.
+        told_waiting: Whether `step` has warned that this rank mostly waits.
     """
 
     automatic: bool = False
@@ -125,6 +126,7 @@ class Checks:
     stepped: bool = False
     resumed: Resumed | None = None
     told_unsent: bool = False
+    told_waiting: bool = False
 
     def ddp(self, modules: Iterable[object], shared: SharedModel) -> None:
         """Warns if one of ``modules`` is a DDP module that conflicts with local SGD."""

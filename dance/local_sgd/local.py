@@ -23,13 +23,14 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.toolkit import codec_in_words
-from dance.local_sgd import limits
+from dance.local_sgd import arguments
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.rounds import Rounds
 from dance.local_sgd.schedule import Schedule
+from dance.local_sgd.shards import check_shards
 from dance.local_sgd.shared_model import Options, SharedModel
 from dance.local_sgd.sites import place
 
@@ -156,16 +157,20 @@ class LocalSGD(HasRankState):
         budget: float | str | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        ends = limits.Limits.of(steps, deadline, budget, clock())
-        limits.check_arguments(every, delay, decay, outer_optimizer, feedback, ends)
+        ends = None
+        if every == "auto" or (steps, deadline, budget) != (None, None, None):
+            from dance.local_sgd.limits import Limits
+
+            ends = Limits.of(steps, deadline, budget, clock())
+        arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, ends)
         if low_memory:
-            limits.check_low_memory(decay, outer_optimizer, feedback, atomic=members is not None)
+            arguments.check_low_memory(decay, outer_optimizer, feedback, atomic=members is not None)
         if low_rank is not None:
-            limits.check_low_rank(low_rank, every, limits.as_codec(codec))
-        limits.check_nodes(group, members, min_nodes)
+            arguments.check_low_rank(low_rank, every, arguments.as_codec(codec))
+        arguments.check_nodes(group, members, min_nodes)
         model = TrackedModel(parameters, ModelTensors.of("local_sgd", parameters))
         options = Options(
-            codec=limits.as_codec(codec),
+            codec=arguments.as_codec(codec),
             make_outer=outer_optimizer or averaging,
             has_rule=outer_optimizer is None,
             sync_codec=None if sync_codec is None else to_codec(sync_codec),
@@ -201,7 +206,7 @@ class LocalSGD(HasRankState):
 
                 recovery = replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
                 placement = Placement(model=model, group=recovery.roster.group.process_group)
-                model.check_shards(placement.group)
+                check_shards(model, placement.group)
             model.agree_on_all()
         shared = SharedModel(placement, options, model.weights())
         checks.ddp((each for _, each in model.modules()), shared)
@@ -212,6 +217,7 @@ class LocalSGD(HasRankState):
         if every == "auto":
             from dance.local_sgd.auto import TunedRounds, tuner_for
 
+            assert ends is not None
             self._rounds = TunedRounds(
                 schedule, shared, checks, tuner_for(shared, codecs, delay, ends, clock)
             )
@@ -254,6 +260,21 @@ class LocalSGD(HasRankState):
     def done(self) -> bool:
         """Whether the run has reached its ``steps`` or its ``deadline``; the same at all ranks."""
         return self._rounds.is_done()
+
+    def stats(self) -> dict[str, Any]:
+        """Returns this rank's figures. It sends nothing, so any rank may call it at any time.
+
+        Returns:
+            ``steps`` and ``rounds`` so far; the present ``every``, ``delay`` and ``codec`` (a string; a
+            policy's latest choice); ``bytes_sent``, and ``ddp_bytes``, which DDP would have sent in as many
+            steps; ``wait_s``, the seconds spent on messages since the start or the resume, and their
+            ``wait_share`` of that time. ``link_mbps`` and ``drift`` describe the latest round, and are None
+            before it. The drift is the distance from this rank's weights to the new shared ones, divided by
+            its own change: 0 if all ranks learn the same, and 0.7 for two with unrelated updates.
+        """
+        from dance.local_sgd.stats import stats_of
+
+        return stats_of(self._rounds.schedule, self._rounds.shared, self._rounds.costs)
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Reverts the last outer step's change to the residuals, if your outer optimizer skipped that step.

@@ -1,18 +1,53 @@
-"""A message in flight: the parameters and buffers that a rank has sent, and when their means are due."""
+"""A message: the note that announces it, what a rank has sent, when the means are due, and its cost."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import hashlib
+import time
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 
 import torch
 
 import dance.distributed as dd
 from dance.distributed.toolkit import capture_exception
-from dance.errors import NonFiniteError
-from dance.local_sgd.streamed import NotesDifferError
+from dance.errors import DanceError, NonFiniteError
 from dance.local_sgd.update import Update
 from dance.local_sgd.vectors import Spans, Vector
+
+NOT_READY, NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
+
+
+class NotesDifferError(DanceError):
+    """The ranks of a `StreamedMean` were about to send different things; all of them raise it."""
+
+
+@dataclass(frozen=True)
+class Note:
+    """Describes the messages that a rank is about to send.
+
+    Attributes:
+        kind: Everything that the message sizes depend on.
+        position: Other values that must be equal at all ranks; None if this rank is not ready to send.
+        is_finite: Returns whether the input is finite.
+        unchecked: Returns that as a tensor, and a function that undoes the call's changes.
+    """
+
+    kind: object
+    position: object
+    is_finite: Callable[[], bool]
+    unchecked: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
+
+    def number(self, *, checked: bool = True) -> int:
+        """Returns the 64-bit value that the ranks compare."""
+        if checked and not self.is_finite():
+            return NOT_FINITE
+        return NOT_READY if self.position is None else digest_of(self.position) | 2
+
+
+def digest_of(value: object) -> int:
+    """Returns a number of 56 bits that is the same at all ranks for equal values."""
+    return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
 @dataclass
@@ -29,6 +64,8 @@ class Message:
         rows: Measurements of all ranks after step ``at``, for automatic choices.
         seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
         work_s: Time of the arithmetic around the codec.
+        waited_s: Time that the training thread has spent in the call, or waiting for it.
+        samples: The same few elements of the weights as sent, and of the start before and after the message.
     """
 
     spans: Spans
@@ -48,9 +85,13 @@ class Message:
     seconds: float = 0.0
     wire_s: float | None = None
     work_s: float = 0.0
+    waited_s: float = 0.0
+    codec: str = ""
+    samples: tuple[torch.Tensor, ...] = ()
 
     def wait(self) -> None:
         """Waits until the message has arrived, has failed or was refused."""
+        start_s = time.monotonic()
         for work in self.works:
             error = capture_exception(work.wait)
             if isinstance(error, NonFiniteError):
@@ -59,11 +100,27 @@ class Message:
                 self.refused = True
             elif error is not None:
                 raise error
+        self.waited_s += time.monotonic() - start_s
         for work in self.works:
             stats = work.stats()
             self.bytes_sent += stats.bytes_sent + stats.framing_bytes
             self.raw_bytes += 0 if self.failed or self.refused else stats.raw_bytes
-            self.seconds, self.wire_s = stats.seconds, stats.wire_s  # the last work is the pseudo-gradients
+            # The last work is the pseudo-gradients.
+            self.seconds, self.wire_s, self.codec = stats.seconds, stats.wire_s, stats.codec
         if self.works and self.update is not None:
             self.work_s = sum(self.update.seconds)
         self.works = ()
+
+
+@dataclass(kw_only=True)
+class Costs:
+    """What messages have cost this process since step ``began_at`` of the run, at the time ``began_s``.
+
+    Attributes:
+        recent: The latest messages, a round's worth, without their vectors.
+    """
+
+    began_at: int
+    began_s: float = field(default_factory=time.monotonic)
+    waited_s: float = 0.0
+    recent: list[Message] = field(default_factory=list)

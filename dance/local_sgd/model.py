@@ -7,17 +7,17 @@ reassigned, and weights are loaded. So the model is inspected before every messa
 from __future__ import annotations
 
 import re
-import weakref
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from operator import itemgetter
 from typing import Any
 
 import torch
-import torch.distributed as dist
+from torch.nn import Parameter
 
 from dance.codecs import DTYPES
 from dance.distributed.model_tensors import ModelTensors, Parameters, digest, distinct, is_frozen, values_of
+from dance.local_sgd.loads import LoadWatcher
 from dance.local_sgd.vectors import SAMPLE_NUMEL, pieces_of, sample, whole
 
 Tensors = dict[str, torch.Tensor]
@@ -71,7 +71,7 @@ class TrackedModel:
         self.touched: set[str] = set()
         self._unfrozen: set[str] = set()
         self._buffers: Tensors = {}  # copies, as the ranks last agreed on them
-        self._watcher: _LoadWatcher | None = None
+        self._watcher: LoadWatcher | None = None
         self.track(known.trained, known.frozen)
 
     def __getstate__(self) -> dict[str, Any]:
@@ -97,32 +97,13 @@ class TrackedModel:
         self.track(trained, {name: each for name, each in sorted(known.items()) if name not in trained})
         self._marks = {name: marks[name] for name in self.frozen if name in marks}
 
-    def check_shards(self, group: dist.ProcessGroup | None) -> None:
-        """Raises ValueError if ranks of ``group`` hold different shards of a parameter."""
-        peers = {*dist.get_process_group_ranks(group or dist.group.WORLD)} - {dist.get_rank()}
-        for mesh in {each.device_mesh for each in self.trained.values() if hasattr(each, "device_mesh")}:
-            if not peers.isdisjoint(mesh.mesh.flatten().tolist()):
-                raise ValueError(
-                    "local_sgd: the model is sharded over ranks of the group; shard it within each site, as "
-                    "by fully_shard(model, mesh=mesh['within']), and leave hierarchical=True"
-                )
-
-    def by_sharding(self, names: Iterable[str]) -> Iterable[list[str]]:
-        """Returns ``names`` in sets that are replicated over the same ranks, as under tensor parallelism."""
-        sets: dict[Any, list[str]] = {}
-        for name in names:
-            each = self.trained[name]
-            copies = (place.is_replicate() for place in getattr(each, "placements", ()))
-            sets.setdefault((getattr(each, "device_mesh", None), *copies), []).append(name)
-        return sets.values()
-
     def numel(self, name: str) -> int:
         """Returns the unsharded size of a parameter, as the ranks last agreed on it."""
         return self._shapes[name].numel()
 
     def weights(self) -> Tensors:
         """Returns the trained parameters, without autograd."""
-        return {name: values_of(each) for name, each in self.trained.items()}
+        return {k: p.detach() if type(p) is Parameter else values_of(p) for k, p in self.trained.items()}
 
     def sample(self) -> torch.Tensor:
         """Returns a few thousand of the weights."""
@@ -149,9 +130,8 @@ class TrackedModel:
             and each.is_floating_point()
             and name not in module._non_persistent_buffers_set
         ]
-        return {
-            plain(name): each.detach() for name, each in distinct([*found, *self._statistics.items()]).items()
-        }
+        found += self._statistics.items()
+        return {plain(name): each.detach() for name, each in distinct(found).items()} if found else {}
 
     def modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
         """Returns the modules by name; none if only tensors were given."""
@@ -162,7 +142,9 @@ class TrackedModel:
         self._unfrozen.update(name for name, each in self.frozen.items() if each.requires_grad)
         if self._watcher is None:
             self.watch()
-        self.touched.update(k for k, each in self.trained.items() if not (self._freezes and is_frozen(each)))
+        self.touched.update(
+            k for k, p in self.trained.items() if p.requires_grad or not (self._freezes and is_frozen(p))
+        )
 
     def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
         """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""
@@ -230,7 +212,7 @@ class TrackedModel:
 
     def watch(self) -> None:
         """Registers a `load_state_dict` hook on every module that has parameters."""
-        self._watcher = self._watcher or _LoadWatcher(self)
+        self._watcher = self._watcher or LoadWatcher(self)
         for _, module in self.modules():
             self._watcher.watch(module)
 
@@ -241,42 +223,6 @@ class TrackedModel:
             name, value = self._watcher.name_of(each, self.trained), state.get(prefix + key)
             if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
                 self.loaded[name] = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
-
-
-class _LoadWatcher:
-    """The `load_state_dict` hook of a `TrackedModel`. It is removed with that, and inert in copies."""
-
-    def __init__(self, model: TrackedModel) -> None:
-        self._model = weakref.ref(model)
-        self._handles: weakref.WeakKeyDictionary[torch.nn.Module, Any] = weakref.WeakKeyDictionary()
-        self._names: dict[int, str] = {}
-        weakref.finalize(model, self._remove)
-
-    def watch(self, module: torch.nn.Module) -> None:
-        if (
-            module._parameters
-            and module not in self._handles
-            and not isinstance(module, torch.jit.ScriptModule)
-        ):
-            self._handles[module] = module.register_load_state_dict_pre_hook(self)  # type: ignore[no-untyped-call]
-
-    def name_of(self, parameter: torch.Tensor | None, trained: Tensors) -> str | None:
-        if trained.get(self._names.get(id(parameter), "")) is not parameter:
-            self._names = {id(each): name for name, each in trained.items()}
-        return self._names.get(id(parameter))
-
-    def __call__(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
-        model = self._model()
-        if model is not None:
-            model.note_loaded(module, state, prefix)
-
-    def _remove(self) -> None:
-        for handle in self._handles.values():
-            handle.remove()
-
-    def __reduce__(self) -> tuple[Any, ...]:
-        # A built-in that ignores its arguments, so that a pickled model loads without this package.
-        return getattr, ("", "format")
 
 
 def _mark(tensor: torch.Tensor) -> tuple[int, bytes]:

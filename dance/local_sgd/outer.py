@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
-from typing import Any, TypeGuard
+from typing import Any
 
 import torch
 
@@ -74,13 +74,6 @@ def steps_of(
             updates = [*torch._foreach_mul(updates, momentum)]
             torch._foreach_add_(updates, gradients)
     return updates if settings["lr"] == 1.0 else [*torch._foreach_mul(updates, settings["lr"])]
-
-
-def is_elementwise(optimizer: torch.optim.Optimizer) -> TypeGuard[OuterSGD]:
-    """Returns whether the step of ``optimizer`` may be taken span by span, with `steps_of`."""
-    hooked = optimizer._optimizer_step_pre_hooks or optimizer._optimizer_step_post_hooks
-    plain = type(optimizer) is OuterSGD and "step" not in vars(optimizer)
-    return plain and not hooked and len(optimizer.param_groups) == 1
 
 
 def rebind(

@@ -31,6 +31,7 @@ from dance.local_sgd.vectors import copy
 _LOG = logging.getLogger("dance.elastic")
 _LIMIT_S = 60.0  # timeout of the first message; doubled after each failure with no node lost
 _FIRST_S = 30.0  # how long a node may be silent until the duration of a message is known
+_POLICY_NBYTES = 1 << 26  # bound on the state of a policy
 _RESETS = 3  # consecutive resets of non-finite weights after which a node leaves
 
 
@@ -203,8 +204,21 @@ class LocalReplica:
         if statuses and (self._rounds.needs_equal_steps() or own not in alike):
             self._rounds.catch_up(max((statuses[n] for n in sorted(alike)), key=itemgetter("round", "since")))
         self._resize(len(roster.nodes))
+        self._share_policy(roster, source)
         if donors:  # no timeout may start while a model is still being transferred
             group.barrier().wait()
+
+    def _share_policy(self, roster: Roster, source: int) -> None:
+        """Gives all nodes the state of the policy at ``source``, so that they choose the same codecs."""
+        policy = self._shared.options.codec
+        if not hasattr(policy, "state_dict"):
+            return
+        others = {node: source for node in roster.nodes if node != source}
+        state = transfer(roster.group.process_group, roster.nodes, others, policy.state_dict, _POLICY_NBYTES)
+        try:  # the source, too, drops the measurements that the former group did not agree on
+            policy.load_state_dict(policy.state_dict() if state is None else state)
+        except (KeyError, TypeError, ValueError) as error:
+            raise PeerError(f"a peer has sent no state of this policy: {error}") from error
 
     def _shared_state(self, others: Mapping[str, Any]) -> dict[str, Any]:
         """Returns the state that another node needs to resume from the last outer step."""
@@ -221,12 +235,12 @@ class LocalReplica:
     def _take(self, state: Any, missed: Message | None) -> None:
         """Resumes from another node's `_shared_state`, which already includes the message ``missed``."""
         placement, checks = self._placement, self._rounds.checks
-        counts = placement.bytes_sent, placement.raw_bytes
+        counts = placement.bytes_sent, placement.raw_bytes, self._schedule.steps
         try:
             self.load(state["local"])
         except (KeyError, TypeError, ValueError) as error:
             raise PeerError(f"a peer has sent no state of this run: {error}") from error
-        placement.bytes_sent, placement.raw_bytes = counts
+        placement.bytes_sent, placement.raw_bytes, self._schedule.steps = counts
         checks.resumed, checks.stepped = None, True
         model = self._model.tensors()
         with self._model.inference_mode():

@@ -3,16 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
+from dataclasses import replace
 from typing import Any
 
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.local_sgd.checks import Checks
-from dance.local_sgd.message import Message
-from dance.local_sgd.outer import is_elementwise
+from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import Spans
+
+_PATIENCE_S = 10.0  # a rank that has waited less in all gets no warning about it
 
 
 class Rounds:
@@ -25,6 +27,7 @@ class Rounds:
     def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
         self.schedule, self.shared, self.checks = schedule, shared, checks
         self.pending: Message | None = None
+        self.costs = Costs(began_at=schedule.steps)
 
     def step(self) -> bool:
         """Counts an inner step, and sends and applies what is due; returns whether the round has ended."""
@@ -34,7 +37,7 @@ class Rounds:
             self.pending.steps -= 1
             if self.pending.steps <= 0:
                 self.receive()
-        schedule.since += 1
+        schedule.since, schedule.steps = schedule.since + 1, schedule.steps + 1
         if schedule.delay:
             self._send_part()
         if not schedule.is_over():
@@ -43,6 +46,10 @@ class Rounds:
             schedule.end_round()
         else:
             self.average()
+        if self.costs.waited_s > _PATIENCE_S and not (self.checks.told_waiting or self.checks.automatic):
+            from dance.local_sgd.stats import check_waiting
+
+            self.checks.told_waiting = check_waiting(schedule, self.shared, self.costs)
         return True
 
     def sync(self) -> None:
@@ -62,6 +69,7 @@ class Rounds:
     def _note_step(self) -> None:
         self.shared.model.note_step()
         if not self.checks.stepped:
+            self.costs = Costs(began_at=self.schedule.steps)
             self.checks.first_step(self.shared, begins=not self.schedule.round and not self.schedule.since)
 
     def average(self, codec: Codec | None = None) -> None:
@@ -70,7 +78,7 @@ class Rounds:
         shared = self.shared
         with shared.model.inference_mode():
             message = self.send(shared.spans(), buffers=True, codec=codec)
-            shared.apply(message)
+            self._apply(message)
             if message.refused:
                 self.realign(codec)
             else:
@@ -91,7 +99,7 @@ class Rounds:
 
     def parts(self, slots: int) -> list[Spans]:
         """Returns the parts of the model for a round of ``slots`` slots."""
-        splits = is_elementwise(self.shared.outer_optimizer)  # other optimizers may need whole tensors
+        splits = self.shared.is_elementwise()  # other optimizers may need whole tensors
         return self.schedule.parts(self.shared.spans(), slots, splits=splits)
 
     def receive(self) -> None:
@@ -100,13 +108,21 @@ class Rounds:
         if message is None:
             return
         with shared.model.inference_mode():
-            shared.apply(message)
+            self._apply(message)
             if message.refused:
                 self.realign(None)
                 return
         if shared.skipped and shared.options.feedback is not None:
             shared.options.feedback.forget_step()
         self.arrived(message, is_usual=True)
+
+    def _apply(self, message: Message) -> None:
+        self.shared.apply(message)
+        self.costs.waited_s += message.waited_s
+        if message.samples and not message.refused:
+            self.costs.recent.append(replace(message, update=None, buffers={}, buffer_means=None))
+            is_part = self.schedule.delay and message.spans != self.shared.start.spans
+            del self.costs.recent[: -self.schedule.slots() if is_part else -1]
 
     def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
         """Starts a message; see `SharedModel.send`."""
@@ -121,7 +137,7 @@ class Rounds:
 
         realign(self.shared, self.schedule)
         message = self.shared.send(self.shared.spans(), self.schedule, buffers=True, codec=codec)
-        self.shared.apply(message)
+        self._apply(message)
         if message.refused:
             raise ValueError(
                 "local_sgd: the ranks are about to send with different codecs; set codec, every and delay "

@@ -1,4 +1,4 @@
-"""`Routine`: lets NCCL send a message speculatively, before the ranks know whether they agree on it.
+"""`DeviceCall` and `Routine`: NCCL sends a message speculatively, before the ranks know that they agree.
 
 NCCL needs collectives of equal sizes at all ranks, but comparing the next messages first blocks the host. So
 ranks remember which kind of message followed which, and only the predicted kind is sent without waiting. A
@@ -7,14 +7,22 @@ rank with another kind waits, learns whether any peer went ahead, and if so send
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
-from weakref import ref
+from weakref import WeakKeyDictionary, ref
 
 import torch
+import torch.distributed as dist
+
+from dance.distributed.toolkit import Download, Execution, GroupState, Transport, torch_all_gather, upload
+from dance.distributed.two_level import TwoLevel
+from dance.errors import DanceError
+from dance.local_sgd.message import NOT_FINITE, Note, digest_of
 
 _MOST_KINDS = 4096
+_ROUTINES: WeakKeyDictionary[GroupState, tuple[Routine, Routine]] = WeakKeyDictionary()  # models, shards
 
 
 class Move:
@@ -51,3 +59,72 @@ class Routine:
         if len(self._next) >= _MOST_KINDS:
             self._next.clear()
         self._next[self._last], self._last = (kind, moves), kind
+
+
+@dataclass(kw_only=True)
+class DeviceCall:
+    """The two stages of a `StreamedMean` over NCCL.
+
+    Attributes:
+        via: The device of the model.
+        peers: The sets of ranks that average with each other.
+        check: Raises unless the notes of all ranks allow the message.
+        average: Sends the message.
+    """
+
+    execution: Execution
+    group: dist.ProcessGroup
+    via: torch.device
+    sharded: bool
+    peers: Sequence[Sequence[int]]
+    check: Callable[[Sequence[int]], None]
+    average: Callable[[Transport], None]
+
+    def run(self, note: Note, transport: Transport) -> None:
+        """Sends the message of ``note``: at once if it is delayed and expected, else after the notes."""
+        execution, rank = self.execution, self.group.rank()
+        routine = _ROUTINES.setdefault(execution.state, (Routine(), Routine()))[self.sharded]
+        kind = digest_of((note.kind, execution.request.two_hops))
+        if execution.request.async_op and execution.device.type == "cuda" and routine.expects(kind):
+            finite, undo = note.unchecked()
+            gathered = self._gather(note.number(checked=False), finite)
+            execution.work.check = partial(_check_late, execution, self.check, gathered, undo)
+            routine.advance()
+            return self.average(transport)
+        notes, went = self._gather(note.number()).wait().T.tolist()
+        ahead = any(went[other] for each in self.peers if rank in each for other in each)
+        expected = routine.advance() if ahead else ()
+        try:
+            self.check(notes)
+        except DanceError:
+            for move in expected:
+                move.send_zeros()
+            raise
+        moves: list[Move] = []
+        inner = transport.inner if isinstance(transport, TwoLevel) else transport
+        inner.observer = lambda start, tensors: moves.append(Move(start, tensors))
+        self.average(transport)
+        return None if ahead else routine.learn(kind, moves)
+
+    def _gather(self, number: int, finite: torch.Tensor | None = None) -> Download:
+        """Returns each rank's note, and whether it sends without waiting, which ``finite`` implies."""
+        group, state = self.group, self.execution.state
+        own = torch.tensor([number, finite is not None], dtype=torch.int64, device="cpu")
+        own = upload(own, self.via if self.via.type == "cuda" else state.device)
+        if finite is not None:
+            own[:1].masked_fill_(~finite, NOT_FINITE)
+        torch_all_gather(rows := own.new_empty(2 * group.size()), own, group=group, async_op=True).wait()
+        self.execution.stats.bytes_sent += own.nbytes * (state.world - 1)
+        return Download(rows.view(-1, 2))
+
+
+def _check_late(
+    execution: Execution, check: Callable[[Sequence[int]], None], notes: Download, undo: Callable[[], None]
+) -> None:
+    """Checks the notes of a message that went ahead. It holds no `DeviceCall`, which would hold the group."""
+    execution.stats.found_nonfinite()  # completes the statistics
+    try:
+        check(notes.wait()[:, 0].tolist())
+    except DanceError:
+        undo()
+        raise

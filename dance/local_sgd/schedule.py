@@ -5,7 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import Any
 
-from dance.local_sgd.vectors import Spans, even_parts, whole_parts
+from dance.local_sgd.parts import even_parts, whole_parts
+from dance.local_sgd.vectors import Spans
 
 
 @dataclass(kw_only=True)
@@ -15,6 +16,7 @@ class Schedule:
     Attributes:
         round: Number of completed rounds.
         since: Inner steps taken in this round.
+        steps: Inner steps taken in the whole run.
         lockstep: Whether all ranks must have taken equally many steps when they send.
         whole_tensors: Whether parts always hold whole tensors, as in a run that began with version 0.2.
     """
@@ -23,6 +25,7 @@ class Schedule:
     delay: int = 0
     round: int = 0
     since: int = 0
+    steps: int = 0
     lockstep: bool = False
     whole_tensors: bool = False
     _parts: tuple[Any, list[Spans]] = field(default=(None, []), compare=False, repr=False)  # by their key

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -13,14 +14,15 @@ from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.toolkit import EXACT, EncodeBuffer, Residual
 from dance.errors import NonFiniteError
-from dance.local_sgd.message import Message
+from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey
-from dance.local_sgd.outer import decay_of, is_elementwise, rate_of, rebind
+from dance.local_sgd.outer import OuterSGD, decay_of, rate_of, rebind
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
-from dance.local_sgd.streamed import Note, StreamedMean
+from dance.local_sgd.shards import by_sharding
+from dance.local_sgd.streamed import StreamedMean
 from dance.local_sgd.update import Segment, Update
-from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, whole
+from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, spread, whole
 from dance.local_sgd.warning import warn
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
@@ -115,11 +117,18 @@ class SharedModel:
 
         return {k: span for k, span in spans.items() if k in self.model.touched or differs({k: span})}
 
+    def is_elementwise(self) -> bool:
+        """Returns whether the outer step may be taken span by span, with `steps_of`."""
+        outer = self.outer_optimizer
+        hooked = outer._optimizer_step_pre_hooks or outer._optimizer_step_post_hooks
+        plain = type(outer) is OuterSGD and "step" not in vars(outer)
+        return plain and not hooked and len(outer.param_groups) == 1
+
     def update(self) -> Update:
         """Returns the vectors that a message reads and changes."""
         update = Update(weights=self.model.weights(), start=self.start, feedback=self.options.feedback)
         outer = self.outer_optimizer
-        if is_elementwise(outer):
+        if isinstance(outer, OuterSGD) and self.is_elementwise():
             update.outer = dict(outer.param_groups[0])
             if update.outer["momentum"]:
                 update.momenta = {name: outer.momentum_buffer(each) for name, each in self.tensors.items()}
@@ -138,11 +147,13 @@ class SharedModel:
         ready, update = self._is_ready(survey), self.update()
         spans = self.changed(update, self.own(part)) if ready else {}
         message = Message(spans, update, steps=delay, frozen=[*survey.moved], is_new=True)
-        staged = options.atomic or not is_elementwise(self.outer_optimizer)
+        staged = options.atomic or not self.is_elementwise()
         if staged and spans:
             update.means = Vector.empty(spans, device)
         if delay:
             update.before = self._copy_of(update, spans)
+        if count(spans):
+            message.samples = spread(update.sent(spans)), spread(self.start.pieces(spans))
         if feedback is not None:
             feedback.undo = staged if options.owns_feedback else feedback.undo
             feedback.begin_step()
@@ -161,7 +172,7 @@ class SharedModel:
         encoded: list[EncodeBuffer] = []
         for names, each in call.codecs:
             # Replicas within a site stay equal only if they share no packet with shards.
-            for alike in model.by_sharding(names) if placement.sharded else [names]:
+            for alike in by_sharding(model, names) if placement.sharded else [names]:
                 some = {name: spans[name] for name in alike if name in spans}
                 encoded += self._segments(update, some, each, call, schedule, pays=codec is not None)
         if ready and survey.buffers:
@@ -184,7 +195,9 @@ class SharedModel:
         note = Note(kind, said, partial(update.is_finite, spans), partial(update.unchecked, spans))
         model.touched.difference_update(spans)
         numel = count(spans) + count(whole(message.buffers))
+        start_s = time.monotonic()
         message.works = [call.start(encoded, note, numel=numel, wait=not delay)]
+        message.waited_s = time.monotonic() - start_s
         return message
 
     def _is_ready(self, survey: Survey) -> bool:
@@ -246,7 +259,7 @@ class SharedModel:
     def rule(self, codec: Codec) -> tuple[float, float]:
         """Returns the outer learning rate and the residual decay for ``codec``."""
         decay = self.options.decay
-        if not self._is_ruled() or self.options.folds:
+        if not isinstance(codec, SPARSE) or not self._is_ruled() or self.options.folds:
             return 1.0, 1.0 if decay is None else decay
         decay, world = decay_of(codec) if decay is None else decay, self.placement.senders()
         if adds_again(codec, world):
@@ -305,6 +318,8 @@ class SharedModel:
             self.options.feedback.count_all(spans)
         if update.means is not None:
             self._outer_step(update, update.means)
+        if message.samples:
+            message.samples += (spread(self.start.pieces(spans)),)
         if update.before is not None:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()

@@ -16,6 +16,7 @@ from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, stor
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
+from dance.local_sgd.shards import check_shards
 from dance.local_sgd.warning import warn
 
 _PATIENCE_S = 20.0  # wait for the other ranks of a site, which have just built their DDP modules together
@@ -41,7 +42,7 @@ def place(
         sites = None
     if hierarchical:
         placement.divide(sites or group)
-    model.check_shards(placement.group)
+    check_shards(model, placement.group)
     tensors, adds = model.tensors(), placement.sites is not None and not placement.sharded
     compared, placement.copied_nbytes = tensors.synchronize(
         tensors.trained,

@@ -38,6 +38,7 @@ def save(rounds: Rounds) -> dict[str, Any]:
         "message": save_message(rounds.pending),  # first: it waits
         "round": schedule.round,
         "since": schedule.since,
+        "steps": schedule.steps,
         "landed": shared.landed,
         "trained": sorted(model.touched),
         "frozen": [*model.frozen],
@@ -87,6 +88,7 @@ def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
         shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
         rounds.pending = load_message(state.get("message"), shared)
     rounds.resume(state)
+    schedule.steps = int(state.get("steps", schedule.round * schedule.every + schedule.since))
     schedule.whole_tensors = state.get("whole_tensors", True)
     shared.landed, shared.folded = int(state.get("landed", schedule.round)), state.get("folded", False)
     shared.origin = state["origin"].cpu() if "origin" in state else shared.start.sample()

@@ -8,11 +8,8 @@ expected message of a `Routine` does not wait for the notes, and is rolled back 
 
 from __future__ import annotations
 
-import hashlib
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
 from functools import partial
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -24,59 +21,22 @@ from dance.distributed.toolkit import (
     NETWORK,
     Bundle,
     CodecLike,
-    Download,
     EncodeBuffer,
     Execution,
-    GroupState,
     Request,
     Transport,
     group_and_state,
     lent_to_threads,
     placeholder,
-    torch_all_gather,
-    upload,
 )
-from dance.errors import DanceError, NonFiniteError
+from dance.errors import NonFiniteError
+from dance.local_sgd.message import NOT_FINITE, NOT_READY, Note, NotesDifferError
 from dance.local_sgd.placement import Placement
-from dance.local_sgd.routine import Move, Routine
 from dance.plan import CHUNK_NUMEL, plan
 
-_NOT_READY, _NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
 _WINDOW_NBYTES = 1 << 22
 _HUB_PARTS, _HUB_NUMEL = 32, 1 << 15
 _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
-_ROUTINES: WeakKeyDictionary[GroupState, tuple[Routine, Routine]] = WeakKeyDictionary()  # models, shards
-
-
-class NotesDifferError(DanceError):
-    """The ranks of a `StreamedMean` were about to send different things; all of them raise it."""
-
-
-@dataclass(frozen=True)
-class Note:
-    """Describes the messages that a rank is about to send.
-
-    Attributes:
-        kind: Everything that the message sizes depend on.
-        position: Other values that must be equal at all ranks; None if this rank is not ready to send.
-        is_finite: Returns whether the input is finite.
-        unchecked: Returns that as a tensor, and a function that undoes the call's changes.
-    """
-
-    kind: object
-    position: object
-    is_finite: Callable[[], bool]
-    unchecked: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
-
-    def number(self, *, checked: bool = True) -> int:
-        """Returns the 64-bit value that the ranks compare."""
-        if checked and not self.is_finite():
-            return _NOT_FINITE
-        return _NOT_READY if self.position is None else _digest(self.position) | 2
-
-
-def _digest(value: object) -> int:
-    return int.from_bytes(hashlib.sha256(repr(value).encode()).digest()[:7], "little")
 
 
 class StreamedMean:
@@ -114,7 +74,7 @@ class StreamedMean:
         self.rank = state.rank
         """The sender of this rank's packets, for their seeds."""
         self._adds = levels is not None and not sharded  # whether the ranks of a site are added up first
-        self._via, self.two_hops = device, two_hops
+        self._via = device
         star = NETWORK.is_star and state.world > 2
         plain = isinstance(codec, Codec) or not sizes
         keyed = [(tuple(sizes), sum(sizes.values()))] if plain else [((k,), n) for k, n in sizes.items()]
@@ -156,16 +116,28 @@ class StreamedMean:
         del self._group  # the group's thread must not hold the last reference to the group
         stats, (served, lanes) = execution.stats, self._shares
         execution.is_typical = 2 * numel * (lanes if self._sharded else 1) > stats.numel
-        sent = numel * served // lanes if self._adds else numel
-        stats.numel, stats.raw_bytes = numel, plan("all_reduce", "none", sent, state.world).bytes_sent
+        if numel != stats.numel or self._levels is not None:  # the executor has counted all of ``sizes``
+            sent = numel * served // lanes if self._adds else numel
+            stats.numel, stats.raw_bytes = numel, plan("all_reduce", "none", sent, state.world).bytes_sent
         stats.algorithm = "direct" if all(each.uncompressed for each in execution.bundles) else "streamed"
         self._request.async_op = not wait
         # Without keys: ranks that differ in them find that out by their notes.
         call = state.next_call(self._request, ())._replace(mean=not self._adds)
         body = partial(self._on_host, buffers, note)
         if not self._over_wire:
+            from dance.local_sgd.routine import DeviceCall
+
             execution.work.check = stats.found_nonfinite  # completes the statistics
-            body = partial(self._on_device, group, buffers, note)
+            on_device = DeviceCall(
+                execution=execution,
+                group=group,
+                via=self._via,
+                sharded=self._sharded,
+                peers=self._peers(group.size()),
+                check=self._check,
+                average=partial(self._average, buffers=buffers),
+            )
+            body = partial(on_device.run, note)
         with state.beside(self.device), lent_to_threads(self._via):
             execution.start(group, call, body, held=buffers)
             execution.share_figures(group)
@@ -185,50 +157,6 @@ class StreamedMean:
             self._check(transport.gather_number(own))
         self._average(transport, buffers)
 
-    def _on_device(
-        self, group: dist.ProcessGroup, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport
-    ) -> None:
-        routine = _ROUTINES.setdefault(self._state, (Routine(), Routine()))[self._sharded]
-        kind = _digest((note.kind, self.two_hops))
-        if self._request.async_op and self.device.type == "cuda" and routine.expects(kind):
-            finite, undo = note.unchecked()
-            gathered = self._gather(group, note.number(checked=False), finite)
-            self._execution.work.check = partial(self._check_late, gathered, undo)
-            routine.advance()
-            return self._average(transport, buffers)
-        notes, went = self._gather(group, note.number()).wait().T.tolist()
-        ahead = any(went[rank] for each in self._peers(len(went)) if group.rank() in each for rank in each)
-        expected = routine.advance() if ahead else ()
-        try:
-            self._check(notes)
-        except DanceError:
-            for move in expected:
-                move.send_zeros()
-            raise
-        moves: list[Move] = []
-        inner = transport if self._levels is None else self._sites.inner_of(transport)
-        inner.observer = lambda start, tensors: moves.append(Move(start, tensors))
-        self._average(transport, buffers)
-        return None if ahead else routine.learn(kind, moves)
-
-    def _gather(self, group: dist.ProcessGroup, number: int, finite: torch.Tensor | None = None) -> Download:
-        """Returns each rank's note, and whether it sends without waiting, which ``finite`` implies."""
-        own = torch.tensor([number, finite is not None], dtype=torch.int64, device="cpu")
-        own = upload(own, self._via if self._via.type == "cuda" else self._state.device)
-        if finite is not None:
-            own[:1].masked_fill_(~finite, _NOT_FINITE)
-        torch_all_gather(rows := own.new_empty(2 * group.size()), own, group=group, async_op=True).wait()
-        self._execution.stats.bytes_sent += own.nbytes * (self._state.world - 1)
-        return Download(rows.view(-1, 2))
-
-    def _check_late(self, gathered: Download, undo: Callable[[], None]) -> None:
-        self._execution.stats.found_nonfinite()  # completes the statistics
-        try:
-            self._check(gathered.wait()[:, 0].tolist())
-        except DanceError:
-            undo()
-            raise
-
     def _average(self, transport: Transport, buffers: Sequence[EncodeBuffer]) -> None:
         if not buffers:
             return
@@ -246,10 +174,10 @@ class StreamedMean:
     def _check(self, notes: Sequence[int]) -> None:
         """Raises unless the notes of all ranks that average with each other are equal."""
         alike = all(len({notes[rank] for rank in each}) == 1 for each in self._peers(len(notes)))
-        if alike and _NOT_READY not in notes and _NOT_FINITE not in notes:
+        if alike and NOT_READY not in notes and NOT_FINITE not in notes:
             return
         self._execution.is_typical = False
-        ranks = [str(rank) for rank, each in enumerate(notes) if each == _NOT_FINITE]
+        ranks = [str(rank) for rank, each in enumerate(notes) if each == NOT_FINITE]
         if ranks:
             raise NonFiniteError(
                 f"{self._caller}: a parameter of rank {', '.join(ranks)} is NaN or infinite, so no rank took "

@@ -40,12 +40,6 @@ def average(
         _in_two_levels(TwoLevelCall(levels, request, inner, [each.values for each in read], read), read)
 
 
-def inner_of(transport: Transport) -> Transport:
-    """Returns the transport that moves the bytes."""
-    assert isinstance(transport, TwoLevel)
-    return transport.inner
-
-
 class _Whole(Share):
     """All elements of the source of the buffer ``whole``, read to be added up within a site."""
 

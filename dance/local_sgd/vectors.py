@@ -41,32 +41,6 @@ def cut(spans: Spans, size: int) -> list[Spans]:
     return parts
 
 
-def even_parts(spans: Spans, most: int) -> list[Spans]:
-    """Divides ``spans`` into at most ``most`` parts of equal size, across and within tensors."""
-    return cut(spans, -(-count(spans) // most))
-
-
-def whole_parts(spans: Spans, most: int) -> list[Spans]:
-    """Divides ``spans`` into at most ``most`` parts of whole tensors, minimizing the largest part."""
-
-    def filled(limit: int) -> list[Spans]:
-        parts: list[Spans] = [{}]
-        total = 0
-        for name, (start, stop) in spans.items():
-            if parts[-1] and total + stop - start > limit:
-                parts.append({})
-                total = 0
-            parts[-1][name] = start, stop
-            total += stop - start
-        return parts
-
-    low, high = max(stop - start for start, stop in spans.values()), count(spans)
-    while low < high:
-        middle = (low + high) // 2
-        low, high = (low, middle) if len(filled(middle)) <= most else (middle + 1, high)
-    return filled(low)
-
-
 def pieces_of(tensors: Mapping[str, torch.Tensor], spans: Spans) -> Pieces:
     """Returns ``spans`` of ``tensors`` as one vector."""
     return Pieces(block for name, span in spans.items() for block in blocks(tensors[name], *span))
@@ -120,11 +94,14 @@ def copy(into: Mapping[str, torch.Tensor], source: Mapping[str, torch.Tensor]) -
 
 def sample(pieces: Pieces, most: int) -> torch.Tensor:
     """Returns about ``most`` evenly spread elements of ``pieces``, in float32 on the CPU."""
-    if not pieces.numel:
-        return torch.zeros(0, dtype=torch.float32, device="cpu")
+    return spread(pieces, most).cpu() if pieces.numel else torch.zeros(0, dtype=torch.float32, device="cpu")
+
+
+def spread(pieces: Pieces, most: int = SAMPLE_NUMEL) -> torch.Tensor:
+    """Returns the `sample` of ``pieces``, which are not empty, on their device; the host does not wait."""
     stride = max(1, pieces.numel // most) | 1  # odd, so that it does not sample just a few columns
     found, first = [], 0
     for each in pieces.tensors:
         found.append(each.reshape(-1)[-first % stride :: stride].float())
         first += each.numel()
-    return torch.cat(found).cpu()
+    return torch.cat(found)

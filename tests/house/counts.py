@@ -46,7 +46,7 @@ PATTERNS = [
 ]
 LOADED = {"dance.distributed": 6200, "dance.ddp": 7500, "dance.local_sgd": 8500}
 # The files that a repeated call enters outside of dance.codecs, and their code.
-ENTERED = {"all_reduce": (13, 2300), "a backward pass of DDP": (19, 3300), "a round of LocalSGD": (26, 4000)}
+ENTERED = {"all_reduce": (13, 2300), "a backward pass of DDP": (19, 3300), "a round of LocalSGD": (23, 3700)}
 
 
 @cache

@@ -16,7 +16,7 @@ from processes import run_once
 
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, reshard
-from dance.local_sgd.vectors import even_parts, whole_parts
+from dance.local_sgd.parts import even_parts, whole_parts
 
 pytestmark = pytest.mark.processes
 

@@ -36,6 +36,7 @@ from dance.gan.runner.engine import train
 from dance.gan.runner.replica import GanReplica
 from dance.gan.runner.resolving import resolve
 from dance.local_sgd import LocalSGD
+from dance.policy import Auto
 
 pytestmark = pytest.mark.processes
 
@@ -243,6 +244,7 @@ def test_gossip_reaches_a_consensus_of_the_first_values(tmp_path: Path) -> None:
 def _local_sgd(options: dict[str, Any], folder: Path, node: int, before_round: Callable[..., None]) -> None:
     """Each step adds 1 to all weights. Processes that were started again begin far from the others."""
     weights = torch.full((3000,), 1e6 if (folder / f"begun-{node}").exists() else 0.0)
+    options = options | ({"codec": options["codec"]()} if "codec" in options else {})
     local = LocalSGD({"w": weights}, members=_members(node), **options)
     (folder / f"begun-{node}").touch()
 
@@ -258,7 +260,11 @@ def _local_sgd(options: dict[str, Any], folder: Path, node: int, before_round: C
     _leave_together(folder, node, weights)
 
 
-@pytest.mark.parametrize("options", [{"every": 4}, {"every": 4, "delay": 2}, {"every": "auto"}], ids=str)
+@pytest.mark.parametrize(
+    "options",
+    [{"every": 4}, {"every": 4, "delay": 2}, {"every": "auto"}, {"every": 4, "codec": Auto}],
+    ids=str,
+)
 def test_local_sgd_ends_with_one_model_that_has_taken_all_steps(options: Any, tmp_path: Path) -> None:
     _supervise(partial(_local_sgd, options), tmp_path, _faults(str(options)))
     first, *others = (torch.load(tmp_path / f"weights-{node}") for node in range(NODES))

@@ -1,0 +1,123 @@
+"""`LocalSGD.stats`, and the warning that a rank mostly waits."""
+
+from __future__ import annotations
+
+import math
+import re
+import time
+import warnings
+from typing import Any
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_once
+from torch import nn
+
+import dance
+from benchmarks.outside import tcp_bytes
+from dance.local_sgd import LocalSGD, rounds
+from dance.local_sgd.stats import advice
+
+SIDE, STEPS = 300, 8
+UPDATES = ("equal", "unrelated")
+
+
+def _trained(rank: int, updates: str, **options: Any) -> LocalSGD:
+    model = nn.Linear(SIDE, SIDE, bias=False)
+    local = LocalSGD(model, **{"every": 4, "codec": "none", **options})
+    torch.manual_seed(0 if updates == "equal" else rank)
+    for _ in range(STEPS):
+        model.weight.data += 0.01 * torch.randn(SIDE, SIDE)
+        local.step()
+    return local
+
+
+def _bytes_of_ddp() -> int:
+    """What the kernel counts while DDP takes as many steps."""
+    ddp = nn.parallel.DistributedDataParallel(nn.Linear(SIDE, SIDE, bias=False))
+    dist.barrier()
+    before = tcp_bytes()
+    for _ in range(STEPS):
+        ddp(torch.ones(SIDE)).sum().backward()
+    dist.barrier()
+    return tcp_bytes() - before
+
+
+def _with_a_slow_rank(rank: int, patience_s: float) -> tuple[dict[str, Any], list[str]]:
+    """Steps take no time at rank 0, and 0.1 s at the others."""
+    rounds._PATIENCE_S = patience_s
+    local = LocalSGD(nn.Linear(2, 2), every=1)
+    with warnings.catch_warnings(record=True) as caught:
+        warnings.simplefilter("always")
+        for _ in range(8):
+            time.sleep(0.1 * (rank > 0))
+            local.step()
+    return local.stats(), [str(each.message) for each in caught]
+
+
+def _figures(rank: int, world: int) -> dict[Any, Any]:
+    found: dict[Any, Any] = {(kind, 0): _trained(rank, kind).stats() for kind in UPDATES}
+    found |= {(kind, 1): _trained(rank, kind, delay=1).stats() for kind in UPDATES}
+    found["policy"] = _trained(rank, "equal", codec=dance.policy.Fixed("int4")).stats()
+    found["ddp"] = _bytes_of_ddp()
+
+    local = _trained(rank, "unrelated", delay=2)
+    state, fresh = local.state_dict(), LocalSGD(nn.Linear(SIDE, SIDE, bias=False), every=4, delay=2)
+    found["fresh"] = fresh.stats()
+    fresh.load_state_dict(state)
+    found["resumed"] = local.stats(), fresh.stats()
+    fresh.load_state_dict({k: v for k, v in state.items() if k != "steps" and not k.startswith("part")})
+    found["old"] = fresh.stats()
+    for _ in range(3 * rank):  # a collective would hang, or confuse the next one
+        local.stats()
+    local.sync()
+    return found | {"patient": _with_a_slow_rank(rank, 1e9), "slow": _with_a_slow_rank(rank, 0.0)}
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("world", [2, 3])
+class TestStats:
+    def test_ddp_bytes_are_those_that_ddp_sends(self, world: int) -> None:
+        for found in run_once(_figures, world):
+            stats = found["equal", 0]
+            assert (stats["steps"], stats["rounds"], stats["every"], stats["delay"]) == (STEPS, 2, 4, 0)
+            assert stats["ddp_bytes"] == pytest.approx(found["ddp"], rel=0.01)  # framing
+            assert stats["link_mbps"] > 0.0
+
+    def test_drift_tells_equal_updates_from_unrelated_ones(self, world: int) -> None:
+        for found in run_once(_figures, world):
+            assert max(found["equal", delay]["drift"] for delay in (0, 1)) < 1e-5
+            # Norms of 4,096 normal values deviate by 1 / sqrt(2 * 4096) = 1.1 %.
+            for delay in (0, 1):
+                assert found["unrelated", delay]["drift"] == pytest.approx(math.sqrt(1 - 1 / world), rel=0.05)
+
+    def test_the_codec_is_the_one_that_a_policy_chose(self, world: int) -> None:
+        assert {found["policy"]["codec"] for found in run_once(_figures, world)} == {str(dance.codec("int4"))}
+
+    def test_counts_survive_a_resume_and_nothing_is_measured_before_a_message(self, world: int) -> None:
+        for found in run_once(_figures, world):
+            assert [found["fresh"][key] for key in ("drift", "link_mbps", "ddp_bytes")] == [None, None, 0]
+            before, after = found["resumed"]
+            assert before["ddp_bytes"] == after["ddp_bytes"] == found["old"]["ddp_bytes"] > 0
+
+    def test_a_rank_that_mostly_waits_warns_once(self, world: int) -> None:
+        found = run_once(_figures, world)[0]
+        stats, (text,) = found["slow"]
+        assert stats["wait_s"] > 0.0
+        assert re.search(r"waited for messages \d+% of the time.*every=\d+, delay=\d+", text)
+        assert found["patient"][1] == []
+
+
+@pytest.mark.parametrize(
+    ("codec", "wire_s", "other_s", "expected"),
+    [
+        # A quarter of the model takes 2 s, or 0.5 s in two bits; with the margin that is 25 and 6.25 steps.
+        ("eden:bits=2", 8.0, 0.0, "too slow.* every=100, delay=25 at all"),
+        ("int8", 8.0, 0.0, "too slow.* every=28, delay=7, codec='eden:bits=2' at all"),
+        ("int8", 0.0, 0.79, "smaller batches.* every=40, delay=10 at all"),
+        ("sign", 0.1, 0.0, "every=20, delay=5 at all"),
+    ],
+)
+def test_advice_hides_the_message(codec: str, wire_s: float, other_s: float, expected: str) -> None:
+    assert re.search(expected, advice(20, dance.codec(codec), step_s=0.1, wire_s=wire_s, other_s=other_s))
