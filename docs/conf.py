@@ -43,6 +43,8 @@ napoleon_use_rtype = False
 toc_object_entries_show_parents = "hide"
 html_theme = "furo"
 html_title = f"dance {release}"
+html_static_path = ["static"]
+html_css_files = ["manual.css"]
 html_copy_source = False
 html_show_copyright = False
 
@@ -79,6 +81,9 @@ METHODS = {
     "CompressionState": f"codec, stats, rescale, {STATE}",
     "LocalSGD": f"step, sync, done, in_sync, members, nodes, close, rejoin, {STATE}",
     "Compression": f"detach, {STATE}",
+    "Expected": "check",
+    "ProcessGroupExchange": "deliver, any",
+    "SimulatedExchange": "deliver, any",
 }
 
 
