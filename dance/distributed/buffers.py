@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, ClassVar
 
 import torch
 
-from dance.codecs import DTYPES, SPARSE, Codec, Uncompressed, coding
+from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Uncompressed, coding
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.pieces import Pieces
 from dance.errors import NonFiniteError
@@ -79,7 +79,21 @@ class EncodeBuffer:
         if len(packets) == 1:
             self.store(span, coding.decode(packets[0], out=self.room(span), weight=1.0 / divisor))
         else:
-            self.store(span, coding.reduce(packets, mean=divisor > 1, out=self.room(span)))
+            self.store(span, self.add(packets, self.room(span), mean=divisor > 1))
+
+    def add(self, packets: Sequence[Packet], out: torch.Tensor, *, mean: bool = False) -> torch.Tensor:
+        """Writes the sum or the mean of ``packets`` to ``out``, and returns that; it is rounded once.
+
+        The kernels saturate. A ``lossless`` sum overflows to infinity instead, as those of torch do.
+        """
+        if type(self.codec) is not Lossless:
+            coding.reduce(packets, mean=mean, out=out)
+            return out
+        with torch.inference_mode(out.is_inference()):
+            total = coding.decode(packets[0]).float()
+            for packet in packets[1:]:
+                total += coding.decode(packet)
+            return out.copy_(total.div_(len(packets)) if mean else total)
 
     def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
         """Takes the decoded vectors of all ranks, in order, if this buffer `gathers` its single span."""
@@ -106,9 +120,15 @@ class EncodeBuffer:
 
     def encode_own(self, span: Span, packet: Packet, *, feedback: bool) -> None:
         """Writes the elements of ``span`` to ``packet`` exactly, with ``feedback`` plus their residual; for
-        this rank only. Non-finite ones are written as zeros.
+        this rank only. Non-finite ones are written as zeros, unless the codec keeps them.
         """
-        self._encode(span, packet, EXACT, 0, feedback=feedback)
+        if self._keeps_nonfinite():
+            packet.payload.view(self.values.dtype).copy_(self.read(span))
+        else:
+            self._encode(span, packet, EXACT, 0, feedback=feedback)
+
+    def _keeps_nonfinite(self) -> bool:
+        return type(self.codec) is Lossless and not self.streams and self.residual_of((0, 0)) is None
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         x, residual = self.read(span), self.residual_of(span) if feedback else None
@@ -128,6 +148,9 @@ class EncodeBuffer:
         """Encodes the sum of ``packets``, the elements of ``span`` of all ranks. The residual of ``span`` is
         added, and then holds the error of this encode.
         """
+        if self._keeps_nonfinite():
+            coding.encode(self.add(packets, self.values.new_empty(span[1] - span[0])), self.codec, out=packet)
+            return
         residual = self.residual_of(span)
         try:
             coding.reduce(packets, codec=self.codec, out=packet, seed=seed, residual=residual)

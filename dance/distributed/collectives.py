@@ -14,7 +14,7 @@ from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import remember, repeat
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle, options_of
 from dance.distributed.work import Work
 
 ReduceOp = dist.ReduceOp
@@ -75,12 +75,7 @@ def all_reduce(
         collective="all_reduce",
         inputs=[one_bundle(tensor, codec, key)],
         op=op,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
+        **options_of(locals()),
     )
     work = submit(request, group)
     if may_repeat:
@@ -132,12 +127,7 @@ def all_reduce_coalesced(
         collective="all_reduce",
         inputs=bundles,
         op=op,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
+        **options_of(locals()),
     )
     return submit(request, group)
 
@@ -179,11 +169,6 @@ def reduce_scatter_tensor(
         inputs=[one_bundle(input, codec, key)],
         outputs=[output],
         op=op,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
+        **options_of(locals()),
     )
     return submit(request, group)

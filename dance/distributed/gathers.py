@@ -12,7 +12,7 @@ from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle, options_of
 from dance.distributed.work import Work
 
 
@@ -54,12 +54,7 @@ def all_gather_into_tensor(
         collective="all_gather",
         inputs=[one_bundle(input, codec, key)],
         outputs=[output],
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
+        **options_of(locals()),
     )
     return submit(request, group)
 
@@ -107,12 +102,7 @@ def all_gather(
         collective="all_gather",
         inputs=[one_bundle(tensor, codec, key)],
         outputs=tensor_list,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
+        **options_of(locals()),
     )
     return submit(request, group)
 
@@ -157,11 +147,6 @@ def broadcast(
         inputs=[one_bundle(tensor, codec, key)],
         source=source,
         num_targets=None if state.rank == source else 0,
-        async_op=async_op,
-        feedback=feedback,
-        min_bytes=min_bytes,
-        seed=seed,
-        nonfinite=nonfinite,
-        hierarchical=hierarchical,
+        **options_of(locals()),
     )
     return submit(request, group)

@@ -19,7 +19,7 @@ import torch.distributed as dist
 
 from dance.codecs import Codec
 from dance.codecs.arrays import kind_of
-from dance.codecs.coding import decode, reduce
+from dance.codecs.coding import decode
 from dance.codecs.dense import Eden
 from dance.codecs.packet import Packet
 from dance.codecs.sparse import RandK, Sparse
@@ -103,21 +103,22 @@ class Nccl(Transport):
         dtype = str(buffer.values.dtype).removeprefix("torch.")
         buffer.begin()
         if not numel or not two_shot(buffer.codec, numel, self.world, dtype, two_hops=two_hops):
-            reduce(self._gather(buffer, (0, numel)), mean=mean, out=buffer.values)
+            buffer.add(self._gather(buffer, (0, numel)), buffer.values, mean=mean)
             return
         if adds_again(buffer.codec, self.world):
             buffer.codec = for_two_hops(buffer.codec, self.world)
         spans = shards(numel, self.world)
         start, stop = spans[self.rank]
-        room = self._room(buffer, spans[0])
+        room, num_bytes = self._room(buffer, spans[0]), 0
         if stop > start:
             packets = self._collect(buffer, spans, feedback=False)
             total = self._packet(buffer, buffer.codec, stop - start, room)
             buffer.encode_sum(packets, (start, stop), total, buffer.packet_seed("sum", self.rank))
             self._flags.append(total._flags)
+            num_bytes = total.payload.numel()
         else:
             self._trade(buffer, spans, [0] * self.world)
-        gathered = self._all_gather(room)
+        gathered = self._all_gather(buffer, room if buffer.codec.fixed_size else room[:num_bytes])
         for rank, (first, last) in enumerate(spans):
             if last > first:
                 packet = self._packet(buffer, buffer.codec, last - first, gathered[rank])
@@ -131,7 +132,7 @@ class Nccl(Transport):
         spans = [(rank * share, (rank + 1) * share) for rank in range(self.world)]
         packets = self._collect(buffer, spans, feedback=True)
         if share:
-            reduce(packets, mean=mean, out=output)
+            buffer.add(packets, output, mean=mean)
 
     def _gather_into(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
         buffer.begin()
@@ -213,14 +214,9 @@ class Nccl(Transport):
     def _gather(self, buffer: EncodeBuffer, span: Span) -> list[Packet]:
         """Sends ``span`` to all ranks; returns the packets of all, in order of rank."""
         numel = span[1] - span[0]
-        room = self._filled(buffer, span, "to all")
-        sizes = [room.numel()] * self.world
-        if not buffer.codec.fixed_size:
-            sizes = self._sizes(sizes)
-            room = torch.cat([room, room.new_zeros(max(sizes) - room.numel())])
         packets = []
-        for rank, payload in enumerate(self._all_gather(room)):
-            packet = self._packet(buffer, buffer.codec, numel, payload[: sizes[rank]])
+        for rank, payload in enumerate(self._all_gather(buffer, self._filled(buffer, span, "to all"))):
+            packet = self._packet(buffer, buffer.codec, numel, payload)
             packet.seed = buffer.packet_seed("to all", 0, rank=rank)
             packets.append(packet)
         return packets
@@ -282,12 +278,17 @@ class Nccl(Transport):
         self._count(8 * (self.world - 1), 8 * (self.world - 1))
         return sizes.tolist()
 
-    def _all_gather(self, room: torch.Tensor) -> list[torch.Tensor]:
+    def _all_gather(self, buffer: EncodeBuffer, room: torch.Tensor) -> list[torch.Tensor]:
+        """Returns the ``room`` of each rank; their sizes may differ if those of the codec vary."""
+        sizes = [room.numel()] * self.world
+        if not buffer.codec.fixed_size:
+            sizes = self._sizes(sizes)
+            room = torch.cat([room, room.new_zeros(max(sizes) - room.numel())])
         gathered = room.new_empty(self.world * room.numel())
         sent = (self.world - 1) * room.numel()
         self._move(partial(torch_all_gather, group=self.group), gathered, room)
         self._count(sent, sent)
-        return list(torch.split(gathered, [room.numel()] * self.world))
+        return [row[:size] for row, size in zip(gathered.view(self.world, room.numel()), sizes, strict=True)]
 
     def _count(self, sent: int, received: int) -> None:
         self.stats.bytes_sent += sent

@@ -23,6 +23,7 @@ MIN_BYTES = 65536
 _SUM, _AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
 FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
 _NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and float8
+_OPTIONS = ("async_op", "feedback", "min_bytes", "seed", "nonfinite", "hierarchical")
 
 
 @dataclass
@@ -158,10 +159,6 @@ class Request:
         if isinstance(codec, Uncompressed):
             return
         dtype = self.first.dtype
-        if isinstance(codec, Lossless) and self.op is not None:
-            raise ValueError(
-                f"{self.collective}: lossless is for broadcast and gathers; for exact sums pass 'none'"
-            )
         if dtype not in FLOATS and not (isinstance(codec, Lossless) and self.has_direct):
             raise ValueError(
                 f"{self.collective}: {codec} takes float32, float16 or bfloat16, got "
@@ -172,6 +169,11 @@ class Request:
                 f"{self.collective}: the residuals of {codec} have no bound; pass another codec or no "
                 "feedback"
             )
+
+
+def options_of(arguments: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns those of the ``arguments`` of a public collective that its `Request` takes unchanged."""
+    return {name: arguments[name] for name in _OPTIONS}
 
 
 class CallId(NamedTuple):

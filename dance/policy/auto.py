@@ -14,7 +14,7 @@ from typing import Any, Literal
 
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, link_cost, shape_of
+from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, link_cost, packet_nbytes, shape_of
 from dance.policy.candidates import CandidateCodecs, Lists, explanation, link_uncertainty
 from dance.policy.consensus import ConsensusPolicy
 
@@ -49,7 +49,7 @@ class Auto(ConsensusPolicy):
             budget are then not compressed.
         budget_s: Seconds that a send may take, unless it has its own budget.
         max_error: Bound on the relative error for Gaussian data. None: 0.02 for collectives, 0.2 with error
-            feedback, no bound for packets. 0.61 admits sign, 0.96 topk.
+            feedback, no bound for packets. 0.61 admits sign, 0.96 topk; 0 chooses between none and lossless.
         headroom: Fraction of the budget into which a more precise codec must fit.
         dwell_rounds: Rounds after a change before a more precise codec is chosen.
 
@@ -185,7 +185,7 @@ def _unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
     int8 = next((each for each in codecs if each.name == "int8"), None)
     if send.is_collective and int8 is not None:
         return Selection(codec=int8, reason="nothing is measured yet: int8 is cheap while it measures")
-    smallest = min(codecs, key=lambda each: each.packet_nbytes(send.numel, send.dtype))
+    smallest = min(codecs, key=lambda each: packet_nbytes(each, send))
     return Selection(codec=smallest, reason="a link is not measured yet: the smallest packet")
 
 

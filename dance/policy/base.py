@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from typing import Any, NamedTuple, TypeAlias
 
 import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkInfo
-from dance.codecs import Codec
+from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
 from dance.plan import COLLECTIVES, Plan, plan
@@ -19,6 +19,8 @@ Figures: TypeAlias = "npt.NDArray[np.float64]"
 
 # The reason reported for a send that `is_alone`, which is not compressed.
 ALONE = "one rank sends nothing; say how many there are: Send(..., world=4)"
+# The size of lossless packets of normal data, as a share of the upper bound that plans and layouts state.
+_LOSSLESS_SHARES = {"float32": 0.84, "float16": 0.87, "bfloat16": 0.68}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -94,14 +96,24 @@ def decision_key(send: Send) -> tuple[Any, ...]:
 
 
 def plan_of(send: Send, codec: Codec) -> Plan:
-    return plan(send.kind, codec, send.numel, send.world, dtype=send.dtype, two_hops=send.two_hops)
+    """Returns the plan of a collective, with the bytes that it is expected to send."""
+    parts = plan(send.kind, codec, send.numel, send.world, dtype=send.dtype, two_hops=send.two_hops)
+    if type(codec) is not Lossless:
+        return parts
+    return replace(parts, bytes_sent=round(parts.bytes_sent * _LOSSLESS_SHARES[send.dtype]))
+
+
+def packet_nbytes(codec: Codec, send: Send) -> int:
+    """Returns the bytes that a packet is expected to have."""
+    num_bytes = codec.packet_nbytes(send.numel, send.dtype)
+    return round(num_bytes * _LOSSLESS_SHARES[send.dtype]) if type(codec) is Lossless else num_bytes
 
 
 def sent_nbytes(codec: Codec, send: Send) -> int:
     """Returns the bytes of a packet, or those that the busiest rank of a collective sends."""
     if send.is_collective:
         return plan_of(send, codec).bytes_sent
-    return codec.packet_nbytes(send.numel, send.dtype)
+    return packet_nbytes(codec, send)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -142,7 +154,7 @@ def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | No
 
     ``speed`` is that of the codec; with None only the transfer counts.
     """
-    num_bytes = codec.packet_nbytes(send.numel, send.dtype)
+    num_bytes = packet_nbytes(codec, send)
     times = [seconds for link in send.links if (seconds := link.predict_s(num_bytes)) is not None]
     if not times or len(times) < len(send.links):
         return None

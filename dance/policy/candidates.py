@@ -14,13 +14,14 @@ from dance.codecs import codec as to_codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.speed import Speed
 from dance.plan import Plan
-from dance.policy.base import CandidateCost, Cost, Explanation, Send, sent_nbytes
+from dance.policy.base import CandidateCost, Cost, Explanation, Send, packet_nbytes, sent_nbytes
 
 # Least lossy first. Codec none is always a candidate.
 CANDIDATES = ("none", "fp16", "int8:block=256", "sign:block=256", "topk:ratio=0.01")
 # For collectives: the codecs that training tolerates without error feedback, and with it.
 WITHOUT_FEEDBACK = ("none", "fp16", "bf16", "int8:block=256")
 WITH_FEEDBACK = (*WITHOUT_FEEDBACK, "int4:block=256", "eden:bits=3", "sign:block=256", "topk:ratio=0.01")
+EXACT = ("none", "lossless")  # for max_error=0
 # Largest relative error of one encoding, without and with feedback (int8: 0.7 %, int4: 13 %, eden:bits=3:
 # 19 %, sign: 60 %).
 _MAX_ERROR = {False: 0.02, True: 0.2}
@@ -38,7 +39,7 @@ class CandidateCodecs:
 
     None: CANDIDATES for packets to peers, WITHOUT_FEEDBACK or WITH_FEEDBACK for collectives. ``max_error``
     bounds the error of one encoding (`relative_error`); None: 0.02 for collectives without feedback, 0.2 with
-    feedback, no bound for packets to peers.
+    feedback, no bound for packets to peers. With 0 and no lists the candidates are EXACT.
     """
 
     def __init__(self, lists: Lists | None, max_error: float | None) -> None:
@@ -52,11 +53,11 @@ class CandidateCodecs:
         for kind, codecs in (self._lists or {}).items():
             if not codecs:
                 raise ValueError(f"auto: expected at least one candidate for kind {kind!r}, got none")
-        self._allowed: dict[tuple[str, bool, bool], tuple[Codec, ...]] = {}
+        self._allowed: dict[tuple[str, bool, bool, str], tuple[Codec, ...]] = {}
 
     def of(self, send: Send) -> tuple[Codec, ...]:
         """Returns the candidates of a send. Raises ValueError if there are none."""
-        key = (send.kind, send.is_collective, send.feedback)
+        key = (send.kind, send.is_collective, send.feedback, send.device)
         if key not in self._allowed:
             self._allowed[key] = self._within_bound(send)
         return self._allowed[key]
@@ -76,6 +77,9 @@ class CandidateCodecs:
         return within
 
     def _listed(self, send: Send) -> tuple[Codec, ...]:
+        if self._lists is None and self.max_error == 0.0:
+            # The lossless kernels of a GPU make the host wait, and beside gloo the CPU would encode.
+            return tuple(map(to_codec, EXACT if send.device == "cpu" else EXACT[:1]))
         if self._lists is None:
             texts = WITH_FEEDBACK if send.feedback else WITHOUT_FEEDBACK
             return tuple(map(to_codec, texts if send.is_collective else CANDIDATES))
@@ -124,7 +128,7 @@ def link_uncertainty(send: Send, codec: Codec) -> tuple[float, float]:
     All links must be measured. Where latency and rate cannot be separated, the minimum assumes that all the
     time of the packets so far was latency.
     """
-    num_bytes = codec.packet_nbytes(send.numel, send.dtype)
+    num_bytes = packet_nbytes(codec, send)
     estimates = [estimate for link in send.links if (estimate := link.estimate()) is not None]
     slowest = max(estimates, key=lambda estimate: estimate.predict_s(num_bytes))
     at = num_bytes if slowest.latency_s else min(num_bytes, round(slowest.center_bytes))

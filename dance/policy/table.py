@@ -21,7 +21,7 @@ from dance.bandwidth import LinkEstimate
 from dance.base.read_text import located, read_json
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key
+from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes
 from dance.policy.candidates import CandidateCodecs, explanation
 from dance.policy.consensus import ConsensusPolicy
 
@@ -221,7 +221,7 @@ class Table(ConsensusPolicy):
         candidates = self._candidates.of(send)
         link = self._link(send)
         if link is None:
-            smallest = min(candidates, key=lambda each: each.packet_nbytes(send.numel, send.dtype))
+            smallest = min(candidates, key=lambda each: packet_nbytes(each, send))
             return smallest, dict.fromkeys(candidates), "the link is not measured yet: the smallest packet"
         found = self.calibration.at(send.numel, link.rate_mbps, link.deviation).tolist()
         seconds = dict(zip(self.calibration.codecs, found, strict=True))

@@ -16,6 +16,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 import dance.distributed as dd
 import dance.fsdp
 import dance.local_sgd
+from dance.policy import Auto
 
 NUMEL = 600_001  # two packets
 
@@ -50,8 +51,57 @@ def collectives(rank: int, world: int, device: str = "cpu", group: Any = None) -
         assert same(x, weights(1, dtype))
     dd.broadcast(counts := torch.full((NUMEL,), rank, device=device), 1, **options)
     assert (counts == 1).all()
-    with pytest.raises(ValueError, match="for exact sums pass 'none'"):
-        dd.all_reduce(x, **options)
+
+
+def equal(a: torch.Tensor, b: torch.Tensor) -> bool:
+    return torch.allclose(a.cpu(), b, rtol=0.0, atol=0.0, equal_nan=True)
+
+
+def sums(rank: int, sites: list[list[int]], device: str = "cpu", group: Any = None) -> None:
+    """Sums are those of float32 in order of rank, rounded once within a site and once between sites."""
+    world = sum(map(len, sites))
+    for dtype, share, numel in (
+        (torch.bfloat16, 0.7, 3 * NUMEL * 2),
+        (torch.float16, 0.88, 60_000),
+        (torch.float32, 0.86, 60_000),
+        (torch.bfloat16, 9.0, 12),  # some ranks own no shard
+    ):
+        xs = [torch.randn(numel, generator=torch.Generator().manual_seed(k)).to(dtype) for k in range(world)]
+        for k, x in enumerate(xs):
+            x[[0, -1]] = torch.finfo(dtype).max  # overflows
+            x[k + 1 :: numel // 2], x[5] = -torch.inf, torch.nan if k else 1.0
+        total = sum(sum(xs[k].float() for k in site).to(dtype).float() for site in sites).to(dtype)
+        options: dict[str, Any] = {"codec": "lossless", "group": group, "min_bytes": 0}
+        work = dd.all_reduce(x := xs[rank].to(device, copy=True), async_op=True, **options)
+        work.wait()
+        assert equal(x, total)
+        assert work.stats().bytes_sent <= share * work.stats().raw_bytes or numel == 12
+        dd.reduce_scatter_tensor(out := x[: numel // world].clone(), xs[rank].to(device), **options)
+        assert equal(out, total.chunk(world)[rank])
+        for _ in range(2):  # the second is a repeated call
+            dd.all_reduce(x := xs[rank][6:].clamp(-4, 4).to(device), dist.ReduceOp.AVG, **options)
+            mean = sum(each[6:].clamp(-4, 4).double() for each in xs) / world
+            assert (x.cpu() - mean).abs().max() <= 3 * 4 * torch.finfo(dtype).eps / 2  # three roundings
+
+
+def trained(rank: int, world: int) -> None:
+    model = torch.nn.Linear(512, 500, bias=False)
+    local = dance.local_sgd.LocalSGD(model, every=1, codec="lossless")
+    before = model.weight.detach().clone()
+    model.weight.data += rank
+    local.step()
+    torch.testing.assert_close(model.weight.data, before + (world - 1) / 2)
+
+
+def chosen() -> None:
+    policy = Auto(max_error=0.0)
+    policy.believe(rate_mbps=10.0)
+    work = dd.all_gather_into_tensor(
+        out := torch.empty(3 * NUMEL), x := torch.randn(NUMEL), None, True, codec=policy
+    )
+    work.wait()
+    assert work.stats().codec == "lossless"
+    assert torch.equal(out.chunk(3)[dist.get_rank()], x)
 
 
 def sharded(device: str = "cpu", group: Any = None) -> None:
@@ -77,6 +127,11 @@ def started(rank: int, world: int) -> None:
 
 def work(rank: int) -> None:
     collectives(rank, dist.get_world_size())
+    sums(rank, [[0], [1], [2]])
+    sums(rank, [[0, 1], [2]], group=[[0, 1], [2]])
+    if (pair := dist.new_group([0, 1])) != dist.GroupMember.NON_GROUP_MEMBER:
+        sums(rank, [[0], [1]], group=pair)
+    chosen()
     started(rank, dist.get_world_size())
     if hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_gather"):
         sharded()
@@ -92,6 +147,7 @@ def on_gpus(rank: int) -> None:
     for with_gloo in (False, True):
         group = simulated_nccl.new_group(with_gloo=with_gloo)
         collectives(rank, dist.get_world_size(), "cuda", group)
+        sums(rank, [[0], [1], [2]], "cuda", group)
         if hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_gather"):
             sharded("cuda", group)
     assert simulated_gpu.faults() == []

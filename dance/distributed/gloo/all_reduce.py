@@ -158,7 +158,7 @@ class AllReduce:
             else:
                 offset = self._rank * self._output.numel()
                 out = self._output[span[0] - offset : span[1] - offset]
-                coding.reduce(packets, mean=self._divisor > 1, out=out)
+                buffer.add(packets, out, mean=self._divisor > 1)
         self._call.decode_s.append(time.perf_counter() - start_s)
 
     def _add_and_send(self, index: int, part: Part) -> None:
