@@ -15,11 +15,13 @@ from dance.base.launch import INTERRUPTED as _INTERRUPTED
 from dance.base.launch import interruptible
 from dance.base.site_names import named
 from dance.base.write_text import print_anything, visible
-from dance.cli import evaluate, gans, measuring, patches, sites
+from dance.cli import evaluate, gans, measuring, patches, run, sites
 from dance.cli.flags import did_you_mean
 from dance.cli.parsing import joined, parse
 from dance.errors import DanceError, remedy
 
+# The exit code, or a function that returns it and whose errors need their tracebacks: a user's program.
+Outcome = int | Callable[[], int]
 _FIRST_PRINTS_S = 5.0
 _ALIASES = {"offline": "by-hand"}  # they work, but no help lists them
 _EXAMPLES = """
@@ -38,7 +40,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     print_anything()
     try:
         with interruptible():
-            return _dispatch("dance", COMMANDS, given)
+            outcome = _dispatch("dance", COMMANDS, given)
     except KeyboardInterrupt:
         return _fail("stopped by Ctrl-C", _INTERRUPTED)
     except BrokenPipeError:  # `dance info | head -1`
@@ -57,6 +59,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         place = f"{error.filename}: " if error.filename else ""
         return _fail(f"{place}{error.strerror or error}", 1)
+    return outcome() if callable(outcome) else outcome
 
 
 def _at_home(word: str) -> str:
@@ -91,11 +94,11 @@ class Command:
     """A subcommand: its summary and heading in the help, and the function that takes its arguments."""
 
     summary: str
-    run: Callable[[list[str]], int]
+    run: Callable[[list[str]], Outcome]
     purpose: str = "commands"
 
 
-def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str]) -> int:
+def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str]) -> Outcome:
     if not arguments:
         with redirect_stdout(sys.stderr):
             _print_commands(program, commands)
@@ -143,7 +146,7 @@ def _race(arguments: list[str]) -> int:
     return 0
 
 
-def _by_hand(arguments: list[str]) -> int:
+def _by_hand(arguments: list[str]) -> Outcome:
     from dance.cli import by_hand
 
     commands = {word: Command(summary=text, run=run) for word, (text, run, _) in by_hand.COMMANDS.items()}
@@ -220,6 +223,7 @@ examples:
         "train": gans.TrainConfig,
         "sample": gans.SampleConfig,
         "evaluate": evaluate.EvaluateConfig,
+        "run": run.RunConfig,
         "invite": sites.InviteConfig,
         "join": sites.JoinConfig,
         "by-hand": NoConfig,
@@ -251,7 +255,7 @@ _DATA_COMMANDS = {
     "spent": Command(summary="show or limit the privacy budget of images", run=_data_spent),
 }
 
-_BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], int]]]] = {
+_BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], Outcome]]]] = {
     "train image generators where the images are": {
         "train": ("train an image generator across nodes or sites", gans.train),
         "by-hand": ("train offline, by exchanging files", _by_hand),
@@ -262,6 +266,9 @@ _BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], int]]]] = {
             "list or download data sets; show privacy budgets",
             partial(_dispatch, "dance data", _DATA_COMMANDS),
         ),
+    },
+    "compress any torch.distributed program": {
+        "run": ("run a program with compressed collectives, under torchrun", run.run),
     },
     "choose a codec or a training method": {
         "codecs": ("compare the size and error of codecs, also on your tensors", measuring.codecs),

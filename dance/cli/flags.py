@@ -14,6 +14,7 @@ from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 _ALIASES = {"methods": ["--algorithms"], "number": ["-n"]}
 _METAVARS = {"codec": "CODEC", "codecs": "KIND=CODEC", "methods": "METHOD"}
+_METAVARS |= dict.fromkeys(("sums", "pairs", "copies"), "CODEC")
 _NUMBERS = {int: "a whole number", float: "a number"}
 
 

@@ -5,8 +5,10 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
+from dance.base.program import check_program
 from dance.base.write_text import in_shell, visible
-from dance.cli.parsing import exit_with_help, joined, parse
+from dance.cli.parsing import joined, parse
+from dance.cli.run import RulesConfig, leading_flags, rules
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -28,7 +30,7 @@ class InviteConfig:
 
 
 @dataclass(frozen=True, kw_only=True)
-class JoinConfig:
+class JoinConfig(RulesConfig):
     invitation: str
     """Invitation of the hub or of this site."""
     program: str
@@ -81,17 +83,22 @@ def _ranks(config: InviteConfig, names: list[str]) -> dict[str, int]:
 def join(arguments: list[str]) -> int:
     description = """Run a torch.distributed program on the hub or at a site, in place of torchrun. It starts
 once all invited sites are connected. Its gloo groups are encrypted, and pass through the hub's one open port.
+With any of the options below it is compressed as by `dance run`; give the same at all sites.
 
 examples:
   dance join hub.invitation train.py --epochs 3
+  dance join --sums lossless hub.invitation train.py
   dance join clinic-a.invitation -m my_package.train"""
-    exit_with_help(JoinConfig, "dance join", description, arguments[:2])  # later ones belong to the program
-    file, *program = arguments or [""]
-    if program in ([], ["-m"]):
-        raise ValueError("expected an invitation and a program, such as: dance join hub.invitation train.py")
-    if program[0] != "-m" and not Path(program[0]).exists():
-        raise ValueError(f"{program[0]}: no such script; give a Python file, or -m MODULE")
+    before, rest = leading_flags(arguments)
+    after, program = leading_flags(rest[1:])
+    given = rules(JoinConfig, "dance join", description, flags := before + after)
+    check_program(program, "an invitation and a program, such as: dance join hub.invitation train.py")
+    if flags:
+        from dance.integrations.any_program.rules import rules_of
+
+        rules_of(**given)  # raises before the other sites wait for this one
+        program = ["-m", "dance", "run", *flags, *program]
     from dance.sites.plan import Job
     from dance.sites.running import run
 
-    return run(Path(file), Job(program))
+    return run(Path(rest[0]), Job(program))

@@ -22,10 +22,12 @@ from dance.distributed.settings_check import (
     gather_nbytes,
     gather_over,
     gather_settings,
+    has_gloo,
+    has_nccl,
 )
 from dance.distributed.sockets import NETWORK, tcp_sockets
 from dance.distributed.staging import in_turn, is_staged, lent_to_threads, working_device
-from dance.distributed.streams import Download, keep_pace, upload
+from dance.distributed.streams import Download, keep_pace, record_event, upload
 from dance.distributed.transport import Transport
 from dance.distributed.work import NonFiniteCalls, Totals, capture_exception
 
@@ -62,6 +64,8 @@ __all__ = [
     "gather_over",
     "gather_settings",
     "group_and_state",
+    "has_gloo",
+    "has_nccl",
     "in_turn",
     "is_staged",
     "is_used_up",
@@ -69,6 +73,7 @@ __all__ = [
     "lent_to_threads",
     "one_bundle",
     "placeholder",
+    "record_event",
     "shaped",
     "submit",
     "tcp_sockets",

@@ -113,9 +113,19 @@ def intercept_new_stores(around: Callable[..., Any]) -> None:
     _intercept(sys.modules["torch.distributed.rendezvous"], "_create_c10d_store", around)
 
 
-def _intercept(module: object, name: str, around: Callable[..., Any]) -> None:
+def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> list[Callable[[], None]]:
+    """Wraps the start and the launch of NCCL's batches, as ``around(plain, group, device)``.
+
+    Returns the functions that undo this.
+    """
+    group = dist.ProcessGroup
+    return [_intercept(group, "_start_coalescing", start), _intercept(group, "_end_coalescing", end)]
+
+
+def _intercept(module: object, name: str, around: Callable[..., Any]) -> Callable[[], None]:
     plain = getattr(module, name)
     setattr(module, name, wraps(plain)(lambda *given, **named: around(plain, *given, **named)))
+    return lambda: setattr(module, name, plain)
 
 
 def all_ddp_modules() -> Iterator[DistributedDataParallel]:

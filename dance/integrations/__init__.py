@@ -1,4 +1,6 @@
-"""Compressed communication in one line, for the trainers of transformers, Accelerate and Lightning."""
+"""Compressed communication in one line: `attach` for the trainers of transformers, Accelerate and Lightning,
+and `compress_all` for any torch.distributed program.
+"""
 
 from __future__ import annotations
 
@@ -8,9 +10,11 @@ from typing import Any, Literal
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.integrations.any_program.compression import Compression, compress_all
+    from dance.integrations.any_program.traffic import Traffic
     from dance.integrations.attachment import Attachment
 
-__all__ = ["Attachment", "attach"]
+__all__ = ["Attachment", "Compression", "Traffic", "attach", "compress_all"]
 
 # The adapter module of each trainer class, keyed by library and class name so that no library is imported.
 _ADAPTERS = {

@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import logging
 import os
-import runpy
 import signal
 import socket
 import sys
@@ -25,6 +24,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.base.program import run_program
 from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named, sites_of
 from dance.base.write_text import digest
 from dance.distributed.members import Members
@@ -208,14 +208,8 @@ def main(network: str, program: Sequence[str]) -> None:
     for name in ("members", "recovery", "elastic", "gossip", "gan"):
         logging.getLogger(f"dance.{name}").addFilter(_name_sites)
     signal.signal(signal.SIGINT, signal.default_int_handler)
-    is_module = program[0] == "-m"
-    sys.argv = [*program[is_module:]]
     try:
-        if is_module:
-            runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
-        else:
-            sys.path[0] = str(Path(program[0]).resolve().parent)
-            runpy.run_path(program[0], run_name="__main__")
+        run_program(program)
     except DanceError as error:
         error.args = (named(str(error)),)
         raise

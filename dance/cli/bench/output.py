@@ -81,7 +81,7 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
         console.print(note, markup=False)
     if config.peers and all(result.peer is None for result in run.results):
         console.print(
-            "no peers: they need torch (others: docs/results.md), float32 of a multiple of 256 elements, "
+            "no peers: they need torch (others: docs/kernels.md), float32 of a multiple of 256 elements, "
             "and the codec's default options"
         )
     for reason in dict.fromkeys(reason for _, reason in run.not_built):

@@ -1,0 +1,60 @@
+"""`Rules`: the codec for each kind of traffic."""
+
+from __future__ import annotations
+
+import warnings
+from dataclasses import dataclass
+
+from dance.codecs import SPARSE, Codec, Like, Lossless, Uncompressed
+from dance.codecs import codec as to_codec
+
+KINDS = ("sums", "pairs", "copies")
+LOSSLESS = Lossless()
+_NUMEL = 1 << 20  # for the bits of an element; the header is negligible at this size
+
+
+@dataclass(frozen=True, eq=False)
+class Rules:
+    """The codecs of one call of `compress_all` by kind of traffic; None leaves that kind to torch."""
+
+    codecs: dict[str, Codec | None]
+    always: bool
+
+    def in_words(self) -> dict[str, str]:
+        """Returns what all ranks must have in common."""
+        return {kind: str(self.codecs[kind] or "none") for kind in KINDS} | {"always": str(self.always)}
+
+
+def rules_of(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
+    """Returns the rules for the arguments of `compress_all`; raises ValueError for invalid ones."""
+    codecs = {kind: _checked(kind, given) for kind, given in zip(KINDS, (sums, pairs, copies), strict=True)}
+    if codecs["copies"] not in (None, LOSSLESS):
+        raise ValueError(
+            f"copies: expected 'lossless' or 'none', got '{copies}'; gathers and broadcasts must be exact, "
+            "because checkpoints are made with them"
+        )
+    if (codec := codecs["pairs"]) is not None and (bits := 8 * codec.packet_nbytes(_NUMEL) / _NUMEL) < 8:
+        warnings.warn(
+            f"dance: pairs='{pairs}' has {bits:.1f} bits an element, which damages activations and their "
+            "gradients; 'fp8' and 'int8:block=32' suit them",
+            stacklevel=3,
+        )
+    return Rules(codecs, bool(always))
+
+
+def _checked(kind: str, given: Like) -> Codec | None:
+    if given == "auto" or not isinstance(given, (str, Codec)):
+        raise ValueError(
+            f"{kind}: expected a codec such as 'lossless', 'none' or 'int8', got {given!r}; the default, "
+            "'lossless', already adapts to the link"
+        )
+    try:
+        codec = to_codec(given)
+    except ValueError as error:
+        raise ValueError(f"{kind}: {error}") from None
+    if isinstance(codec, SPARSE):
+        raise ValueError(
+            f"{kind}: '{given}' drops most elements, which needs error feedback; take a codec such as "
+            "'int8', or use dance.ddp.attach"
+        )
+    return None if isinstance(codec, Uncompressed) else codec
