@@ -8,6 +8,7 @@ model         `TrackedModel`: the rank's own tensors, which may change at any ti
 placement     `Placement`: the process groups
 auto          `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
 replica       `LocalReplica`: wraps the loop for ``members``
+learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
 stats         the figures of `LocalSGD.stats`, and the warning about waiting
 """
 

@@ -55,6 +55,18 @@ def check_arguments(
         )
 
 
+def optimizers_of(scale_lr: Any) -> list[torch.optim.Optimizer]:
+    """Returns the optimizers that ``scale_lr`` names; raises ValueError if it is neither those nor a bool."""
+    given = [] if isinstance(scale_lr, bool) else scale_lr
+    given = [*given] if isinstance(given, (list, tuple)) else [given]
+    if not all(isinstance(each, torch.optim.Optimizer) for each in given):
+        raise ValueError(
+            f"local_sgd: expected scale_lr to be the inner optimizer, a list of them, or a bool, got "
+            f"{scale_lr!r}; the factor follows from the number of ranks"
+        )
+    return given
+
+
 def check_low_memory(decay: Any, outer_optimizer: Any, feedback: Any, *, atomic: bool) -> None:
     """Raises ValueError for options that need the float32 copies which ``low_memory`` omits."""
     needs = {"decay": decay is not None, "outer_optimizer": outer_optimizer is not None}

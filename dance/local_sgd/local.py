@@ -8,7 +8,7 @@ message per H steps instead of one per step, and a codec makes it smaller.
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
@@ -36,6 +36,7 @@ from dance.local_sgd.sites import place
 
 if TYPE_CHECKING:
     from dance.distributed.members import Members
+    from dance.local_sgd.learning_rate import RateScale
     from dance.local_sgd.replica import LocalReplica
 
 _T = TypeVar("_T")
@@ -81,6 +82,9 @@ class LocalSGD(HasRankState):
             model is sent in ``every // delay`` equal parts, one after another. Ranks then differ until
             `sync`.
         codec: A codec, its string, a policy or "auto", for the pseudo-gradients.
+        scale_lr: The inner optimizer, or several. They then step with sqrt(N) times their learning rate, for
+            N ranks or sites, so that the rate that is best for DDP needs no tuning. Schedulers and logs still
+            see your rate, and SGD, which needs no factor, gets none. True: `add_optimizer` names them.
         low_rank: Send each matrix as two factors of this rank, in ``codec``, a dense one such as
             "eden:bits=2". Every rank sends its factors to all others, so this suits few ranks.
         sync_codec: The codec of `sync`, which then also sends the residuals in full. By default `sync` is an
@@ -132,6 +136,7 @@ class LocalSGD(HasRankState):
     decay = _HeldBy[float | None]("shared.options")
     feedback = _HeldBy[ErrorFeedback | None]("shared.options")
     outer_optimizer = _HeldBy[torch.optim.Optimizer]("shared")
+    _scale: RateScale | None = None
 
     def __init__(
         self,
@@ -140,6 +145,7 @@ class LocalSGD(HasRankState):
         every: int | Literal["auto"],
         delay: int | None = None,
         codec: str | Codec | Any = "int8",
+        scale_lr: bool | torch.optim.Optimizer | Sequence[torch.optim.Optimizer] = False,
         low_rank: int | None = None,
         sync_codec: str | Codec | None = None,
         outer_optimizer: Callable[[list[torch.Tensor]], torch.optim.Optimizer] | None = None,
@@ -163,6 +169,7 @@ class LocalSGD(HasRankState):
 
             ends = Limits.of(steps, deadline, budget, clock())
         arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, ends)
+        optimizers = arguments.optimizers_of(scale_lr)
         if low_memory:
             arguments.check_low_memory(decay, outer_optimizer, feedback, atomic=members is not None)
         if low_rank is not None:
@@ -194,6 +201,7 @@ class LocalSGD(HasRankState):
         settings["outer_optimizer"] = "given" if outer_optimizer else "left out"
         settings |= {"feedback": str(bool(feedback)), "low_memory": str(low_memory)}
         settings |= {"sync_codec": str(options.sync_codec), "low_rank": low_rank}
+        settings["scale_lr"] = str(bool(scale_lr))
         if members is None:
             settings |= {"hierarchical": str(hierarchical), "group": str(sites_of(group))}
         settings |= {"steps": steps, "deadline": str(deadline is not None), "budget": budget}
@@ -209,6 +217,7 @@ class LocalSGD(HasRankState):
                 check_shards(model, placement.group)
             model.agree_on_all()
         shared = SharedModel(placement, options, model.weights())
+        has_sites = checks.has_ddp  # whether the ranks of a site train one model
         checks.ddp((each for _, each in model.modules()), shared)
         shared.check_momentum(options.codec)
 
@@ -226,6 +235,16 @@ class LocalSGD(HasRankState):
         if members is not None:
             self._replica = replica.LocalReplica(self._rounds, recovery)
             recovery.attach(self._replica)
+        if scale_lr:
+            from dance.local_sgd.learning_rate import RateScale
+
+            learners = placement.learners(together=has_sites) if self._replica is None else self._replica.size
+            self._scale = RateScale(learners, optimizers)
+
+    def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
+        """Applies ``scale_lr`` to an inner optimizer, from its next step on; does nothing without it."""
+        if self._scale is not None:
+            self._scale.add(*arguments.optimizers_of([optimizer]))
 
     def step(self) -> bool:
         """Counts an inner step, and sends and takes outer steps when they are due.
@@ -237,6 +256,11 @@ class LocalSGD(HasRankState):
             NonFiniteError: At all ranks, if any rank's weights were not finite; nothing has changed.
             ValueError: At all ranks, if they were resumed from different rounds or hold different layers.
         """
+        if self._scale is not None and not self._scale.optimizers:
+            raise ValueError(
+                "local_sgd: scale_lr=True has no optimizer to scale; pass scale_lr=optimizer, or call "
+                "add_optimizer before the first step"
+            )
         return (self._replica or self._rounds).step()
 
     def sync(self) -> None:
@@ -271,10 +295,13 @@ class LocalSGD(HasRankState):
             ``wait_share`` of that time. ``link_mbps`` and ``drift`` describe the latest round, and are None
             before it. The drift is the distance from this rank's weights to the new shared ones, divided by
             its own change: 0 if all ranks learn the same, and 0.7 for two with unrelated updates.
+            ``lr_scale`` is the factor of ``scale_lr``.
         """
         from dance.local_sgd.stats import stats_of
 
-        return stats_of(self._rounds.schedule, self._rounds.shared, self._rounds.costs)
+        rounds, scale = self._rounds, self._scale
+        factor = 1.0 if scale is None else max(map(scale.factor, scale.optimizers), default=1.0)
+        return stats_of(rounds.schedule, rounds.shared, rounds.costs) | {"lr_scale": factor}
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Reverts the last outer step's change to the residuals, if your outer optimizer skipped that step.
@@ -301,7 +328,8 @@ class LocalSGD(HasRankState):
         return self._replica.recovery.roster.nodes
 
     def close(self) -> None:
-        """With ``members``: leaves the run; the other nodes continue."""
+        """Ends ``scale_lr``. With ``members``, also leaves the run; the other nodes continue."""
+        self._scale = None
         if self.members is not None:
             self.members.close()
 

@@ -65,6 +65,11 @@ class Placement:
         levels = self.levels()
         return dist.get_world_size(self.group) if levels is None else len(levels.sites)
 
+    def learners(self, *, together: bool) -> float:
+        """Returns how many batches like this rank's the mean covers; ``together``: a site has one batch."""
+        levels = self.levels()
+        return dist.get_world_size(self.everyone()) / (levels.size if levels and together else 1)
+
     def share(self) -> float:
         """Returns the fraction of the model that the busiest rank sends."""
         if (levels := self.levels()) is None:

@@ -85,6 +85,10 @@ class LocalReplica:
         while self._schedule.round == before:
             self._guarded(self._rounds.sync)
 
+    def size(self) -> int:
+        """Returns the number of nodes that are present."""
+        return self._world
+
     def wait(self) -> None:
         """Waits for the pending message, or reverts it on failure, so that a snapshot can be taken."""
         if self._rounds.pending is not None:

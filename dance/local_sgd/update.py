@@ -15,7 +15,7 @@ from typing import Any
 
 import torch
 
-from dance.codecs import SPARSE, Codec
+from dance.codecs import SPARSE, Codec, Lossless
 from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
@@ -193,7 +193,9 @@ class Segment(EncodeBuffer):
         # Whether the core can work on the tensors in place.
         vectors = filter(None, (self._before or self._weights, self._start, self._residuals))
         plain = all(each.is_plain() for each in vectors) and len(self._start.tensors) == 1
-        self._fuses = plain and not (isinstance(codec, SPARSE) or self._folds or self._velocities)
+        self._fuses = plain and not (
+            isinstance(codec, (*SPARSE, Lossless)) or self._folds or self._velocities
+        )
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         if not self._fuses or self.update.infinite:

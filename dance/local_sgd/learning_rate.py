@@ -1,0 +1,90 @@
+"""`RateScale`: raises the inner learning rate by the square root of the number of ranks (``scale_lr``).
+
+Adam divides a gradient by its running size, which is mostly noise. DDP gives it the mean of N gradients,
+whose noise is sqrt(N) times smaller, so that the part they have in common moves the weights sqrt(N) times as
+far as at a rank alone. Averaging the ranks' weights later does not make up for that, but this factor does: to
+first order, the mean of the ranks then takes DDP's steps. Steps of SGD are proportional to the gradient, so
+their mean is DDP's step already.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+from weakref import WeakKeyDictionary, ref
+
+from torch.optim import Optimizer
+
+# Their weight decay is added to the gradient, unless a group says otherwise; others subtract lr * decay.
+_COUPLED = {"Adadelta", "Adagrad", "Adam", "Adamax", "NAdam", "RAdam", "RMSprop"}
+_HOOKS: WeakKeyDictionary[Optimizer, _Hooks] = WeakKeyDictionary()
+
+
+class RateScale:
+    """Scales the steps of optimizers while it is alive, for the mean of ``learners`` models.
+
+    ``learners`` is a number, or a function that returns it if it can change.
+    """
+
+    def __init__(self, learners: float | Callable[[], float], optimizers: Iterable[Optimizer] = ()) -> None:
+        self._learners = learners
+        self.optimizers: list[Optimizer] = []
+        for each in optimizers:
+            self.add(each)
+
+    def add(self, optimizer: Any) -> None:
+        """Scales the steps of ``optimizer``, in place of any other `RateScale`."""
+        while isinstance(getattr(optimizer, "optimizer", None), Optimizer):  # wrapped by a trainer
+            optimizer = optimizer.optimizer
+        if optimizer not in self.optimizers:
+            self.optimizers.append(optimizer)
+        if optimizer not in _HOOKS:
+            _HOOKS[optimizer] = _Hooks(optimizer)
+        _HOOKS[optimizer].scale = ref(self)
+
+    def factor(self, optimizer: Optimizer) -> float:
+        """Returns the factor of the learning rate of ``optimizer``."""
+        names = [kind.__name__ for kind in type(optimizer).__mro__]
+        if any("SGD" in name or name == "LBFGS" for name in names):
+            return 1.0
+        return math.sqrt(self._learners() if callable(self._learners) else self._learners)
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        return RateScale, (self._learners, self.optimizers)  # copies of optimizers have no hooks
+
+
+class _Hooks:
+    """Changes the settings of one optimizer during its steps only, so that schedulers never see it."""
+
+    def __init__(self, optimizer: Optimizer) -> None:
+        self.scale: Callable[[], RateScale | None] = lambda: None
+        self._changed: list[tuple[dict[str, Any], str, Any, Any]] = []  # group, key, given and scaled value
+        optimizer.register_step_pre_hook(self._before)
+        optimizer.register_step_post_hook(self._after)
+
+    def _before(self, optimizer: Optimizer, *_: object) -> None:
+        self._after()  # the previous step may have raised, or this one be that of a base class
+        scale = self.scale()
+        if scale is None or (factor := scale.factor(optimizer)) == 1.0:
+            return
+        for group in optimizer.param_groups:
+            if group.get("lr") is not None:
+                self._change(group, "lr", factor)
+                if group.get("weight_decay") and _is_decoupled(optimizer, group):
+                    self._change(group, "weight_decay", 1.0 / factor)  # weights shrink as under DDP
+
+    def _change(self, group: dict[str, Any], key: str, factor: float) -> None:
+        given, group[key] = group[key], group[key] * factor
+        self._changed.append((group, key, given, group[key]))
+
+    def _after(self, *_: object) -> None:
+        for group, key, given, scaled in self._changed:
+            if group[key] is scaled:  # unless a closure or a scheduler has set another
+                group[key] = given
+        self._changed = []
+
+
+def _is_decoupled(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
+    kinds = (each.__name__ for each in type(optimizer).__mro__ if each.__module__.startswith("torch."))
+    return bool(group.get("decoupled_weight_decay")) or next(kinds) not in _COUPLED
