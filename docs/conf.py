@@ -80,7 +80,7 @@ METHODS = {
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, {STATE}",
     "LocalSGD": f"step, sync, done, in_sync, members, nodes, close, rejoin, {STATE}",
-    "Compression": f"detach, {STATE}",
+    "dance.fsdp.Compression": f"detach, {STATE}",
     "Expected": "check",
     "ProcessGroupExchange": "deliver, any",
     "SimulatedExchange": "deliver, any",
@@ -106,8 +106,8 @@ def module_page(name: str, seen: dict[int, str]) -> str:
         seen[id(value)] = f"{name}.{key}"
         if not isinstance(value, type):
             page += f".. autofunction:: {key}\n\n"
-        elif key in METHODS:
-            page += f".. autoclass:: {key}\n   :members: {METHODS[key]}\n\n"
+        elif methods := METHODS.get(f"{name}.{key}", METHODS.get(key)):
+            page += f".. autoclass:: {key}\n   :members: {methods}\n\n"
         else:
             page += f".. autoclass:: {key}\n   :members:\n\n"
     return page

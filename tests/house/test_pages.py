@@ -235,7 +235,9 @@ def code_of(page):
 @pytest.mark.parametrize("page", PAGES)
 def test_commands_flags_and_modules_exist(page):
     for code in code_of(page):
-        if found := re.match(r"dance ((?:by-hand|data|calibrate) [a-z]+|[a-z][a-z-]*)([^#]*)", code):
+        if found := re.search(
+            r"(?:^|-m )dance ((?:by-hand|data|calibrate) [a-z]+|[a-z][a-z-]*)([^#]*)", code
+        ):
             own = found[2].partition(".py")[0]  # what follows a script is the script's
             assert {*re.findall(r"(?<= )--[\w.-]*\w", own)} <= flags_of(*found[1].split()), code
         for module in re.findall(r"python -m ((?:dance|benchmarks)[\w.]*)", code):
