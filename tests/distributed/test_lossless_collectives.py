@@ -133,6 +133,7 @@ def work(rank: int) -> None:
         sums(rank, [[0], [1]], group=pair)
     chosen()
     started(rank, dist.get_world_size())
+    trained(rank, dist.get_world_size())
     if hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_gather"):
         sharded()
 
