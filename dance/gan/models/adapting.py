@@ -132,7 +132,8 @@ def _tried(module: nn.Module, given: list[Tensor], role: Role, wanted: tuple[int
     count, what = len(given[0]), "noise" if role == "generator" else "images"
     takes = f"{tuple(given[0].shape)}{' and labels' * (len(given) > 1)}"
     try:
-        with seeded(torch.initial_seed()), torch.enable_grad():
+        # The graph shows a discriminator's last operation; a generator may be loaded only to sample.
+        with seeded(torch.initial_seed()), torch.set_grad_enabled(role == "discriminator"):
             output: object = module(*given)
     except Exception as error:  # whatever a user's forward raises
         sizes = "--latent is the length of the noise" if role == "generator" else "--image-size resizes them"

@@ -38,17 +38,21 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
 
     A user's modules and Datasets draw from these. device: a GPU whose generator is seeded too.
     """
-    gpus = [device.index or 0] if device is not None and device.type == "cuda" else []
+    generators = [torch.default_generator]
+    if device is not None and device.type == "cuda":
+        torch.empty(0, device=device)  # torch makes the generators of GPUs at their first use
+        generators += torch.cuda.default_generators[device.index or 0 :][:1]
+    states = [each.get_state() for each in generators]
     python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
     try:
-        with torch.random.fork_rng(devices=gpus):
-            on_gpus = [each for index, each in enumerate(torch.cuda.default_generators) if index in gpus]
-            for generator in (torch.default_generator, *on_gpus):
-                generator.manual_seed(seed)
-            random.seed(seed)
-            np.random.seed(seed % 2**32)  # noqa: NPY002
-            yield
+        for generator in generators:
+            generator.manual_seed(seed)
+        random.seed(seed)
+        np.random.seed(seed % 2**32)  # noqa: NPY002
+        yield
     finally:
+        for generator, state in zip(generators, states, strict=True):
+            generator.set_state(state)
         random.setstate(python)
         np.random.set_state(numpy)  # noqa: NPY002
 
