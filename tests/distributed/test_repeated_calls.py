@@ -91,8 +91,9 @@ def _bad_packets(rank: int, world: int) -> None:
         dd.all_reduce(torch.ones(NUMEL), group=group, **options)
     x = torch.ones(NUMEL)
     x[7] = torch.nan if rank == 1 else 1.0
-    with pytest.raises(NonFiniteError, match="rank 1"):
+    with pytest.raises(NonFiniteError, match=r"rank (0, )?1"):  # a rank passes on what it has heard
         dd.all_reduce(x, group=group, **options)
+    told = []
     for at in (20, 5000):  # in the header, in the payload
 
         def flipped(*given: Any, at: int = at) -> torch.Tensor:
@@ -102,13 +103,17 @@ def _bad_packets(rank: int, world: int) -> None:
 
         if rank == 1:
             Outgoing.finalize = flipped  # type: ignore[method-assign]
-            dd.all_reduce(torch.ones(NUMEL), group=group, **options)
+            try:
+                dd.all_reduce(torch.ones(NUMEL), group=group, **options)
+            except PeerError as error:  # a peer that has refused the packet before sending its own says so
+                told.append(str(error))
             Outgoing.finalize = finalize  # type: ignore[method-assign]
         else:
             with pytest.raises(FrameError, match=r"from rank 1.*checksum"):
                 dd.all_reduce(torch.ones(NUMEL), group=group, **options)
     dd.all_reduce(torch.ones(NUMEL), group=group, **options)
-    assert dd.stats(group)["failed"] == (1 if rank == 1 else 3)
+    assert dd.stats(group)["failed"] == (1 + len(told) if rank == 1 else 3)
+    assert all("had to refuse" in each for each in told)
 
 
 def _other_tensors(rank: int, world: int) -> None:
