@@ -134,3 +134,12 @@ def all_ddp_modules() -> Iterator[DistributedDataParallel]:
     for kind in kinds:
         kinds += kind.__subclasses__()
     yield from (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+
+
+def collectives_so_far() -> int:
+    """Returns a number that grows with every operation of the default group; 0 if its backend has none."""
+    group: Any = default_group()
+    try:
+        return int(group._get_sequence_number_for_group())
+    except RuntimeError:
+        return 0

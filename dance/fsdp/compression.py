@@ -212,6 +212,16 @@ class Compression(HasRankState):
             self.feedback.forget_step(applied)
         self._nonfinite.clear()
 
+    def rescale(self, factor: float) -> None:
+        """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""
+        if self.feedback is not None:
+            if self._nonfinite:
+                self.forget_step()
+            snapshot = self.feedback.state_dict()
+            for residual in snapshot["residuals"].values():
+                residual.mul_(factor)
+            self.feedback.load_state_dict(snapshot)
+
     def check(self, message: GradientMessage, numel: int) -> None:
         """Prepares the residuals of ``message`` for ``numel`` elements; ValueError if its size differs."""
         if self.feedback is None:

@@ -129,6 +129,11 @@ def messages_of(module: torch.nn.Module) -> tuple[GradientMessage, ...]:
         raise ValueError("fsdp: no module is sharded; call torch.distributed.fsdp.fully_shard first")
     messages = []
     for path, modules, group in found.values():
+        for each in group.fsdp_params:
+            if (
+                id(each.sharded_param) not in names
+            ):  # replaced by a load, which FSDP notices in its first step
+                each.reset_sharded_param()
         trained = tuple(each for each in group.fsdp_params if each.sharded_param.requires_grad)
         parameters = tuple(
             Parameter(

@@ -13,6 +13,7 @@ with needed_by(__name__):
     from dance.integrations.any_program.compression import Compression, compress_all
     from dance.integrations.any_program.traffic import Traffic
     from dance.integrations.attachment import Attachment
+    from dance.integrations.run import Run
 
 __all__ = ["Attachment", "Compression", "Traffic", "attach", "compress_all"]
 
@@ -43,21 +44,23 @@ def attach(
             `Trainer`.
         codec: A codec, its string or a policy. By default "auto" for gradients, and "int8" for local SGD.
         every: Optimizer steps between two messages of local SGD, or "auto".
-        **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`.
+        **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`
+            or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all
+            of its dataset; by default ranks divide a dataset only if they have the same.
 
     Returns:
-        The attachment, which counts the bytes and can average the ranks' models on demand.
+        The attachment, which has the figures of the run and can average the ranks' models on demand.
 
     Raises:
-        ValueError: For another kind of trainer, one that shards the model or is already attached, and for
-            invalid options.
+        ValueError: For another kind of trainer, one under DeepSpeed, FSDP1 or tensor parallelism, one that is
+            already attached or lacks a method that the adapter needs, and for invalid options.
     """
     for kind in type(trainer).__mro__:
         adapter = _ADAPTERS.get((kind.__module__.partition(".")[0], kind.__name__))
         if adapter is not None:
             if getattr(trainer, "_dance_attachment", None) is not None:
                 raise ValueError("attach: this trainer is attached already; call attach once for each")
-            attachment = Attachment(codec, every, options)
+            attachment = Run(codec, every, options)
             import_module(f"{__name__}.{adapter}").install(trainer, attachment)
             trainer._dance_attachment = attachment
             return attachment

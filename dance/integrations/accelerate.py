@@ -1,181 +1,205 @@
-"""The adapter for `accelerate.Accelerator`; the adapter for `transformers.Trainer` builds on it."""
+"""The adapter for `accelerate.Accelerator`."""
 
 from __future__ import annotations
 
-import warnings
+import atexit
+import weakref
 from collections.abc import Callable
 from contextlib import suppress
+from functools import partial
+from pathlib import Path
 from typing import Any
-from weakref import WeakSet
 
 import torch
-from torch.nn.parallel import DistributedDataParallel
+from accelerate.utils import load
+from safetensors.torch import load_file
 
 from dance.distributed.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
-from dance.integrations.attachment import Attachment, around, sync_before
+from dance.integrations import checkpoints, report, sharded
+from dance.integrations.gathers import watch_collectives
+from dance.integrations.loaders import Loaders
+from dance.integrations.patching import around, before, warn
+from dance.integrations.preparing import enter, prepare_without_traffic
+from dance.integrations.run import Run
 
 
-def install(accelerator: Any, attachment: Attachment) -> None:
+def install(accelerator: Any, run: Run) -> None:
     """Attaches to the models and optimizers that ``accelerator`` has prepared, and will prepare."""
-    if not is_distributed(accelerator):
+    if not enter(accelerator, run):
         return
-    models: dict[Any, torch.nn.Module] = {}  # by state
+    steps = _Steps(accelerator, run)
+    wrappers = {ddp.module: ddp for ddp in all_ddp_modules()}
+    for model in accelerator._models:  # prepared already
+        if model in wrappers:
+            if run.is_local:
+                vars(wrappers[model])["forward"] = model.forward  # gradients now bypass DDP
+            run.add(wrappers[model])
+        elif any(p.requires_grad for p in model.parameters()) and (run.members or sharded.is_sharded(model)):
+            sharded.adopt(model, is_local=run.is_local)
+            run.add(model)
+    seen = prepare_without_traffic(accelerator, run, run.add)
+    _save_and_resume(accelerator, run)
+    if run.members is None:
+        Loaders(accelerator, run)
+        before(accelerator, "wait_for_everyone", run.sync)
+        if run.is_local:
+            watch_collectives(accelerator, run, lambda: True)
 
-    def add(model: torch.nn.Module) -> None:
-        models[attachment._add(model)] = model
+    @around(accelerator, "log")
+    def log(former: Callable[..., Any], values: Any, *args: Any, **options: Any) -> Any:
+        texts = all(each.name in report.TAKE_TEXTS for each in accelerator.trackers)
+        return former({**values, **report.logged(run.stats(), texts=texts)}, *args, **options)
 
-    def optimizers_of(state: Any) -> list[Any]:
-        own = {*models[state].parameters()}
-        return [o for o in accelerator._optimizers if any(own & {*g["params"]} for g in o.param_groups)]
+    @around(accelerator, "free_memory")
+    def free_memory(former: Callable[..., Any], *objects: Any) -> Any:
+        with suppress(NonFiniteError):  # a diverged model must not prevent the next attempt
+            run.sync()
+        run.end()
+        run.clear()
+        steps.ahead.clear()
+        seen.clear()
+        return former(*objects)
 
-    def ends_step(optimizer: Any, state: Any) -> bool:
+    @around(accelerator, "end_training")
+    def end_training(former: Callable[..., Any]) -> None:
+        run.sync()
+        run.end()
+        if run.members is not None:
+            run.members.close()
+        former()
+
+    atexit.register(_end, weakref.ref(run))  # many programs never call end_training
+
+
+def _end(reference: Callable[[], Run | None]) -> None:
+    if (run := reference()) is not None:
+        with suppress(RuntimeError, ValueError):  # the program has destroyed its process group
+            if not run.in_sync:
+                run.say("the ranks end with different models; call wait_for_everyone() before you save one")
+            run.end()
+
+
+class _Steps:
+    """Tells ``run`` of the steps of all optimizers that ``accelerator`` prepares.
+
+    Attributes:
+        ahead: By state: the optimizers that have stepped within a step that is not complete.
+    """
+
+    def __init__(self, accelerator: Any, run: Run) -> None:
+        self._accelerator, self._run = accelerator, run
+        self.ahead: dict[Any, set[Any]] = {}
+        for optimizer in accelerator._optimizers:
+            self._follow(optimizer)
+        around(accelerator, "prepare_optimizer")(self._prepare_optimizer)
+        around(accelerator, "backward")(self._backward)
+
+    def _prepare_optimizer(self, former: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        prepared = former(*args, **options)
+        if "step" not in vars(prepared):
+            self._follow(prepared)
+        return prepared
+
+    def _follow(self, optimizer: Any) -> None:
+        accelerator, run = self._accelerator, self._run
+        run.add_optimizer(optimizer.optimizer, partial(run.sync_if_all, "optimizer.eval()"))
+
+        @around(optimizer, "step")
+        def step(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
+            result = former(*args, **options)
+            if accelerator.sync_gradients:
+                pairs = zip(run.states, run.models, strict=True)
+                ended = [
+                    state for state, model in pairs if run.is_local and self._ends(optimizer, state, model)
+                ]
+                if ended or not run.is_local:
+                    run.stepped(accelerator.scaler, ended)
+                for state in (each for each in ended if self.ahead[each]):  # the next step has begun
+                    run.moved(state)
+            return result
+
+    def _optimizers_of(self, model: torch.nn.Module) -> list[Any]:
+        own = {*model.parameters()}
+        found: list[Any] = self._accelerator._optimizers
+        if self._accelerator.is_fsdp2 or self._run.site is not None:  # whole parameters may be in place
+            own |= {p for each in found for group in each.param_groups for p in group["params"]}
+        return [each for each in found if any(own & {*group["params"]} for group in each.param_groups)]
+
+    def _ends(self, optimizer: Any, state: Any, model: torch.nn.Module) -> bool:
         """Of several optimizers for one model, the last prepared one ends a step, or one that repeats."""
-        found, ahead = optimizers_of(state), attachment._ahead.setdefault(state, set())
+        found, ahead = self._optimizers_of(model), self.ahead.setdefault(state, set())
         if optimizer not in found:
             return False
+        if not self._run.has_moved(state):  # it was averaged since
+            ahead.clear()
         ends = optimizer is found[-1] or optimizer in ahead
         if ends:
             ahead.clear()
         if optimizer is not found[-1]:
             ahead.add(optimizer)
+            self._run.moved(state)
         return ends
 
-    def count_steps(optimizer: Any) -> None:
-        @around(optimizer, "step")
-        def step(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-            result = former(*args, **options)
-            if accelerator.sync_gradients:
-                attachment._stepped(accelerator.scaler, (s for s in models if ends_step(optimizer, s)))
-            return result
-
-    wrappers = {ddp.module: ddp for ddp in all_ddp_modules()}
-    for ddp in [wrappers[each] for each in accelerator._models if each in wrappers]:  # prepared already
-        if attachment.is_local:
-            vars(ddp)["forward"] = ddp.module.forward  # gradients now bypass it
-        add(ddp)
-    for optimizer in accelerator._optimizers:
-        count_steps(optimizer)
-    seen = prepare_without_traffic(accelerator, attachment, add)
-
-    @around(accelerator, "prepare_optimizer")
-    def prepare_optimizer(former: Callable[..., Any], optimizer: Any, *args: Any, **options: Any) -> Any:
-        prepared = former(optimizer, *args, **options)
-        if "step" not in vars(prepared):
-            count_steps(prepared)
-        return prepared
-
-    @around(accelerator, "backward")
-    def backward(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        if not attachment.states or (attachment.is_local and not accelerator._optimizers):
+    def _backward(self, former: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        run = self._run
+        if not run.states or (run.is_local and not self._accelerator._optimizers):
             raise ValueError("attach: nothing would be sent; pass model and optimizer to accelerator.prepare")
         result = former(*args, **options)
-        for state, model in models.items() if attachment.is_local else ():
-            if not optimizers_of(state) and any(each.grad is not None for each in model.parameters()):
-                warnings.warn(
-                    f"attach: a {type(model).__name__} has gradients but is never averaged; pass its "
-                    "optimizer to accelerator.prepare, or freeze it with requires_grad_(False)",
-                    stacklevel=3,
+        for model in run.models if run.is_local else ():
+            if not self._optimizers_of(model) and any(each.grad is not None for each in model.parameters()):
+                warn(
+                    f"a {type(model).__name__} has gradients but is never averaged; pass its optimizer to "
+                    "accelerator.prepare, or freeze it with requires_grad_(False)"
                 )
         return result
 
-    @around(accelerator, "free_memory")
-    def free_memory(former: Callable[..., Any], *objects: Any) -> Any:
-        with suppress(NonFiniteError):  # a diverged model must not prevent the next attempt
-            attachment.sync()
-        attachment._clear()
-        models.clear()
-        seen.clear()
-        return former(*objects)
 
+def _save_and_resume(accelerator: Any, run: Run) -> None:
+    """Adds each rank's file to the checkpoints, and averages before a model is saved."""
     folders: list[str] = []
-    accelerator.register_load_state_pre_hook(lambda models, folder: folders.append(folder))
+
+    def is_own_work() -> bool:
+        """Whether the program has sharded a model itself, so that Accelerate cannot save it."""
+        return not accelerator.is_fsdp2 and any(map(sharded.is_sharded, run.models))
+
+    def parts() -> checkpoints.Parts:
+        loaders = [
+            each for each in accelerator._dataloaders if getattr(each, "use_stateful_dataloader", False)
+        ]
+        others = [*accelerator._schedulers, *accelerator._custom_objects, *loaders]
+        return checkpoints.Parts(accelerator._optimizers, accelerator.scaler, others, not is_own_work())
+
+    def before_load(models: list[Any], folder: str) -> None:
+        folders.append(folder)
+        if is_own_work():
+            for index, model in enumerate(models):
+                safe = Path(folder, f"model{f'_{index}' if index else ''}.safetensors")
+                path = safe if safe.exists() else safe.with_name(f"pytorch_{safe.stem}.bin")
+                model.load_state_dict(load(path) if path != safe else load_file(path))
+            models.clear()
+
+    accelerator.register_load_state_pre_hook(before_load)
     accelerator.register_save_state_pre_hook(
-        lambda models, weights, folder: attachment._save_in(
-            folder, accelerator._optimizers, accelerator.scaler
-        )
+        lambda models, weights, folder: checkpoints.save_in(folder, run, parts())
     )
 
     @around(accelerator, "load_state")
     def load_state(former: Callable[..., Any], *args: Any, **options: Any) -> None:
         former(*args, **options)
-        attachment._resume_from(folders.pop(), accelerator._optimizers, accelerator.scaler)
+        checkpoints.resume_from(folders.pop(), run, parts())
 
-    sync_before(accelerator, ("save_state", "save_model", "wait_for_everyone", "end_training"), attachment)
+    @around(accelerator, "save_state")
+    def save_state(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
+        run.sync_if_all("save_state")
+        folder, project = former(*args, **options), accelerator.project_configuration
+        if project.automatic_checkpoint_naming:
+            checkpoints.remove_old(Path(folder), project.total_limit)
+        return folder
 
-
-def is_distributed(accelerator: Any) -> bool:
-    """Returns whether there are several ranks. Raises ValueError unless each holds the whole model."""
-    kind = accelerator.distributed_type.value
-    parallel = getattr(accelerator, "parallelism_config", None)
-    if accelerator.num_processes > 1 and (
-        not kind.startswith("MULTI_") or (parallel and parallel.dp_replicate_size != parallel.total_size)
-    ):
-        raise ValueError(
-            f"attach: expected every rank to hold the whole model, as in DDP, got {kind} {parallel or ''}; "
-            "for fully_shard there is dance.fsdp.attach"
-        )
-    return bool(accelerator.num_processes > 1)
-
-
-def prepare_without_traffic(
-    accelerator: Any, attachment: Attachment, prepared: Callable[[torch.nn.Module], None]
-) -> WeakSet[torch.nn.Module]:
-    """Keeps ``accelerator`` from broadcasting models and, under local SGD, batches.
-
-    Calls ``prepared`` once with each trained model, and returns the set of these models.
-    """
-    if attachment.is_local and accelerator.dataloader_config.dispatch_batches is None:
-        accelerator.dataloader_config.dispatch_batches = False  # else rank 0 reads iterable data for all
-
-    seen: WeakSet[torch.nn.Module] = WeakSet()
-
-    @around(accelerator, "prepare_model")
-    def prepare_model(
-        former: Callable[..., Any], model: Any, device_placement: Any = None, evaluation_mode: bool = False
-    ) -> Any:
-        if attachment.is_local and model in seen:
-            if model not in accelerator._models:
-                accelerator._models.append(model)
-            return model
-        known = model in seen or any(isinstance(each, DistributedDataParallel) for each in model.modules())
-        if evaluation_mode or known or not any(each.requires_grad for each in model.parameters()):
-            return former(model, device_placement=device_placement, evaluation_mode=evaluation_mode)
-        _unmark(model)  # after an evaluation it would never be wrapped
-        handler, accelerator.ddp_handler = accelerator.ddp_handler, _WithoutBroadcast(accelerator.ddp_handler)
-        try:  # for evaluation a model is placed, cast and compiled as for training, but not wrapped in DDP
-            model = former(model, device_placement=device_placement, evaluation_mode=attachment.is_local)
-        finally:
-            accelerator.ddp_handler = handler
-        seen.add(model)
-        prepared(model)
-        return model
-
-    @around(accelerator, "prepare")
-    def prepare(former: Callable[..., Any], *objects: Any, **options: Any) -> Any:
-        result = former(*objects, **options)
-        for model in seen if attachment.is_local else ():
-            _unmark(model)  # or a later trainer without local SGD would not wrap it in DDP
-        return result
-
-    return seen
-
-
-def _unmark(model: torch.nn.Module) -> None:
-    """Removes Accelerate's mark of a prepared model; `torch.compile` keeps it on the inner module."""
-    for each in model.modules():
-        vars(each).pop("_is_accelerate_prepared", None)
-
-
-class _WithoutBroadcast:
-    """Accelerate's settings of DDP, without the broadcast of all weights at the start."""
-
-    def __init__(self, handler: Any) -> None:
-        self._handler = handler
-
-    def to_kwargs(self) -> dict[str, Any]:
-        return {**(self._handler.to_kwargs() if self._handler else {}), "init_sync": False}
-
-    def register_comm_hook(self, model: torch.nn.Module) -> None:
-        if self._handler:
-            self._handler.register_comm_hook(model)
+    @around(accelerator, "get_state_dict")
+    def get_state_dict(former: Callable[..., Any], model: Any, *args: Any, **options: Any) -> Any:
+        run.sync_if_all("saving the model")
+        if not accelerator.is_fsdp2 and sharded.is_sharded(model):
+            return sharded.whole_state(model, keeps=accelerator.is_local_main_process)
+        return former(model, *args, **options)

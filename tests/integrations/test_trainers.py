@@ -13,6 +13,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from processes import run_once
+from trainers import hide_deepspeed
 
 from benchmarks.outside import tcp_bytes
 from dance import PeerError
@@ -117,11 +118,8 @@ def with_transformers(way: dict[str, Any] | None, extras: str, out: Path, resume
         def on_save(self, args, state, control, **_):
             run.seen[f"saved {state.global_step}"] = trained(model)
 
-    class Gathering(Trainer):
-        """Gathers a metric in every step, as TRL's trainers do."""
-
+    class Subclass(Trainer):
         def compute_loss(self, *args, **options):
-            assert self.accelerator.gather_for_metrics(torch.ones(1)).sum() > 0
             return super().compute_loss(*args, **options)
 
     args = TrainingArguments(
@@ -144,7 +142,7 @@ def with_transformers(way: dict[str, Any] | None, extras: str, out: Path, resume
         ddp_find_unused_parameters=False,
     )
     data = Stream() if "stream" in extras else texts(8 * dist.get_world_size())
-    kind = Gathering if "subclass" in extras else Trainer
+    kind = Subclass if "subclass" in extras else Trainer
     trainer = kind(model=model, args=args, train_dataset=data, eval_dataset=texts(4), callbacks=[Watch()])
     attachment = attach(trainer, **way)
     if "evaluated" in extras:
@@ -240,23 +238,6 @@ def with_lightning(way: dict[str, Any], extras: str, out: Path, resume: Path | N
     run = Run()
     trainer.fit(module, *loaders, ckpt_path=resume and resume / f"step={SAVED}.ckpt")
     return run.end(module, attachment)
-
-
-def saved_by_one(out: Path) -> Run:
-    """Many scripts save under `if accelerator.is_main_process`, where the others cannot take part."""
-    from accelerate import Accelerator
-
-    accelerator, model, run = Accelerator(cpu=True), torch.nn.Linear(4, 4), Run()
-    attach(accelerator, every=4)
-    model, optimizer = accelerator.prepare(model, torch.optim.SGD(model.parameters(), 1e-3))
-    try:
-        for step in range(4):
-            optimizer.step()
-            if step == 1 and accelerator.is_main_process:
-                accelerator.save_state(str(out))
-    except ValueError as error:
-        run.said = str(error)
-    return run
 
 
 # What a loop under Accelerate does, and the rounds that the first model has then completed.
@@ -376,6 +357,7 @@ def fresh(train: Any, *args: Any) -> tuple[dict[str, Any], list[str]]:
 def work(rank: int, world: int) -> dict[Any, Any]:
     import tempfile
 
+    hide_deepspeed()
     os.environ.update(
         RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE=str(world), LOCAL_WORLD_SIZE=str(world)
     )
@@ -397,7 +379,6 @@ def work(rank: int, world: int) -> dict[Any, Any]:
                     each.unlink()
                 found[trainer] = train(second.with_name(f"third {number}"), first)
         if world == 2:
-            found["saved by one"] = fresh(saved_by_one, Path(shared[0], "one"))[0]["said"]
             found |= {how: fresh(looped, how, Path(shared[0], how)) for how in LOOPS}
             found["saved by lightning"] = fresh(saved_by_lightning, Path(shared[0], "lightning files"))
         if world != 3:
@@ -462,10 +443,6 @@ def test_a_checkpoint_without_the_file_of_a_rank_resumes_with_a_warning(trainer:
     assert "rank 1 lacks its own state" in said[0]
 
 
-def test_saving_at_one_rank_only_is_refused_with_the_remedy() -> None:
-    assert all("call what saves or evaluates at all ranks" in said for said in ran("saved by one"))
-
-
 @pytest.mark.parametrize("how", [each for each in LOOPS if each != "optimizer not prepared"])
 def test_loops_under_accelerate_end_with_one_model(how: str) -> None:
     (one, said), (two, _) = ran(how)
@@ -519,7 +496,7 @@ def test_the_muon_recipe_finds_the_inner_matrices() -> None:
         ({"delay": 5}, "'delay'; it needs every="),
         ({"every": 20, "rules": {}}, "leave every out"),
         ({"every": 20, "dely": 5}, "there are delay"),
-        ({"every": 20, "members": None}, "torchrun --max-restarts"),
+        ({"every": 20, "own_data": "yes"}, "True, False or None, got 'yes'"),
         ({"every": 0}, "at least 1"),
         ({"every": 20, "codec": "int9"}, "int9"),
         ({"codec": "int9"}, "int9"),

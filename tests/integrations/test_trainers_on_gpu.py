@@ -11,6 +11,7 @@ import simulated_gpu
 import simulated_ranks
 import torch
 from processes import run_ranks
+from trainers import hide_deepspeed
 
 from dance.integrations import attach
 
@@ -102,6 +103,7 @@ TRAINERS = {"transformers": with_transformers, "accelerate": with_accelerate, "l
 def work(rank: int, folder: str) -> dict[tuple[str, str], Any]:
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", MASTER_PORT="0")
+    hide_deepspeed()
     simulated_ranks.start(default_device=False)
     found: dict[tuple[str, str], Any] = {}
     for trainer, train in TRAINERS.items():

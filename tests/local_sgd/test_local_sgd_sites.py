@@ -131,7 +131,7 @@ def survives_changes(rank: int, kind: str) -> None:
     first = next(model.parameters()).detach()
     first = first.to_local() if kind.startswith("fsdp") else first
     first[0, 0] = torch.nan if rank == 3 else 0.0
-    with pytest.raises(NonFiniteError, match="rank 3"):
+    with pytest.raises(NonFiniteError, match=r"rank (\d, )*3"):
         local.step()
     first[0, 0] = 0.0
     local.sync()

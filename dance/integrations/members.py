@@ -1,0 +1,31 @@
+"""Trainers with ``members``: each node's trainer is a single process, and only local SGD connects them."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import torch.distributed as dist
+from accelerate.state import AcceleratorState, PartialState
+from accelerate.utils import DistributedType
+
+from dance.distributed.torch_internals import store_of
+
+_STORES: list[Any] = []  # of default groups that were left: `Members` may use the same server
+
+
+def leave_default_group(accelerator: Any) -> None:
+    """Makes ``accelerator`` that of a single process, so that none of its collectives needs a lost node."""
+    if accelerator.distributed_type.value in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
+        raise ValueError(
+            f"attach: with members every node holds the whole model, got {accelerator.distributed_type.value}"
+            "; leave members out, and restart with torchrun --max-restarts from the last checkpoint"
+        )
+    if dist.is_initialized() and dist.get_world_size() > 1:
+        _STORES.append(store_of())
+        dist.barrier()
+        dist.destroy_process_group()
+    if not dist.is_initialized():  # else that of the members becomes the default, and only its rank 0 saves
+        dist.init_process_group("gloo", store=dist.HashStore(), rank=0, world_size=1)  # type: ignore[attr-defined]
+    for state in (PartialState(), AcceleratorState()):
+        vars(state).update(num_processes=1, process_index=0, local_process_index=0)
+        vars(state).update(distributed_type=DistributedType.NO)
