@@ -60,8 +60,7 @@ def first_line(model: torch.nn.Module, state: Any, options: Mapping[str, Any], r
     if options.get("low_rank"):
         codec += f" as factors of rank {options['low_rank']}"
     delay = f", with a delay of {state.delay} steps" if options.get("delay") else ""
-    scale = state.stats()["lr_scale"]
-    rate = f"; each takes its steps at {scale:.3g} times the learning rate" if scale != 1.0 else ""
+    rate = "; scale_lr raises the learning rate of optimizers like Adam" if options.get("scale_lr") else ""
     return f"local SGD: {ranks} ranks average {what} {when}, with codec {codec}{delay}{rate}"
 
 

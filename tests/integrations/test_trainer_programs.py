@@ -583,4 +583,4 @@ def scaled_or_by_hand(rank: int, library: str, by_hand: bool) -> Any:
 def test_scale_lr_gives_the_bits_of_a_rate_that_was_raised_by_hand(library: str) -> None:
     scaled, by_hand = (at_ranks(scaled_or_by_hand, library, each) for each in (False, True))
     assert scaled[0].found == scaled[1].found == by_hand[0].found != weights(Net())
-    assert "1.41 times the learning rate" in scaled[0].lines[0]
+    assert "scale_lr raises the learning rate" in scaled[0].lines[0]
