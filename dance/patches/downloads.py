@@ -115,6 +115,7 @@ class Downloads:
         self._steps: list[_Step] = []
         self._taken: list[_Step] = []
         self._partial: _Step | None = None
+        self._end: _Step | None = None  # the last step when `poll` last found the thread ended
         self._patches = _Spool()
         self._is_late = self._is_slow = False  # it has needed a full version; it has lost the trail since
         self._error: BaseException | None = None
@@ -143,13 +144,14 @@ class Downloads:
         return self._result() if self._thread.is_alive() and time.monotonic() >= end_s else None
 
     def poll(self) -> bool | str:
-        """Like `wait`, without waiting."""
+        """Like `wait`, without waiting. A route is ready at its end, since it may begin at an old version."""
         if not self._thread.is_alive():
             if self._wanted:
                 return self._wanted_layout()
+            self._end = self._steps[-1] if self._steps else None
             if self._error is None and time.monotonic() >= self._next_s:
                 self._start()
-        return self._result()
+        return self._result() and self._end in self._steps
 
     def locate(self, state: tuple[str, str]) -> None:
         """Begins anew from weights that have this layout and digest."""

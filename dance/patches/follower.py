@@ -141,7 +141,8 @@ class Follower:
         The first call that finds a version reads the weights, to see which version they hold.
 
         Returns:
-            Whether a new version has arrived, so that `apply` can write it.
+            Whether a new version has arrived, so that `apply` can write it. It was the newest one when its
+            download began, unless that has failed on the way.
 
         Raises:
             ValueError: As for `update`, or the source is a process group.

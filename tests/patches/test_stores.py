@@ -137,6 +137,21 @@ def test_timeout_ends_the_call_and_the_download_goes_on(
     assert SECRET not in printed
 
 
+@only("http")
+def test_prefetch_does_not_offer_a_full_version_whose_patches_are_on_their_way(place: Place) -> None:
+    training, serving = Training(place, 3), Serving(place)
+    place.server.faults[".patch"] = ["held"]
+    while place.server.faults[".patch"]:
+        assert not serving.follower.prefetch()
+        threading.Event().wait(0.01)
+    assert not serving.follower.prefetch()
+    place.server.released.set()
+    while not serving.follower.prefetch():
+        threading.Event().wait(0.01)
+    assert serving.follower.apply()
+    assert (serving.follower.version, serving.weights["w"].tobytes()) == (3, training.weights["w"].tobytes())
+
+
 def test_apply_needs_no_store(place: Place) -> None:
     training, serving = Training(place), Serving(place)
     assert not serving.follower.apply()
