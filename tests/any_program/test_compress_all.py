@@ -92,6 +92,18 @@ def reduce_scatter(rank: int, world: int) -> Any:
 
 
 @case("sums")
+def awkward_tensors(rank: int, world: int) -> Any:
+    """Other 8-bit collectives fail on odd sizes, misaligned slices, transposed tensors and rows of zeros."""
+    dist.all_reduce(odd := own(N + 7))
+    dist.all_reduce(misaligned := own(N + 2, seed=1)[1:])
+    dist.all_reduce(transposed := own(384, 256, seed=2).T)
+    dist.all_reduce(sparse := own(384, 256, seed=3) * (torch.arange(384)[:, None] % 3 > 0))
+    shards = own(world * (N + 3), seed=4)
+    dist.reduce_scatter_tensor(shard := shards.chunk(world)[rank], shards)  # in place, as in ZeRO-3
+    return odd, misaligned, transposed, sparse, shard
+
+
+@case("sums")
 def functional_sums(rank: int, world: int) -> Any:
     group = dist.group.WORLD
     compiled = torch.compile(lambda x: functional.all_reduce(x * 2, "sum", group) * 2, backend="aot_eager")
@@ -356,7 +368,36 @@ def incompressible_messages_go_as_they_are(rank: int) -> None:
     assert compression.stats()["pairs"].compressed == 0
 
 
+def a_resumed_run_equals_the_uninterrupted_one(rank: int) -> None:
+    """Lossy sums have no state, and the gathers of a checkpoint stay exact."""
+    from torch.distributed.checkpoint.state_dict import (
+        StateDictOptions,
+        get_model_state_dict,
+        set_model_state_dict,
+    )
+    from torch.distributed.fsdp import fully_shard
+
+    whole, mesh = StateDictOptions(full_state_dict=True), dist.init_device_mesh("cpu", (2,))
+
+    def trained(steps: range, saved: Any = None) -> Any:
+        torch.manual_seed(steps.start)
+        with compress_all(sums="int8", always=True) as compression:
+            model = fully_shard(nn.Linear(256, 384), mesh=mesh)
+            if saved is not None:
+                set_model_state_dict(model, saved, options=whole)
+            optimizer = torch.optim.SGD(model.parameters(), 0.1)
+            for step in steps:
+                model(own(8, 256, seed=step).float()).square().mean().backward()
+                optimizer.step()
+                optimizer.zero_grad()
+            assert compression.stats()["sums"].compressed == len(steps)
+            return get_model_state_dict(model, options=whole)
+
+    torch.testing.assert_close(trained(range(2, 4), trained(range(2))), trained(range(4)), rtol=0, atol=0)
+
+
 SCENES = [
+    a_resumed_run_equals_the_uninterrupted_one,
     overflows_stay_visible,
     different_rules_are_named,
     rules_nest_and_are_undone,
@@ -374,9 +415,9 @@ def test_two_ranks(scene: Callable[[int], None]) -> None:
     run_ranks(scene, 2)
 
 
-def loses_its_peer(rank: int) -> None:
+def loses_its_peer(rank: int, sums: str) -> None:
     group = dist.new_group()
-    with compress_all(sums="int8"):
+    with compress_all(sums=sums, always=True):
         model = DistributedDataParallel(nn.Linear(256, 384), process_group=group)
         for _ in range(2):  # DDP rebuilds its buckets in the second step
             model(torch.ones(1, 256)).sum().backward()
@@ -391,8 +432,9 @@ def loses_its_peer(rank: int) -> None:
 
 @pytest.mark.processes
 @pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
-def test_a_lost_peer_raises_a_runtime_error_as_in_torch() -> None:
-    run_ranks(loses_its_peer, 2)
+@pytest.mark.parametrize("sums", ["lossless", "int8"])
+def test_a_lost_peer_raises_a_runtime_error_as_in_torch(sums: str) -> None:
+    run_ranks(loses_its_peer, 2, sums)
 
 
 @pytest.mark.parametrize(

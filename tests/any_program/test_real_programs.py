@@ -137,7 +137,23 @@ PROGRAMS = {
 }
 
 
-def all_programs(rank: int, world: int) -> dict[str, tuple[bool, float]]:
+def error_beside_padding() -> float:
+    """Returns the relative error of ZeRO-3's reduce-scatter in int8, with NaN in all uninitialized memory."""
+    import deepspeed
+    from deepspeed.runtime.comm.coalesced_collectives import reduce_scatter_coalesced
+
+    deepspeed.init_distributed("gloo")
+    torch.manual_seed(dist.get_rank())
+    gradients, means = [torch.randn(numel) for numel in (20_001, 1, 30_000, 777)], []
+    torch.use_deterministic_algorithms(True)
+    for sums in ("none", "int8"):
+        with compress_all(sums=sums):
+            means.append(torch.cat(reduce_scatter_coalesced(gradients)))
+    torch.use_deterministic_algorithms(False)
+    return float((means[1] - means[0]).norm() / means[0].norm())
+
+
+def all_programs(rank: int, world: int) -> dict[str, Any]:
     """They share their processes, because importing transformers takes longer than all of them."""
     os.environ.update(RANK=str(rank), LOCAL_RANK=str(rank), WORLD_SIZE="2", LOCAL_WORLD_SIZE="2")
     os.environ.update(MASTER_ADDR="127.0.0.1", DS_ACCELERATOR="cpu", HF_HUB_OFFLINE="1")
@@ -153,7 +169,7 @@ def all_programs(rank: int, world: int) -> dict[str, tuple[bool, float]]:
         names = [each for each in PROGRAMS if "ZeRO" not in each or find_spec("deepspeed")]
         found = {name: compared(partial(PROGRAMS[name], folder[0])) for name in names}
         dist.barrier()
-    return found
+    return found | {"padding": find_spec("deepspeed") and error_beside_padding()}
 
 
 @pytest.mark.slow
@@ -167,3 +183,11 @@ def test_libraries(name: str) -> None:
         print(f"{name}: {share:.3f} of the bytes")
         assert is_equal
         assert share <= 0.72
+
+
+@pytest.mark.slow
+def test_the_uninitialized_padding_of_zero_3_does_not_spoil_a_lossy_sum() -> None:
+    if find_spec("deepspeed") is None:
+        pytest.skip("deepspeed is not installed")
+    for found in run_once(all_programs, 2):
+        assert 0 < found["padding"] < 0.02  # a step of int8 is 1/127 of about 3 deviations

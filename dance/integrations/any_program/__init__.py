@@ -6,6 +6,7 @@ A call of the program passes these modules:
     collectives   turns an operator's arguments into a `Request` for the executor
     routes        compares the ranks' `rules`, measures the `link`, and decides on the codec
     messages      send and receive, which the executor does not have
+    padding       clears DeepSpeed's padding before a lossy sum
     work          the handle that torch gets
 
 `compression` has `compress_all`, which installs the kernels, and `traffic` its statistics.

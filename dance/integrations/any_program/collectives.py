@@ -18,6 +18,7 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.distributed import CallStats
 from dance.distributed.toolkit import MIN_BYTES, Bundle, Request, blocks, record_event, submit
+from dance.integrations.any_program.padding import clear_padding
 from dance.integrations.any_program.routes import Route
 from dance.integrations.any_program.rules import LOSSLESS, Rules
 from dance.integrations.any_program.traffic import Counter
@@ -131,6 +132,9 @@ def start(
         return None
     # torch's collectives leave the version counter alone, which autograd checks; so does writing to `data`.
     inputs = [each.data for each in call.inputs]
+    is_lossy = isinstance(codec, Codec) and codec != LOSSLESS
+    if is_lossy and call.collective == "reduce_scatter":
+        clear_padding(inputs[0], group.size())
     given, taken = (dict(enumerate(pairwise([0, *accumulate(each)]))) for each in call.sizes)
     request = Request(
         collective=call.collective,
@@ -146,7 +150,6 @@ def start(
     )
     work, results = submit(request, group), call.outputs or call.inputs
     assert work is not None
-    is_lossy = isinstance(codec, Codec) and codec != LOSSLESS
     finish = partial(
         _finish, work.stats(), request.results() if is_lossy else (), counter, call.kind, raw_bytes
     )
