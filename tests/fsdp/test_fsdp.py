@@ -168,6 +168,18 @@ def seeds(rank: int, world: int) -> list[bool]:
 
 
 CODECS = ("int8", "sign", "topk:ratio=0.1")
+def scaled(rank: int, world: int, factor: float) -> dict[str, np.ndarray]:
+    """The gradient of the second step, whose loss scale is ``factor`` times that of the first."""
+    model = sharded(world)
+    compression = dance.fsdp.attach(model, "sign", min_bytes=0)
+    backward(model, rank, 0)
+    compression.rescale(factor)
+    model.zero_grad()
+    (factor * (model(batch(rank, 1)) - 1).square().mean()).backward()
+    used = ((name, each.grad) for name, each in model.named_parameters() if each.grad is not None)
+    return arrays({name: grad.full_tensor() / factor for name, grad in used})
+
+
 JOBS: dict[int, dict[str, Callable[[int, int], Any]]] = {
     2: {
         "without": partial(train, codec=None),
@@ -179,6 +191,7 @@ JOBS: dict[int, dict[str, Callable[[int, int], Any]]] = {
         "halves": halves,
         "automatic": automatic,
         "seeds": seeds,
+        **{f"scale {factor}": partial(scaled, factor=factor) for factor in (1, 4)},
     },
     3: {
         "first gradient": first_gradient,
@@ -272,6 +285,11 @@ def test_mixed_precision_keeps_its_bits_in_bf16() -> None:
 def test_noise_follows_from_the_seed() -> None:
     for answers in ran(2):
         assert answers["seeds"] == [True] * 4
+
+
+def test_residuals_follow_the_loss_scale() -> None:
+    for answers in ran(2):  # a power of two changes no rounding
+        assert same(answers["scale 1"], answers["scale 4"])
 
 
 def test_auto_is_a_codec() -> None:

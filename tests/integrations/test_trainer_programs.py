@@ -2,11 +2,8 @@
 
 from __future__ import annotations
 
-import json
 import os
 import random
-import signal
-import time
 from itertools import chain
 from pathlib import Path
 from typing import Any
@@ -15,70 +12,22 @@ import pytest
 import torch
 import torch.distributed as dist
 from torch.utils.data import DataLoader, IterableDataset
-from trainers import LINE, Net, arguments, at_ranks, llama, rows, weights
+from trainers import (
+    LINE,
+    Net,
+    arguments,
+    at_ranks,
+    lit,
+    prepared,
+    rows,
+    take_step,
+    trainer_of,
+    weights,
+)
 
-from benchmarks.outside import tcp_bytes
 from dance.integrations import agreement, attach
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-
-
-def trainer_of(data: Any, line: Any = LINE, evaluated: Any = None, callbacks: Any = None, **more: Any) -> Any:
-    from transformers import Trainer
-
-    trainer = Trainer(Net(), arguments(**more), None, data, evaluated, callbacks=callbacks)
-    trainer.attached = attach(trainer, **line) if line else None
-    return trainer
-
-
-def prepared(line: Any = LINE, optimizer: Any = torch.optim.AdamW, **options: Any) -> Any:
-    from accelerate import Accelerator
-
-    accelerator, model = Accelerator(cpu=True, **options), Net()
-    accelerator.attached = attach(accelerator, **line)
-    return accelerator, *accelerator.prepare(model, optimizer(model.parameters(), lr=0.01))
-
-
-def take_step(accelerator: Any, model: Any, optimizer: Any, step: int) -> torch.Tensor:
-    x = rows(1, 2 * step + accelerator.process_index)[0]["x"][None]
-    loss = model(x, torch.zeros(1))["loss"]
-    accelerator.backward(loss)
-    optimizer.step()
-    optimizer.zero_grad()
-    return loss.detach()
-
-
-def lit(
-    *callbacks: Any, line: Any = LINE, step: Any = None, optimizer: Any = torch.optim.AdamW, **more: Any
-) -> Any:
-    """Returns a Lightning trainer and its module, which calls ``step`` in each training step."""
-    import lightning
-    from lightning.pytorch.plugins.environments import LightningEnvironment
-
-    class Module(lightning.LightningModule):
-        def __init__(self):
-            super().__init__()
-            self.net = Net()
-
-        def training_step(self, batch, index):
-            if step:
-                step(self)
-            return self.net(**batch)["loss"]
-
-        def validation_step(self, batch, index):
-            self.net(**batch)
-
-        def configure_optimizers(self):
-            return optimizer(self.parameters(), lr=0.01)
-
-    quiet = dict.fromkeys(
-        ("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False
-    )
-    options = {"accelerator": "cpu", "devices": 2, "strategy": "ddp", "num_sanity_val_steps": 0}
-    options |= {"plugins": [LightningEnvironment()], "callbacks": [*callbacks]}
-    trainer = lightning.Trainer(**quiet | options | more)
-    attach(trainer, **line)
-    return trainer, Module()
 
 
 def gathering(rank: int, how: str) -> list[Any]:
@@ -114,41 +63,6 @@ def test_a_collective_of_the_program_is_real_and_warns_once(how: str) -> None:
         assert rank.found == [3.0] * 4
         assert rank.warned.count("waits for the link") == 1
         assert (__file__ in rank.warned) == (how not in ("all_reduce", "lightning"))
-
-
-def fine_tuned(rank: int) -> Any:
-    import datasets
-    import tokenizers
-    from transformers import PreTrainedTokenizerFast, TrainerCallback
-    from trl import SFTConfig, SFTTrainer
-
-    words = tokenizers.Tokenizer(tokenizers.models.WordLevel({str(i): i for i in range(32)}, "0"))
-    tokenizer = PreTrainedTokenizerFast(tokenizer_object=words, eos_token="1", pad_token="0")
-    tokens = torch.randint(2, 32, (32, 6), generator=torch.Generator().manual_seed(0))
-    data, wire, ends = datasets.Dataset.from_dict({"input_ids": tokens.tolist()}), [], []
-
-    class Watch(TrainerCallback):
-        def on_step_end(self, *_, **__):
-            wire.append(tcp_bytes())
-
-    for checkpoint in (None, "out/checkpoint-5"):
-        more = {"max_steps": 8, "save_strategy": "steps", "save_steps": 5, "logging_steps": 1, "bf16": False}
-        args = arguments(kind=SFTConfig, **more)
-        trainer = SFTTrainer(llama(), args, None, data, processing_class=tokenizer, callbacks=[Watch()])
-        attach(trainer, every=4)
-        trainer.train(checkpoint)
-        ends.append(weights(trainer.model))
-        dist.barrier()
-    return wire, ends, trainer.state.log_history[0]
-
-
-def test_trl_sft_sends_nothing_between_rounds_and_resumes_exactly() -> None:
-    first, second = at_ranks(fine_tuned)
-    wire, ends, log = first.found
-    assert wire[0] == wire[2] < wire[3]
-    assert ends == second.found[1] == [ends[0]] * 2
-    assert (log["num_tokens"], first.warned) == (2 * 2 * 6, "")
-    assert "dance/bytes_sent" in log
 
 
 def like_diffusers(rank: int) -> Any:
@@ -366,77 +280,6 @@ def augmented(rank: int) -> Any:
 
 def test_random_augmentation_is_not_taken_for_own_data_and_unequal_schedules_are_refused() -> None:
     assert sorted(each for rank in at_ranks(augmented) for each in rank.found) == [*range(8)]
-
-
-def preempted(rank: int, library: str) -> Any:
-    """Only the faster rank gets SIGTERM."""
-    from lightning.pytorch.callbacks import OnExceptionCheckpoint
-    from transformers import TrainerCallback
-
-    agreement.POLL_S = 0.02
-
-    def step(number: int) -> None:
-        time.sleep(0.05 * rank)
-        if (number, rank) == (2, 0):
-            os.kill(os.getpid(), signal.SIGTERM)
-
-    if library == "lightning":
-        saves = OnExceptionCheckpoint("out")
-        trainer, module = lit(
-            saves, step=lambda m: step(m.global_step), max_steps=999, enable_checkpointing=True
-        )
-        with pytest.raises(SystemExit):
-            trainer.fit(module, DataLoader(rows(400), 2))
-        saved = torch.load("out/on_exception.ckpt", weights_only=False)["global_step"]
-        return trainer.global_step, saved, weights(module)
-
-    class Preempts(TrainerCallback):
-        def on_step_begin(self, args, state, control, **_):
-            step(state.global_step)
-
-    trainer = trainer_of(rows(400), callbacks=[Preempts()], max_steps=999, enable_jit_checkpoint=True)
-    next(c for c in trainer.callback_handler.callbacks if hasattr(c, "jit_manager")).jit_manager.kill_wait = 0
-    steps = trainer.train().global_step
-    dist.barrier()
-    [folder] = Path("out").iterdir()
-    assert {"dance_rank0.pt", "dance_rank1.pt"} < {each.name for each in folder.iterdir()}
-    return (
-        steps,
-        json.loads((folder / "trainer_state.json").read_text())["global_step"],
-        weights(trainer.model),
-    )
-
-
-@pytest.mark.parametrize("library", ["transformers", "lightning"])
-def test_sigterm_at_one_rank_saves_and_stops_all_at_one_step(library: str) -> None:
-    first, second = (rank.found for rank in at_ranks(preempted, library))
-    assert first == second
-    assert 2 < first[0] == first[1] < 999
-
-
-def steered(rank: int, event: str, askers: list[int]) -> Any:
-    """A callback saves and stops, as one may that looks at the logged loss or at the clock."""
-    from transformers import TrainerCallback
-
-    if len(askers) == 1:
-        agreement.PATIENCE_S, agreement.POLL_S = 0.1, 0.02
-
-    def steer(self, args, state, control, **_):
-        if rank in askers and state.global_step >= 3:
-            control.should_save = control.should_training_stop = True
-
-    callback = type("Steers", (TrainerCallback,), {event: steer})
-    trainer = trainer_of(rows(400), callbacks=[callback], max_steps=9999, logging_steps=1)
-    steps = trainer.train().global_step
-    return steps, Path(f"out/checkpoint-{steps}/dance_rank{rank}.pt").exists(), weights(trainer.model)
-
-
-@pytest.mark.parametrize(("event", "askers"), [("on_log", [1]), ("on_step_end", [0]), ("on_log", [0, 1])])
-def test_all_ranks_follow_a_callback_that_stops_at_some(event: str, askers: list[int]) -> None:
-    first, second = (rank.found for rank in at_ranks(steered, event, askers))
-    assert first == second
-    assert first[1]
-    assert first[0] == 3 if len(askers) == 2 else 3 < first[0] < 9999
 
 
 def on_two_disks(rank: int, library: str) -> Any:

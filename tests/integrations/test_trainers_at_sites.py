@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from trainers import LINE, Net, arguments, at_ranks, llama, rows, weights
+from trainers import LINE, Net, arguments, at_ranks, llama, prepared, rows, take_step, weights
 
 from dance.distributed.members import Members
 from dance.integrations import attach
@@ -213,3 +213,24 @@ def test_with_members_a_lost_node_does_not_end_the_trainer(line: Any, returns: b
     if returns:
         assert nodes[2][2][0] > 16
         assert nodes[2][1] >= 30  # its scheduler has caught up
+
+
+def losing_a_node_in_a_loop(rank: int) -> Any:
+    server = dist.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False) if rank == 0 else None
+    dist.broadcast_object_list(port := [server and server.port])
+    members = Members(dist.TCPStore("127.0.0.1", port[0]), rank, range(3), timeout_s=20.0)
+    accelerator, model, optimizer = prepared(LINE | {"members": members})
+    (local,), step = accelerator.attached.states, 0
+    while local.round < 6 and (rank, step) != (2, 6):
+        take_step(accelerator, model, optimizer, 3 * (step := step + 1) + rank)
+    members.close() if rank == 2 else accelerator.end_training()
+    Path(f"ended{rank}").touch()
+    while rank == 0 and sum(each.startswith("ended") for each in os.listdir()) < 3:  # it has the store
+        time.sleep(0.05)
+    return weights(model), local.round
+
+
+def test_with_members_a_lost_node_does_not_end_a_loop_under_accelerate() -> None:
+    first, second, lost = (rank.found for rank in at_ranks(losing_a_node_in_a_loop, world=3))
+    assert first == second
+    assert first[1] >= 6 > lost[1]

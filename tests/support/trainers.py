@@ -24,6 +24,8 @@ import torch
 import torch.distributed as dist
 from processes import HANGS_S, forkserver, prepare
 
+from dance.integrations import attach
+
 LINE: dict[str, Any] = {"every": 4, "delay": 2, "codec": "eden:bits=2"}
 _LIBRARIES = (
     "transformers.trainer",
@@ -152,3 +154,61 @@ def llama(vocab_size: int = 32) -> Any:
     torch.manual_seed(0)
     sizes = {"hidden_size": 16, "intermediate_size": 30, "num_attention_heads": 2, "num_hidden_layers": 1}
     return LlamaForCausalLM(LlamaConfig(vocab_size=vocab_size, use_cache=False, **sizes))
+
+
+def trainer_of(data: Any, line: Any = LINE, evaluated: Any = None, callbacks: Any = None, **more: Any) -> Any:
+    from transformers import Trainer
+
+    trainer = Trainer(Net(), arguments(**more), None, data, evaluated, callbacks=callbacks)
+    trainer.attached = attach(trainer, **line) if line else None
+    return trainer
+
+
+def prepared(line: Any = LINE, optimizer: Any = torch.optim.AdamW, **options: Any) -> Any:
+    from accelerate import Accelerator
+
+    accelerator, model = Accelerator(cpu=True, **options), Net()
+    accelerator.attached = attach(accelerator, **line)
+    return accelerator, *accelerator.prepare(model, optimizer(model.parameters(), lr=0.01))
+
+
+def take_step(accelerator: Any, model: Any, optimizer: Any, step: int) -> torch.Tensor:
+    x = rows(1, 2 * step + accelerator.process_index)[0]["x"][None]
+    loss = model(x, torch.zeros(1))["loss"]
+    accelerator.backward(loss)
+    optimizer.step()
+    optimizer.zero_grad()
+    return loss.detach()
+
+
+def lit(
+    *callbacks: Any, line: Any = LINE, step: Any = None, optimizer: Any = torch.optim.AdamW, **more: Any
+) -> Any:
+    """Returns a Lightning trainer and its module, which calls ``step`` in each training step."""
+    import lightning
+    from lightning.pytorch.plugins.environments import LightningEnvironment
+
+    class Module(lightning.LightningModule):
+        def __init__(self):
+            super().__init__()
+            self.net = Net()
+
+        def training_step(self, batch, index):
+            if step:
+                step(self)
+            return self.net(**batch)["loss"]
+
+        def validation_step(self, batch, index):
+            self.net(**batch)
+
+        def configure_optimizers(self):
+            return optimizer(self.parameters(), lr=0.01)
+
+    quiet = dict.fromkeys(
+        ("logger", "enable_progress_bar", "enable_model_summary", "enable_checkpointing"), False
+    )
+    options = {"accelerator": "cpu", "devices": 2, "strategy": "ddp", "num_sanity_val_steps": 0}
+    options |= {"plugins": [LightningEnvironment()], "callbacks": [*callbacks]}
+    trainer = lightning.Trainer(**quiet | options | more)
+    attach(trainer, **line)
+    return trainer, Module()
