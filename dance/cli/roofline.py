@@ -264,7 +264,7 @@ def torch_with_gpu(command: str) -> Any:
     with suppress(ImportError):
         import torch  # first, because the reason depends on its build
     if reason := dance.info(launch=True)["cuda_problem"]:
-        raise UnavailableError(f"{command}: --device cuda: {reason}, or use --device cpu")
+        raise UnavailableError(f"{command}: --device cuda: no GPU can be used: {reason}, or use --device cpu")
     try:
         import torch
     except ImportError as error:

@@ -22,7 +22,7 @@ dist.all_reduce(x := torch.ones(1 << 20))
 assert __name__ == "__main__" and (x == 2).all() and sys.argv[1:] == ["--sums", "--help"]
 dist.destroy_process_group()
 """
-LINE = r"dance: rank \d sent 1\.1 MB instead of 4\.2 MB \(0\.25\); the link has [\d,]+ Mbit/s\n"
+LINE = r"dance: rank \d sent 1\.1 MB instead of 4\.2 MB \(25% of it\); the link has [\d,]+ Mbit/s\n"
 needs_sums = pytest.mark.skipif(
     not reads_operations(), reason="this torch hides the operation of a reduction"
 )

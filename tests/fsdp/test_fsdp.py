@@ -168,6 +168,8 @@ def seeds(rank: int, world: int) -> list[bool]:
 
 
 CODECS = ("int8", "sign", "topk:ratio=0.1")
+
+
 def scaled(rank: int, world: int, factor: float) -> dict[str, np.ndarray]:
     """The gradient of the second step, whose loss scale is ``factor`` times that of the first."""
     model = sharded(world)

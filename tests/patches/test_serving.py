@@ -228,7 +228,8 @@ def test_a_model_with_fused_experts_and_a_float32_router_meets_its_checkpoint(tm
 def test_the_example_ends_with_equal_weights(tmp_path: Path) -> None:
     example = Path(__file__).parents[2] / "examples" / "serve_weights.py"
     command = f"{sys.executable} {example} {{}} runs/weights"
-    both = f"{command.format('serve')} & {command.format('train')} && wait $!"
+    # Unbuffered processes would print into each other's lines.
+    both = f"{command.format('serve')} >served & {command.format('train')} && wait $! && cat served"
     printed = subprocess.check_output(["sh", "-c", both], cwd=tmp_path, text=True, timeout=HANGS_S)
     assert len(example.read_text().splitlines()) <= 60
     first, second = re.findall(r"ends with (\w+)", printed)

@@ -26,7 +26,7 @@ def compare_layouts(used: str, nbytes: float, other_nbytes: float) -> None:
     other = "data-parallel" if used == "model-parallel" else "model-parallel"
     LOG.warning(
         f"dance.gan: a site sends and receives {nbytes / 1e3:,.1f} kB a step in the {used} layout; on a slow "
-        f"link the {other} layout would need about {other_nbytes / 1e3:,.1f} kB"
+        f"link layout={other!r} would need about {other_nbytes / 1e3:,.1f} kB"
     )
 
 

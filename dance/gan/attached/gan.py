@@ -13,7 +13,7 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.errors import PeerError
-from dance.gan.attached.role import MAIN, Role, random_state, set_random_state
+from dance.gan.attached.role import LOG, MAIN, Role, random_state, set_random_state
 
 _VERSION = 1
 _NOTHING: Any = object()
@@ -31,7 +31,7 @@ class AttachedGan:
     def __init__(self, role: Role, rank: int, layout: str, weight: float | str) -> None:
         self.rank, self.is_main = rank, rank == MAIN
         self._role, self._progress, self._layout, self._weight = role, role.progress, layout, weight
-        self._in_epoch = self._in_loop = self._is_closed = False
+        self._in_epoch = self._in_loop = self._has_looped = self._is_closed = False
         self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
         atexit.register(self._leave)
 
@@ -74,7 +74,7 @@ class AttachedGan:
             if batch is _NOTHING and (batch := next(source, _NOTHING)) is _NOTHING:
                 batch = next(source, _NOTHING)
             if batch is not _NOTHING:
-                self._in_loop = True
+                self._in_loop = self._has_looped = True
                 try:
                     yield batch
                 except GeneratorExit:
@@ -179,8 +179,15 @@ class AttachedGan:
         self._close(failed=False)
 
     def _leave(self) -> None:
+        error = getattr(sys, "last_value", None)  # which an uncaught exception sets
+        if isinstance(error, NameError) and self._progress.epoch and not self._has_looped:
+            LOG.error(
+                f"dance.gan: rank {self.rank} has no data, so it skips the body of the loop over gan.batches "
+                "and lacks the variables that are set there. Print losses inside that loop, and draw samples "
+                "under `if gan.is_main:` from noise that is made outside of it"
+            )
         with suppress(PeerError):
-            self._close(failed=hasattr(sys, "last_value"))  # which an uncaught exception sets
+            self._close(failed=error is not None)
 
     def _close(self, *, failed: bool) -> None:
         if self._is_closed:

@@ -93,7 +93,7 @@ class Compression:
         """Returns one line with this rank's bytes, with and without compression, and the measured link."""
         traffic, rate_mbps = self.stats().values(), self.link_mbps()
         sent, raw = sum(each.bytes_sent for each in traffic), sum(each.raw_bytes for each in traffic)
-        share = f" ({sent / raw:.2f})" if raw else ""
+        share = f" ({sent / raw:.0%} of it)" if raw else ""
         link = "no link was measured" if rate_mbps is None else f"the link has {rate_mbps:,.0f} Mbit/s"
         if (rate_mbps or 0.0) >= FAST_MBPS and not any(each.compressed for each in traffic):
             link += ", too fast for lossless compression to pay"
