@@ -1,4 +1,4 @@
-"""Fine-tunes distilgpt2 with transformers.Trainer; the ranks average their models every 8 steps.
+"""Fine-tunes distilgpt2 with transformers.Trainer; the ranks average their models every 5 steps.
 
     torchrun --standalone --nproc-per-node 2 examples/trainer_gpt2.py
 
@@ -30,7 +30,7 @@ run = {"max_steps": options.steps, "per_device_train_batch_size": 4, "logging_st
 args = TrainingArguments(options.out, save_strategy="no", report_to=[], **run, **cpu)
 trainer = Trainer(model=model, args=args, train_dataset=data)
 if not options.ddp:
-    dance.integrations.attach(trainer, every=8, delay=2, codec="eden:bits=2", scale_lr=True)  # added
+    dance.integrations.attach(trainer, every=5, delay=1, codec="eden:bits=1", scale_lr=True)  # added
 seconds = trainer.train().metrics["train_runtime"]
 trainer.save_model()
 if trainer.is_world_process_zero():

@@ -59,7 +59,7 @@ def first_line(model: torch.nn.Module, state: Any, options: Mapping[str, Any], r
         when = f"every {state.every} steps" if state.every > 1 else "in every step"
     if options.get("low_rank"):
         codec += f" as factors of rank {options['low_rank']}"
-    delay = f", with a delay of {state.delay} steps" if options.get("delay") else ""
+    delay = f" and delay={state.delay}" if options.get("delay") else ""
     rate = "; scale_lr raises the learning rate of optimizers like Adam" if options.get("scale_lr") else ""
     return f"local SGD: {ranks} ranks average {what} {when}, with codec {codec}{delay}{rate}"
 

@@ -99,8 +99,8 @@ def test_the_line_for_a_trainer_trains_one_model_with_few_bytes(tmp_path: Path) 
     assert first[0] == second[0]
     _, before, after, rounds, saving = second
     assert after < 0.75 * before
-    assert rounds == 4  # three of 8 steps, and the end of training
-    assert saving > 8  # 2 bits in place of 32, and headers
+    assert rounds == 6  # five of 5 steps, and the end of training
+    assert saving > 8  # one bit in place of 32, and headers
 
 
 @pytest.mark.slow

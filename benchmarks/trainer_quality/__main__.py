@@ -1,0 +1,123 @@
+"""What the README's line keeps of DDP's gain under transformers.Trainer, at DDP's best learning rate.
+
+    python -m benchmarks.trainer_quality        half a CPU hour; downloads all-MiniLM-L6-v2 and distilgpt2
+
+It needs peft and Debian's wordnet-base. tasks.py describes the three tasks. All ways take the same batches
+and the Trainer's defaults: AdamW, clipping, and a linear schedule, here after 10 steps of warm-up. The gain
+is the held-out loss of a rank that trains alone, at its own best rate, minus that of DDP. Bytes are the
+kernel's TCP count at the busiest rank: all of the line's, and DDP's without its initial broadcast.
+"""
+
+from __future__ import annotations
+
+import sys
+from dataclasses import dataclass
+from itertools import product
+from pathlib import Path
+from statistics import fmean
+from typing import Any, Literal
+
+from benchmarks.findings import RESULTS, Findings, findings, load, save, say
+from benchmarks.markdown import heading, table, write_page
+from benchmarks.testbed.ranks import Loopback, end_on_sigterm
+from benchmarks.testbed.trial import Parent, at_rank, trial
+from benchmarks.trainer_quality.ways import ALONE, DDP, LINE, ONCE, OPTIONS, RATES
+
+MODULE = "benchmarks.trainer_quality"
+_COLUMNS = ("task", "way", "ranks", "rate", "loss", "% of DDP's gain (least..most)", "MB", "of DDP's bytes")
+
+
+@dataclass(frozen=True, kw_only=True)
+class Config:
+    """What is measured."""
+
+    tasks: tuple[Literal["classification", "two texts", "LoRA"], ...] = (
+        "classification",
+        "two texts",
+        "LoRA",
+    )
+    """The tasks."""
+    ranks: tuple[Literal[2, 4], ...] = (2, 4)
+    """Numbers of ranks."""
+    seeds: tuple[int, ...] = (1, 2, 3)
+    """Orders of the examples, and initial values of new layers."""
+    ways: tuple[Literal["alone", "DDP", "line", "unscaled"], ...] = ("alone", "DDP", "line")
+    """Rows of the table; alone adds the row of averaging once, and unscaled is the line without scale_lr."""
+    rates: tuple[float, ...] = ()
+    """Learning rates to try, instead of the chosen ones."""
+    resume: bool = False
+    """Keep the runs that the results file has, and add the others."""
+    features: Path = Path("build/trainer_quality")
+    """Folder for the outputs of the frozen layers (300 MB), which are computed once."""
+    out: Path = RESULTS / "trainer_quality.json"
+    """Where results go; the table is written beside it."""
+
+
+def runs(config: Config) -> list[dict[str, Any]]:
+    """Returns all runs."""
+    return [
+        {"task": task, "way": way, "ranks": ranks, "rate": rate, "seed": seed, "options": OPTIONS.get(way)}
+        for seed, task, way, ranks in product(config.seeds, config.tasks, config.ways, config.ranks)
+        for rate in config.rates or [RATES[task][1 if way == ALONE else ranks]]
+    ]
+
+
+def rows(found: Findings) -> list[list[str]]:
+    """Returns a row for each task, number of ranks, way and rate; gains compare runs of the same seed."""
+    lines, ways = [], (ALONE, ONCE, *OPTIONS, DDP)
+    for task, ranks, way, rate in product(RATES, (2, 4), ways, sorted(found.values("rate"))):
+        if not (own := found.of(task=task, ranks=ranks, way=way, rate=rate)):
+            continue
+        alone, ddp = (
+            {r["seed"]: r for r in found.of(task=task, ranks=ranks, way=name, rate=RATES[task][count])}
+            for name, count in ((ALONE, 1), (DDP, ranks))
+        )
+        known = [] if way in (ALONE, DDP) else [r for r in own if r["seed"] in alone.keys() & ddp.keys()]
+        ends = [(alone[r["seed"]]["loss"], r["loss"], ddp[r["seed"]]["loss"]) for r in known]
+        gains = [100 * (worst - loss) / (worst - best) for worst, loss, best in ends]
+        nbytes, loss = max(r["nbytes"] for r in own), fmean(r["loss"] for r in own)
+        gain = f"{fmean(gains):.0f} ({min(gains):.0f}..{max(gains):.0f})" if known else ""
+        share = f"1/{ddp[known[0]['seed']]['nbytes'] // nbytes}" if known else ""
+        lines.append([task, way, str(ranks), f"{rate:g}", f"{loss:.3f}", gain, f"{nbytes / 1e6:,.1f}", share])
+    return lines
+
+
+def main() -> int:
+    import tyro
+
+    config = tyro.cli(Config, prog=f"python -m {MODULE}", description=__doc__)
+    end_on_sigterm()
+    earlier = load(config.out) if config.resume else None
+    with findings(MODULE, config.out) as found:
+        found.records = [] if earlier is None else earlier.records
+        for ranks in (2, 4):
+            due = [each for each in runs(config) if each["ranks"] == ranks and not found.of(**each)]
+            if not due:
+                continue
+            work = {"runs": due, "features": str(config.features)}
+            with trial(MODULE, Loopback(ranks), work, timeout_s=4 * 3600) as records:
+                for record in records:
+                    found.records.append(record)
+                    say("{task}, {way}, {ranks} ranks, rate {rate}, seed {seed}: {loss:.4f}".format(**record))
+    if earlier is not None:
+        found.seconds += earlier.seconds
+        save(found, config.out)
+    line = ", ".join(f"{name}={value!r}" for name, value in OPTIONS[LINE].items()).replace("'", '"')
+    parts = heading(found), f"The line is `attach(trainer, {line})`.", table(_COLUMNS, rows(found), left=2)
+    print(*parts, sep="\n\n")
+    write_page(config.out, "The README's line under transformers.Trainer", *parts)
+    return 0 if found.complete else 1
+
+
+def measure(work: dict[str, Any], parent: Parent) -> None:
+    """At every rank."""
+    from benchmarks.trainer_quality.ranks import run, task_of
+
+    for each in work["runs"]:
+        task = task_of(each["task"], work["features"])
+        for result in run(task, each["way"], each["rate"], each["seed"]):
+            parent.tell(each | result)
+
+
+if __name__ == "__main__":
+    sys.exit(0 if at_rank(measure) else main())

@@ -1,0 +1,163 @@
+"""Three small fine-tuning tasks. Only a model's last block is trained, so its inputs are computed once."""
+
+from __future__ import annotations
+
+import copy
+import random
+import sysconfig
+from collections.abc import Callable
+from pathlib import Path
+from pydoc_data.topics import topics
+from typing import Any
+
+import torch
+from torch.nn.functional import cross_entropy
+from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
+
+MOST_RANKS = 4
+_ENCODER, _GPT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilgpt2"
+_NOUNS = Path("/usr/share/wordnet/data.noun")
+
+
+def _cached(path: Path, compute: Callable[[], Any]) -> Any:
+    if not path.exists():
+        path.parent.mkdir(parents=True, exist_ok=True)
+        with torch.no_grad():
+            torch.save(compute(), path.with_suffix(".part"))
+        path.with_suffix(".part").replace(path)
+    return torch.load(path, mmap=True)
+
+
+class Top(torch.nn.Module):
+    """The layers that a trainer gets; a batch consists of the numbers of its examples."""
+
+    def __init__(self, task: Task, **layers: torch.nn.Module) -> None:
+        super().__init__()
+        self.task, self.layers = task, torch.nn.ModuleDict(layers)
+
+    def forward(self, rows: torch.Tensor) -> dict[str, torch.Tensor]:
+        return {"loss": self.task.loss(self.layers, rows)}
+
+
+class Task:
+    """A rank takes ``steps`` steps on batches of ``batch`` examples, and sees none twice."""
+
+    steps: int
+    batch: int
+    training: torch.Tensor
+    held_out: torch.Tensor
+
+    def model(self) -> Top:
+        """Returns the pretrained layers, with new ones drawn from torch's generator."""
+        raise NotImplementedError
+
+    def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
+        raise NotImplementedError
+
+    def batches(self, seed: int) -> torch.Tensor:
+        """Returns the examples by step and rank, for `MOST_RANKS` ranks."""
+        order = torch.randperm(self.training.numel(), generator=torch.Generator().manual_seed(seed))
+        return self.training.flatten()[order].view(self.steps, MOST_RANKS, self.batch)
+
+
+class Classification(Task):
+    """The last block of all-MiniLM-L6-v2 and a new head learn WordNet's 26 noun classes from glosses."""
+
+    steps, batch = 200, 8
+
+    def __init__(self, folder: Path) -> None:
+        count = self.steps * MOST_RANKS * self.batch
+        self.training, self.held_out = torch.arange(count + 1200).tensor_split([count])
+        self._encoder = AutoModel.from_pretrained(_ENCODER).eval()
+        self._block = self._encoder.encoder.layer.pop(-1)
+        self._inputs, self._masks, self._classes = _cached(folder / "glosses.pt", self._features)
+
+    def _features(self) -> tuple[torch.Tensor, ...]:
+        if not _NOUNS.exists():
+            raise SystemExit(f"{_NOUNS} is missing; install it with: apt-get install wordnet-base")
+        nouns = [line for line in _NOUNS.read_text("utf8").splitlines() if line[0] != " "]
+        nouns = random.Random(0).sample(nouns, len(self.training) + len(self.held_out))
+        cut = {"max_length": 14, "truncation": True, "padding": "max_length", "return_tensors": "pt"}
+        text = AutoTokenizer.from_pretrained(_ENCODER)([line.split("| ")[1] for line in nouns], **cut)
+        parts = zip(text.input_ids.split(100), text.attention_mask.split(100), strict=True)
+        inputs = torch.cat([self._encoder(ids, mask).last_hidden_state for ids, mask in parts])
+        return inputs, text.attention_mask.bool(), torch.tensor([int(line.split()[1]) - 3 for line in nouns])
+
+    def model(self) -> Top:
+        return Top(self, block=copy.deepcopy(self._block), head=torch.nn.Linear(384, 26))
+
+    def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
+        mask = self._masks[rows]
+        tokens = layers["block"](self._inputs[rows], attention_mask=mask[:, None, None])
+        pooled = (tokens * mask[..., None]).sum(1) / mask.sum(1, keepdim=True)
+        return cross_entropy(layers["head"](pooled), self._classes[rows])
+
+
+class Texts(Task):
+    """The last block of distilgpt2 learns Python's sources and its English manual, shuffled together.
+
+    The softmax covers the 2,048 most frequent tokens; other targets do not count.
+    """
+
+    steps, batch = 120, 2
+
+    def __init__(self, folder: Path) -> None:
+        count = self.steps * MOST_RANKS * self.batch // 2
+        self._rows = torch.arange(2 * (count + 64)).view(2, -1)  # by text
+        self.training, self.held_out = self._rows[:, :count], self._rows[:, count:].flatten()
+        model = AutoModelForCausalLM.from_pretrained(_GPT).eval().requires_grad_(False)
+        self._body = body = model.transformer
+        self._block, self._norm, body.ln_f = body.h.pop(-1), body.ln_f, torch.nn.Identity()
+        self._inputs, self._targets, frequent = _cached(folder / "texts.pt", self._features)
+        self._head = model.lm_head.weight[frequent]
+        del self._body
+
+    def _features(self) -> tuple[torch.Tensor, ...]:
+        sources = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+        code = "".join(each.read_text("utf8")[:8000] for each in sources)
+        english = "\n".join(dict.fromkeys(part for each in topics.values() for part in each.split("\n\n")))
+        tokenizer, chosen = AutoTokenizer.from_pretrained(_GPT), []
+        for text in (code, english):
+            every = torch.tensor(tokenizer(" ".join(text.split()), verbose=False).input_ids).unfold(0, 33, 33)
+            order = torch.randperm(len(every), generator=torch.Generator().manual_seed(0))
+            chosen.append(every[order[: self._rows.shape[1]]])
+        windows = torch.cat(chosen)
+        frequent = windows.flatten().bincount().topk(2048).indices
+        classes = torch.full((len(tokenizer),), -100).index_put((frequent,), torch.arange(len(frequent)))
+        inputs = [self._body(some, use_cache=False).last_hidden_state for some in windows[:, :-1].split(32)]
+        return torch.cat(inputs), classes[windows[:, 1:]], frequent
+
+    def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
+        logits = self._norm(layers["block"](self._inputs[rows])) @ self._head.T
+        return cross_entropy(logits.flatten(0, 1), self._targets[rows].flatten())
+
+
+class TwoTexts(Texts):
+    """Even ranks see only Python, and odd ranks only English."""
+
+    def model(self) -> Top:
+        return Top(self, block=copy.deepcopy(self._block).requires_grad_(True))
+
+    def batches(self, seed: int) -> torch.Tensor:
+        chance = torch.Generator().manual_seed(seed)
+        texts = [rows[torch.randperm(len(rows), generator=chance)] for rows in self.training]
+        return torch.stack([rows.view(self.steps, -1, self.batch) for rows in texts], dim=2).flatten(1, 2)
+
+
+class Lora(Texts):
+    """Only LoRA adapters of rank 16 are trained, on the block's four matrices."""
+
+    def model(self) -> Top:
+        from peft import LoraConfig, inject_adapter_in_model
+
+        config = LoraConfig(
+            r=16, lora_alpha=16, target_modules=["c_attn", "c_proj", "c_fc"], fan_in_fan_out=True
+        )
+        return Top(self, block=inject_adapter_in_model(config, copy.deepcopy(self._block)))
+
+
+TASKS: dict[str, Callable[[Path], Task]] = {
+    "classification": Classification,
+    "two texts": TwoTexts,
+    "LoRA": Lora,
+}
