@@ -152,6 +152,7 @@ def work(library: str) -> dict[str, list[str]]:
 
 @cache
 def ran() -> dict[str, list[str]]:
+    """All tests that ask are marked slow, or the work would be done once for each tier."""
     if reason := simulated_gpu.missing():
         pytest.skip(reason)
     with ProcessPoolExecutor(1, get_context("spawn")) as pool:
@@ -164,16 +165,19 @@ def test_a_gpu_trains_with_the_bits_of_the_cpu(name: str) -> None:
     assert ran()[name] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", CUSTOM)
 def test_a_gpu_repeats_the_training_of_custom_networks(name: str) -> None:
     assert ran()[name] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", PAINTERS)
 def test_a_painter_resumes_on_a_gpu_and_draws_there_what_it_draws_on_the_cpu(name: str) -> None:
     assert ran()[name] == []
 
 
+@pytest.mark.slow
 def test_processes_take_the_gpus_in_turn() -> None:
     assert ran()["devices"] == ["cpu", "cuda:0", "cuda:0", "cuda:1", "cuda:1", "cuda:0"]
 
