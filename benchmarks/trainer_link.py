@@ -1,6 +1,6 @@
 """Steps a second of examples/trainer_gpt2.py over a shaped link, against DDP and a single rank; needs root.
 
-    python -m benchmarks.trainer_link             about eleven minutes on two cores; downloads distilgpt2
+    python -m benchmarks.trainer_link             about fifteen minutes on two cores; downloads distilgpt2
 
 The example runs as it is, with one thread at each rank. Its time is the trainer's own, from the first step to
 the last average; bytes are what the link's device has sent at rank 0, the start and TCP's headers included.
