@@ -1,6 +1,6 @@
 """What the README's line keeps of DDP's gain under transformers.Trainer, at DDP's best learning rate.
 
-    python -m benchmarks.trainer_quality     20 minutes on two cores; downloads all-MiniLM-L6-v2 and distilgpt2
+    python -m benchmarks.trainer_quality     20 minutes; downloads all-MiniLM-L6-v2 and distilgpt2
 
 It needs peft and Debian's wordnet-base. tasks.py describes the three tasks. All ways take the same batches
 and the Trainer's defaults: AdamW, clipping, and a linear schedule, here after 10 steps of warm-up. The gain

@@ -21,7 +21,7 @@ def clear_padding(x: torch.Tensor, world: int) -> None:
     if not numels or x.numel() != world * sum(chunks):
         return
     # The row of each rank has one chunk of every tensor, and the last chunks of a tensor may be short.
-    for numel, own in zip(numels, x.view(world, -1).split(chunks, dim=1), strict=True):
+    for numel, own in zip(numels, x.view(world, -1).split_with_sizes(chunks, dim=1), strict=True):
         if numel < own.numel():
             rank, start = divmod(numel, own.shape[1])
             own[rank, start:] = 0
