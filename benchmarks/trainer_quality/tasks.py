@@ -5,6 +5,7 @@ from __future__ import annotations
 import copy
 import random
 import sysconfig
+from abc import ABC, abstractmethod
 from collections.abc import Callable
 from pathlib import Path
 from pydoc_data.topics import topics
@@ -39,7 +40,7 @@ class Top(torch.nn.Module):
         return {"loss": self.task.loss(self.layers, rows)}
 
 
-class Task:
+class Task(ABC):
     """A rank takes ``steps`` steps on batches of ``batch`` examples, and sees none twice."""
 
     steps: int
@@ -47,12 +48,13 @@ class Task:
     training: torch.Tensor
     held_out: torch.Tensor
 
+    @abstractmethod
     def model(self) -> Top:
         """Returns the pretrained layers, with new ones drawn from torch's generator."""
-        raise NotImplementedError
 
+    @abstractmethod
     def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
-        raise NotImplementedError
+        """Returns the mean loss of the examples ``rows``."""
 
     def batches(self, seed: int) -> torch.Tensor:
         """Returns the examples by step and rank, for `MOST_RANKS` ranks."""
