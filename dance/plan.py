@@ -55,7 +55,7 @@ def shards(numel: int, world: int) -> tuple[Span, ...]:
 def chunks(c: Codec, span: Span) -> tuple[Span, ...]:
     """Returns the parts in which ``span`` is sent: one packet each; none of an empty span.
 
-    A codec that selects from the whole array, or whose size varies, has one part.
+    A codec that selects from the whole array has one part.
     """
     start, stop = span
     numel = stop - start

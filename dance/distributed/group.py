@@ -23,6 +23,7 @@ from dance.distributed.streams import SideStream
 from dance.distributed.threads import Worker
 from dance.distributed.work import DirectCallTimer, Totals
 from dance.errors import UnavailableError
+from dance.plan import CHUNK_NUMEL
 
 _LOG = logging.getLogger("dance.distributed")
 _CPU = torch.device("cpu")
@@ -116,7 +117,9 @@ class GroupState:
         """Counts a call in packets, and returns its identity; ``keys`` name the residuals of its inputs."""
         self.calls += 1
         named = () if request.collective == "neighbor_exchange" else keys  # neighbours may use others
-        return CallId(self.calls, request.collective, request.mean, request.source, named)
+        numel = sum([each.numel for each in request.inputs]) if named and not request.given else 0
+        numel = numel if numel > CHUNK_NUMEL else 0
+        return CallId(self.calls, request.collective, request.mean, request.source, numel, named)
 
     def wait_for_residuals(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> None:
         """Waits for the calls in the group's thread if any of them still encodes one of ``keys``."""

@@ -179,13 +179,15 @@ def options_of(arguments: Mapping[str, Any]) -> dict[str, Any]:
 class CallId(NamedTuple):
     """Identity of a call: its number in the group and the arguments that all ranks must share.
 
-    ``source`` is the root of a broadcast, ``keys`` name the residuals.
+    ``source`` is the root of a broadcast, ``keys`` name the residuals. ``numel`` is the size of an input of
+    several chunks, which the header of its first packet does not tell; else 0.
     """
 
     number: int
     collective: str
     mean: bool = False
     source: int | None = None
+    numel: int = 0
     keys: Sequence[str | None] = ()
 
 

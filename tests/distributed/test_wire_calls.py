@@ -17,9 +17,10 @@ from test_distributed import _small_rules
 import dance.distributed as dd
 from dance import ErrorFeedback
 from dance.distributed.gloo.wire import FLAGS, bits_of, difference, is_same_call
+from dance.distributed.group import group_and_state
 from dance.distributed.request import CallId
 from dance.errors import PeerError
-from dance.plan import COLLECTIVES
+from dance.plan import CHUNK_NUMEL, COLLECTIVES
 
 pytestmark = pytest.mark.processes
 
@@ -108,6 +109,47 @@ def _other_arguments(rank: int, world: int) -> None:
         "another key",
         next(groups),
     )
+
+
+def _other_size(rank, codec, more):
+    x, groups = torch.randn(2 * CHUNK_NUMEL + 1000 + rank * more), _groups()
+    for call in (
+        partial(dd.all_reduce, x),
+        partial(dd.broadcast, x, 0),
+        partial(dd.all_gather_into_tensor, torch.empty(2 * len(x)), x),
+        partial(dd.reduce_scatter_tensor, torch.empty(len(x) // 2), x),
+    ):
+        _refused(lambda group, call=call: call(group=group, codec=codec), "or elements", next(groups))
+
+
+@pytest.mark.parametrize("more", [5000, 2 * CHUNK_NUMEL])
+@pytest.mark.parametrize("codec", ["int8", "lossless"])
+def test_sizes_that_differ_only_after_the_first_chunk_are_refused(codec, more):
+    run_ranks(_other_size, 2, codec, more)
+
+
+def _order_of_posts(rank):
+    """Returns "send" and "recv" for each payload that this rank gives to gloo in an all-reduce."""
+    wire, posts = group_and_state(None)[1].wire, []
+    post = wire.post
+
+    def noted(what, buffer, peer, tag):
+        posts.extend([(what, peer)] * (len(buffer) > 64))
+        return post(what, buffer, peer, tag)
+
+    wire.post = noted
+    dd.all_reduce(torch.randn(6 * CHUNK_NUMEL), codec="lossless")
+    return [[what for what, to in posts if to == peer] for peer in wire.peers], dd.stats()
+
+
+@pytest.mark.parametrize("world", [2, 3])
+def test_messages_of_varying_size_use_both_directions_at_once(world):
+    """gloo's notice of a receive would wait behind an earlier payload, and the peer could not send."""
+    orders, stats = zip(*run_ranks(_order_of_posts, world), strict=True)
+    for order in itertools.chain(*orders):
+        assert order.count("send") >= 4
+        assert "recv" not in order[order.index("send") :]
+    assert sum(each["bytes_sent"] for each in stats) == sum(each["bytes_received"] for each in stats)
 
 
 def _late_row(rank: int) -> None:

@@ -3,8 +3,9 @@
 A collective sends in one or two phases, each a sequence of messages from every source. The first message of a
 phase is announced: its first header is sent alone, and the rest is received only when that header has been
 checked, with the sizes that this rank expects. So a mismatched peer is noticed before it can send too much
-(gloo aborts the receiver of an over-long message). Messages of varying size are announced too. A payload to a
-peer that also sends waits until that peer's first header has been checked; headers never wait.
+(gloo aborts the receiver of an over-long message). All later receives are then posted at once, with room for
+the largest size that a message can have. A payload to a peer that also sends waits until that has happened;
+headers never wait.
 
 Time on the wire is measured from an announcement on, or from this rank's own announcement if that is later:
 time that a sender spends computing first is not counted.
@@ -43,6 +44,7 @@ from dance.distributed.gloo.wire import (
     REFUSED,
     SEND_FRAMING_NBYTES,
     WHOLE_NBYTES,
+    Doorway,
     Fields,
     Incoming,
     Layout,
@@ -191,7 +193,7 @@ class WireCall:
         messages = self._expected.setdefault(source, [])
         first = not messages or messages[-1].phase != phase
         inbox, tag = self._wire.receiving.take(layout), self._tag_at(phase, index, first)
-        messages.append(Incoming(source, phase, index, inbox, tag, first or not layout.is_fixed))
+        messages.append(Incoming(source, phase, index, inbox, tag, first))
 
     def start(
         self, accept: Callable[[Incoming], None], targets: Container[int] | None, number: int = 0
@@ -353,19 +355,18 @@ class WireCall:
     def _receive(self, source: int, messages: list[Incoming]) -> None:
         wire, start_s, num_bytes = self._wire, 0.0, 0
         for k, message in enumerate(messages):
-            head, arrived = None, message.inbox.layout.nbytes
+            head = None
             if message.announced:
                 wire.wait(message.header_work, self._deadline_s, self._name, "message from", source)
                 self._bytes_received.append(HEADER_NBYTES)
-                start_s, num_bytes, arrived = time.monotonic(), 0, arrived - HEADER_NBYTES
-                if message.work is not None:  # posted with the others of fixed size
+                start_s, num_bytes = time.monotonic(), 0
+                if message.doorway is None:
                     message.inbox.bytes[:HEADER_NBYTES] = message.inbox.header_bytes
-                elif (opened := self._open(message)) is None:
-                    self._skip(messages[k:], posted=k > 0)
+                elif (opened := self._open(message, message.doorway)) is None:
+                    self._skip(messages)
                     return
                 else:
                     head, arrived = opened
-                if k == 0:
                     self._post(messages[1:])
                     self._release(source)
                 if message.empty:
@@ -375,10 +376,10 @@ class WireCall:
                     continue
             if message.work is not None:
                 wire.wait(message.work, self._deadline_s, self._name, "payload from", source)
+                if k:
+                    arrived = message.inbox.filled_nbytes() - HEADER_NBYTES * message.announced
                 end_s, num_bytes = time.monotonic(), num_bytes + arrived
-                if (
-                    message.phase == 0
-                ):  # an early peer holds its payload back until this rank has sent a header
+                if message.phase == 0:  # an early peer holds its payload back until it has this rank's header
                     start_s = min(max(start_s, self._announced_s.get(source, 0.0)), end_s)
                 last = k + 1 == len(messages) or messages[k + 1].announced
                 if last:
@@ -395,14 +396,13 @@ class WireCall:
                 self._accepting += 1
             self._hand_over(message)
 
-    def _open(self, message: Incoming) -> tuple[Fields | None, int] | None:
-        """Checks the header of ``message``, which has arrived, and posts the receive of the rest if any.
+    def _open(self, message: Incoming, doorway: Doorway) -> tuple[Fields | None, int] | None:
+        """Checks the header of a source's first ``message``, and posts the receive of the rest if any.
 
         Returns the header, None for a refused one, and the size of the rest. None if that size is unknown.
         """
-        inbox, source, doorway = message.inbox, message.source, message.doorway
-        layout = inbox.layout
-        raw, whole_nbytes = (bytes(inbox.header_bytes), None) if doorway is None else doorway.read()
+        inbox, source, layout = message.inbox, message.source, message.inbox.layout
+        raw, whole_nbytes = doorway.read()
         head, same = self._checked_header(raw, layout.specs[0], source)
         if whole_nbytes not in (None, layout.nbytes):
             self._refuse(
@@ -414,7 +414,7 @@ class WireCall:
             self._drain(message, raw if whole_nbytes is None else None)
             return None
         num_bytes = layout.nbytes - HEADER_NBYTES
-        if doorway is not None and whole_nbytes is not None:
+        if whole_nbytes is not None:
             now_s = time.monotonic()  # it is taken to have been as long on the wire as when last measured
             self._intervals.append((max(now_s - inbox.wire_s, self._begun_s), now_s))
             message.inbox = doorway.inbox(layout)
@@ -441,14 +441,11 @@ class WireCall:
                 self._notify()
 
     def _post(self, messages: Sequence[Incoming]) -> None:
-        """Posts the receives of all messages of fixed size, after the first header has been checked."""
+        """Posts the receives of all later messages; gloo accepts a shorter one than it has room for."""
         for message in messages:
             inbox = message.inbox
-            if inbox.layout.is_fixed:
-                buffer, tag = (
-                    (inbox.rest, message.tag + 1) if message.announced else (inbox.buffer, message.tag)
-                )
-                message.work = self._wire.post("recv", buffer, message.source, tag)
+            buffer, tag = (inbox.rest, message.tag + 1) if message.announced else (inbox.buffer, message.tag)
+            message.work = self._wire.post("recv", buffer, message.source, tag)
 
     def _checked_header(self, raw: bytes, spec: PacketSpec, source: int) -> tuple[Fields | None, bool]:
         """Returns the header ``raw``, None if it was refused, and whether its sender still seems to send what
@@ -536,9 +533,7 @@ class WireCall:
             self._errors.setdefault(source, kind(f"{self._name}: message from rank {source}: {why}"))
             self._flags |= REFUSED
 
-    def _skip(self, messages: Sequence[Incoming], *, posted: bool) -> None:
-        if posted:
-            self._keep(self._wire.receiving.abandon())
+    def _skip(self, messages: Sequence[Incoming]) -> None:
         works = [work for message in messages for work in (message.header_work, message.work)]
         self._keep([work for work in works if work is not None])
         for message in messages:
@@ -591,13 +586,13 @@ class WireCall:
         for target in targets:
             first = (phase, target) not in self._announced
             tag = self._tag_at(phase, index, first)
-            if first or not message.layout.is_fixed:
+            if first:
                 self._announced.add((phase, target))
                 if phase == 0:
                     self._announced_s[target] = time.monotonic()
                 header, rest = message.split(buffer)
                 self._send(header, target, tag)
-                if num_bytes > HEADER_NBYTES:
+                if phase or num_bytes > HEADER_NBYTES:  # in a later phase the receive is already posted
                     self._send_or_hold(rest, target, tag + 1)
             else:
                 self._send_or_hold(buffer, target, tag)

@@ -12,6 +12,7 @@ import weakref
 import zlib
 from collections import defaultdict, deque
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
@@ -28,14 +29,14 @@ from dance.distributed.request import CallId
 from dance.distributed.threads import Waiters
 from dance.distributed.timeouts import lost, why_lost
 from dance.distributed.torch_internals import timeout_of
-from dance.errors import PeerError
+from dance.errors import FrameError, PeerError
 from dance.plan import COLLECTIVES  # headers hold positions in it
 
 NONFINITE = 1 << 31  # flag: the input of a rank held NaN or infinity; its blocks count as zeros
 REFUSED = 1 << 30  # flag: the sender refused a packet that this one depends on
 FLAGS = NONFINITE | REFUSED
 
-# Bits 0 to 9: number of the call; 10 to 12: collective; 13: average; 14 to 29: digest of source and keys.
+# Bits 0 to 9: number of the call; 10 to 12: collective; 13: average; 14 to 29: digest of the rest.
 _COLLECTIVE, _MEAN, _DIGEST = 10, 13, 14
 # A prime, because tags repeat after a power of two of calls: two calls with equal tags differ in number.
 _NUMBERS = 1021
@@ -58,7 +59,7 @@ Fields = dict[str, Any]  # of a header, as the core parses them, and its bytes a
 
 def bits_of(call: CallId) -> int:
     """Returns the identity of a call as 30 bits."""
-    names = "\0".join([str(call.source), *[key or "" for key in call.keys]])
+    names = "\0".join([str(call.source), str(call.numel), *[key or "" for key in call.keys]])
     digest = zlib.crc32(names.encode()) & 0xFFFF
     collective = COLLECTIVES.index(call.collective)
     return call.number % _NUMBERS | collective << _COLLECTIVE | call.mean << _MEAN | digest << _DIGEST
@@ -87,8 +88,8 @@ def difference(mine: int, theirs: int) -> str:
     if (mine ^ theirs) >> _DIGEST & 0xFFFF:
         what = "src or key" if COLLECTIVES[ours] == "broadcast" else "key"
         return (
-            f"it passes another {what} than this rank, or another number of tensors; pass the same, in the "
-            "same order, at all ranks"
+            f"it passes another {what} than this rank, or another number of tensors or elements; pass the "
+            "same, in the same order, at all ranks"
         )
     return ""
 
@@ -183,6 +184,13 @@ class Inbox(Message):
         # Separate memory: a receive that a faulty peer leaves open outlives the call.
         self.header = torch.empty(HEADER_NBYTES, dtype=torch.uint8, device="cpu")
         self.header_bytes = self.header.numpy().data
+
+    def filled_nbytes(self) -> int:
+        """Returns the size of the message that has arrived; the largest possible if its header is damaged."""
+        if not self.layout.is_fixed:
+            with suppress(FrameError):
+                return min(HEADER_NBYTES + parse_header(self.bytes).payload_nbytes, self.layout.nbytes)
+        return self.layout.nbytes
 
     def packet(self, k: int, fields: Fields) -> Packet:
         """Returns packet ``k``, whose header has been checked; FrameError if its payload is invalid."""
