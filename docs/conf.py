@@ -39,6 +39,7 @@ autodoc_preserve_defaults = True
 autodoc_typehints = "description"
 autodoc_typehints_description_target = "documented"
 autodoc_inherit_docstrings = False
+napoleon_numpy_docstring = False
 napoleon_use_rtype = False
 toc_object_entries_show_parents = "hide"
 html_theme = "furo"
@@ -79,8 +80,9 @@ METHODS = {
     "ErrorFeedback": "encode, residual, velocity, begin_step, forget_step, state_dict, load_state_dict",
     "Packet": "dtype, payload, nbytes, indices, check_finite, header, to_bytes, from_bytes, from_parts",
     "CompressionState": f"codec, stats, rescale, {STATE}",
-    "LocalSGD": f"step, sync, done, in_sync, members, nodes, close, rejoin, {STATE}",
+    "LocalSGD": f"step, sync, stats, add_optimizer, done, in_sync, members, nodes, close, rejoin, {STATE}",
     "dance.fsdp.Compression": f"detach, {STATE}",
+    "CallStats": "found_nonfinite, check_finite",
     "Expected": "check",
     "ProcessGroupExchange": "deliver, any",
     "SimulatedExchange": "deliver, any",
@@ -162,9 +164,12 @@ def plain_docstring(app: Any, what: str, name: str, value: Any, options: Any, li
     text = "\n".join([*lines, ""])
     if what == "module":  # the rest describes its files, for developers
         text = text.partition("\n\n")[0] + "\n"
+    text = re.sub(r"^Alias for field number \d+", "", text)  # the docstring of a named tuple's field
     text = re.sub(r"^(\S.*(?<!::)\n\n)(?=    \S)", r"\1::\n\n", text, flags=re.MULTILINE)
     section = re.compile(r"^(?:Args|Returns|Raises):\n(?: .*\n)+", re.MULTILINE)
     text = section.sub(lambda found: escaped(found[0], r"^ +\*+"), text)  # napoleon knows *args
+    if what in ("attribute", "data", "property") and ":" in text.partition("\n")[0]:
+        text = f": {text}"  # napoleon takes whatever precedes the first colon for a type
     lines[:] = escaped(text, r"^ .*").split("\n")
 
 
