@@ -1,6 +1,6 @@
 """What `compress_all` gains and costs in unchanged programs on two ranks.
 
-    python -m benchmarks.any_program speed     two minutes; needs root and DeepSpeed
+    python -m benchmarks.any_program speed     three minutes; needs root and DeepSpeed
     python -m benchmarks.any_program loss      ten minutes on two cores; downloads distilgpt2
 
 speed: steps of DeepSpeed ZeRO-3 on a Llama of 5.5 million bfloat16 parameters, with and without the default
@@ -30,7 +30,7 @@ from benchmarks.testbed.trial import LOOPBACK, Parent, at_rank, bed_of, trial
 MODULE = "benchmarks.any_program"
 PRETRAINED = "distilbert/distilgpt2"
 _TOKENS, _HELD_OUT = 64, 64  # of a rank in a step of `loss`; and the number of such rows that are held out
-_SPEED_S, _LEAST_PAIRS = 8.0, 3  # each link is measured for so long, and for so many pairs of steps
+_SPEED_S, _LEAST_PAIRS = 15.0, 3  # each link is measured for so long, and for so many pairs of steps
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -76,6 +76,13 @@ def zero3_step() -> Callable[[int], None]:
     return step
 
 
+def _compare_rules() -> None:
+    """Makes the ranks compare their rules now, since a program does that once, and not in every step."""
+    import torch
+
+    torch.distributed.all_to_all_single(torch.empty(2), torch.zeros(2), [1, 1], [1, 1])
+
+
 def speed(step: Callable[[], None]) -> dict[str, Any]:
     """Returns the seconds of pairs of steps, without and with compression, and what was sent."""
     import torch
@@ -86,6 +93,7 @@ def speed(step: Callable[[], None]) -> dict[str, Any]:
     def timed(*, compresses: bool) -> tuple[float, Any]:
         dist.barrier()
         with compress_all() if compresses else nullcontext() as compression:
+            _compare_rules()
             start_s = time.monotonic()
             step()
             dist.barrier()
@@ -106,19 +114,20 @@ def speed(step: Callable[[], None]) -> dict[str, Any]:
 
 
 def added_s() -> dict[str, float]:
-    """Returns the CPU time that a call left alone takes longer, in a group of one rank for lack of noise."""
+    """Returns the CPU time that a call left alone takes longer; a large one, because the link is fast."""
     import torch
     import torch.distributed as dist
 
     from dance.integrations import compress_all
 
-    alone, _ = dist.new_subgroups(1)
-    calls = {"small": torch.ones(16), "integers": torch.ones(1 << 15, dtype=torch.int32)}
+    large = torch.zeros(1 << 14)
+    calls = {"small": torch.zeros(16), "integers": large.int(), "large": large}
 
     def each_s(x: torch.Tensor) -> float:
+        dist.all_reduce(x)
         start_s = time.thread_time()
         for _ in range(200):
-            dist.all_reduce(x, group=alone)
+            dist.all_reduce(x)
         return (time.thread_time() - start_s) / 200
 
     def difference_s(x: torch.Tensor) -> float:

@@ -151,10 +151,11 @@ def did_you_mean(word: str, known: Sequence[str]) -> str:
 
 @cache
 def _docstrings(kind: type[Any]) -> dict[str, str]:
-    """Returns the docstring of each field that has one."""
+    """Returns the docstring of each field that has one, inherited fields included."""
+    inherited = _docstrings(base) if is_dataclass(base := kind.__mro__[1]) else {}
     (source,) = ast.parse(inspect.getsource(kind)).body
     assert isinstance(source, ast.ClassDef)
-    return {
+    return inherited | {
         field.target.id: " ".join(str(ast.literal_eval(text.value)).split())
         for field, text in pairwise(source.body)
         if isinstance(field, ast.AnnAssign)

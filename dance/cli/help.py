@@ -59,8 +59,9 @@ def help_text(kind: type[Any], program: str, description: str, topic: str = "") 
     """
     sections = by_heading(kind)
     places = "".join(f" {flag.name}" for flag in sections.get(_OWN, ()) if flag.is_positional)
+    places, script, _ = places.partition(" PROGRAM")  # what follows a script is the script's
     parser = ArgumentParser(
-        usage=f"{program}{places} [--help] [OPTIONS]",
+        usage=f"{program}{places} [--help] [OPTIONS]{script and f'{script} [ARGUMENTS]'}",
         formatter_class=lambda prog: _Formatter(prog, max_help_position=22),
         add_help=False,
     )

@@ -23,7 +23,7 @@ class RulesConfig:
     copies: str = "lossless"
     """Codec of the gathers and broadcast: lossless or none."""
     always: bool = False
-    """Use lossless without measuring whether the link is slow enough for it to pay."""
+    """Use lossless also on a link that is too fast for it to pay."""
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -87,6 +87,8 @@ def coalesced_sums(rank: int, world: int) -> Any:
 @case("sums")
 def reduce_scatter(rank: int, world: int) -> Any:
     dist.reduce_scatter_tensor(out := empty(N), own(world * N))
+    if not reads_operations():  # the gloo of such a torch takes no lists
+        return (out,)
     dist.reduce_scatter(of_list := empty(N), [own(N, seed=k) for k in range(world)])
     return out, of_list
 
@@ -319,6 +321,21 @@ def rules_nest_and_are_undone(rank: int) -> None:
     assert (outer.stats()["sums"].calls, outer.stats()["sums"].compressed) == (4, 3)
 
 
+def repeated_calls_that_are_left_alone_are_counted_and_follow_new_rules(rank):
+    with compress_all(sums="none", pairs="none", copies="none") as compression:
+        for source in (0, 0, 1):
+            dist.all_reduce(own(N))
+            dist.broadcast(own(N), source)
+            dist.all_to_all_single(empty(N), own(N))
+        splits = [N, 0] if rank else [0, N]
+        dist.all_to_all_single(empty(N), own(N), splits, splits)
+        sent = {kind: each.bytes_sent for kind, each in compression.stats().items()}
+        assert sent == {"sums": 6 * N, "copies": 2 * N if rank else 4 * N, "pairs": 5 * N}
+        with compress_all(sums="int8") as inner:
+            dist.all_reduce(own(N))
+    assert inner.stats()["sums"].compressed == 1
+
+
 def handles_and_groups_are_freed(rank: int) -> None:
     group, tensors = dist.new_group(), []
     with compress_all(always=True):
@@ -401,6 +418,7 @@ SCENES = [
     overflows_stay_visible,
     different_rules_are_named,
     rules_nest_and_are_undone,
+    repeated_calls_that_are_left_alone_are_counted_and_follow_new_rules,
     handles_and_groups_are_freed,
     callbacks_may_wait_for_collectives,
     the_link_is_measured_once,
@@ -450,6 +468,12 @@ def test_a_lost_peer_raises_a_runtime_error_as_in_torch(sums: str) -> None:
 def test_unsafe_rules_are_refused(rules: dict[str, Any], message: str) -> None:
     with pytest.raises(ValueError, match=message):
         compress_all(**rules)
+
+
+@pytest.mark.medium
+def test_a_warning_says_whether_this_torch_cannot_compress_sums(recwarn):
+    compress_all().undo()
+    assert any("sums stay uncompressed" in str(each.message) for each in recwarn) != reads_operations()
 
 
 @pytest.mark.medium

@@ -6,6 +6,7 @@ import re
 import socket
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -102,3 +103,12 @@ def test_bad_arguments_are_named(
 ) -> None:
     assert main([*command, *words]) == 2
     assert re.search(message, capsys.readouterr().err)
+
+
+@pytest.mark.parametrize("command", ["run", "join"])
+def test_the_help_explains_the_rules_and_puts_them_before_the_program(command, capsys):
+    with suppress(SystemExit):
+        main([command, "--help"])
+    text = " ".join(capsys.readouterr().out.split())
+    assert "[OPTIONS] PROGRAM [ARGUMENTS]" in text
+    assert "--sums CODEC Codec of all-reduce" in text

@@ -6,7 +6,7 @@ left to torch, which raises its usual error.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import accumulate, pairwise
@@ -106,7 +106,7 @@ def _by_rank(world: int, wholes: Sequence[torch.Tensor | Tensors], shards: Tenso
 
 
 def start(
-    call: Call, group: dist.ProcessGroup, route: Route, rules: Rules, counter: Counter
+    call: Call, signature: Hashable, group: dist.ProcessGroup, route: Route, rules: Rules, counter: Counter
 ) -> Pending | None:
     """Starts a collective of floating-point tensors; None if it is left to torch."""
     first, op = call.inputs[0], None if call.op is None else _OPS.get(call.op.op())
@@ -129,6 +129,8 @@ def start(
     raw_bytes = _raw_bytes(call, group, num_bytes)
     if codec is None:
         counter.add(call.kind, raw_bytes)
+        if call.is_even:
+            route.leave(signature, call.kind, raw_bytes)
         return None
     # torch's collectives leave the version counter alone, which autograd checks; so does writing to `data`.
     inputs = [each.data for each in call.inputs]

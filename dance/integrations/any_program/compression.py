@@ -79,7 +79,7 @@ class Compression:
 
     def stats(self) -> dict[str, Traffic]:
         """Returns this rank's traffic so far under "sums", "pairs" and "copies", nested rules included."""
-        return dict(self._counter.traffic)
+        return self._counter.traffic()
 
     def link_mbps(self) -> float | None:
         """Returns the rate of the slowest link that this process has probed, in Mbit/s.
@@ -96,5 +96,6 @@ class Compression:
         share = f" ({sent / raw:.0%} of it)" if raw else ""
         link = "no link was measured" if rate_mbps is None else f"the link has {rate_mbps:,.0f} Mbit/s"
         if (rate_mbps or 0.0) >= FAST_MBPS and not any(each.compressed for each in traffic):
-            link += ", too fast for lossless compression to pay"
+            why = "too fast for lossless compression to pay (--always or always=True forces it)"
+            return f"sent {sent / 1e6:,.1f} MB uncompressed; {link}, {why}"
         return f"sent {sent / 1e6:,.1f} MB instead of {raw / 1e6:,.1f} MB{share}; {link}"

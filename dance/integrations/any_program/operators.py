@@ -20,7 +20,7 @@ from dance.distributed.toolkit import MIN_BYTES
 from dance.distributed.torch_internals import intercept_batches
 from dance.integrations.any_program import collectives as c
 from dance.integrations.any_program.messages import BATCHES, Message, end_batch, start_batch
-from dance.integrations.any_program.routes import drain, route_of
+from dance.integrations.any_program.routes import drain, left_before, route_of
 from dance.integrations.any_program.rules import Rules
 from dance.integrations.any_program.traffic import Counter
 from dance.integrations.any_program.work import Pending
@@ -46,6 +46,11 @@ _COLLECTIVES: dict[str, tuple[int, Callable[[int, Sequence[Any]], c.Call | None]
     "allgather_into_tensor_coalesced_": (2, lambda n, a: c.all_gather(n, a[0], a[1])),
     "alltoall_": (2, lambda n, a: c.all_to_all(n, a[0], a[1])),
     "alltoall_base_": (2, lambda n, a: c.all_to_all_single(n, a[0], a[1], a[3], a[4])),
+}
+# What else than its size decides whether a collective is compressed, and how many bytes it sends.
+_DETAILS: dict[str, Callable[[Sequence[Any]], int]] = {
+    "broadcast_": lambda a: a[2],  # the source
+    "alltoall_base_": lambda a: bool(a[3] or a[4]),  # whether it has split sizes
 }
 _MESSAGES = ("send", "recv_", "recv_any_source_")
 
@@ -80,6 +85,7 @@ def _barrier(keys: Any, *args: Any) -> Any:
 def _kernel(name: str, current: Current) -> Callable[..., Any]:
     operator = getattr(torch.ops.c10d, name).default
     place, make = _COLLECTIVES.get(name, (1, None))
+    detail = _DETAILS.get(name)
     has_tensors, sizes_differ = len(operator._schema.returns) == 2, name.startswith("alltoall")
 
     def kernel(keys: Any, *args: Any) -> Any:
@@ -87,40 +93,46 @@ def _kernel(name: str, current: Current) -> Callable[..., Any]:
         tensors = given if type(given) is list else [given]
         if tensors and type(tensors[0]) is list:
             tensors = [each for some in tensors for each in some]
-        if _is_candidate(tensors, any_size=sizes_differ) and (caller := _foreign_caller()) is not None:
-            started = compressed(keys, args, tensors[0])
+        num_bytes = _float_nbytes(tensors)
+        is_candidate = num_bytes >= MIN_BYTES or (sizes_differ and num_bytes >= 0 and tensors[0].dim() > 0)
+        if is_candidate and (caller := _foreign_caller()) is not None:
+            started = compressed(keys, args, tensors[0], num_bytes)
             if isinstance(started, Pending):
                 started = started.for_operator(caller)
             if started is not None:
                 return (args[0], started) if has_tensors else started
         return operator.redispatch(keys, *args)
 
-    def compressed(keys: Any, args: Sequence[Any], x: torch.Tensor) -> Any:
-        group = dist.ProcessGroup.unbox(args[place])
+    def compressed(keys: Any, args: Sequence[Any], x: torch.Tensor, num_bytes: int) -> Any:
+        group, (rules, counter) = dist.ProcessGroup.unbox(args[place]), current()
+        signature = rules, name, num_bytes, x.is_cpu, detail and detail(args)
+        if (left := left_before(group, signature)) is not None:
+            counter.add(*left)
+            return None
         if (route := route_of(group, x.device)) is None:
             return None
         if make is not None:  # in a batch of NCCL the payloads would be decoded before they are sent
             call = None if group in BATCHES else make(group.size(), args)
-            return call and c.start(call, group, route, *current())
+            return call and c.start(call, signature, group, route, rules, counter)
         if len(args[0]) > 1 or not x.is_contiguous():
             return None
         peer = None if name == "recv_any_source_" else args[2]
         message = Message(
             x, peer, args[-1], lambda data, tag: operator.redispatch(keys, [data], *args[1:-1], tag)
         )
-        return (message.send if name == "send" else message.receive)(group, route, *current())
+        return (message.send if name == "send" else message.receive)(group, route, rules, counter)
 
     return kernel
 
 
-def _is_candidate(tensors: Sequence[torch.Tensor], *, any_size: bool) -> bool:
-    """Returns whether a rule may apply to ``tensors``; most calls end here, so it must be quick."""
+def _float_nbytes(tensors: Sequence[torch.Tensor]) -> int:
+    """Returns the bytes of ``tensors``; -1 if there are none, or no codec takes them."""
     num_bytes = 0
     for each in tensors:
         if each.dtype not in _FLOATS or each.layout is not torch.strided:
-            return False
+            return -1
         num_bytes += each.nbytes
-    return num_bytes >= MIN_BYTES or (any_size and bool(tensors) and tensors[0].dim() > 0)
+    return num_bytes if tensors else -1
 
 
 def _foreign_caller() -> str | None:

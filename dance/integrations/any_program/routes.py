@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Hashable
 from functools import cache
 from weakref import WeakKeyDictionary, WeakSet
 
@@ -18,6 +19,7 @@ from dance.policy import Auto
 
 _SLOW_MBPS = 400.0  # up to here `lossless` pays for any call; from here to FAST_MBPS a policy times them
 _PAYS_MBPS = 1200.0  # the limit for calls whose sizes differ between ranks, which no policy can time
+_MOST_LEFT = 4096  # signatures that a route remembers
 PROBED_MBPS: list[float] = []  # of all links; they are reported after their groups have ended
 _ROUTES: WeakKeyDictionary[dist.ProcessGroup, Route] = WeakKeyDictionary()
 
@@ -32,6 +34,13 @@ class Route:
         self._agreed: WeakSet[Rules] = WeakSet()
         self._met: set[int] = set()
         self._probed: set[int] = set()
+        self.left: dict[Hashable, tuple[str, int]] = {}
+
+    def leave(self, signature: Hashable, kind: str, raw_bytes: int) -> None:
+        """Remembers that collectives with this ``signature`` go to torch, and how they are counted."""
+        if len(self.left) >= _MOST_LEFT:
+            self.left.clear()
+        self.left[signature] = kind, raw_bytes
 
     def agree(self, group: dist.ProcessGroup, rules: Rules, device: torch.device) -> None:
         """Raises ValueError at all ranks if their rules differ; it communicates once for each ``rules``."""
@@ -134,6 +143,12 @@ def route_of(group: dist.ProcessGroup, device: torch.device) -> Route | None:
     if group not in _ROUTES:
         _ROUTES[group] = Route(group)
     return _ROUTES[group]
+
+
+def left_before(group: dist.ProcessGroup, signature: Hashable) -> tuple[str, int] | None:
+    """Returns what `Route.leave` was told of such a collective, which saves deciding again."""
+    route = _ROUTES.get(group)
+    return None if route is None else route.left.get(signature)
 
 
 def drain(group: dist.ProcessGroup) -> None:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import threading
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 
 from dance.distributed import CallStats
 from dance.integrations.any_program.rules import KINDS
@@ -31,19 +31,21 @@ class Counter:
 
     def __init__(self, outer: Counter | None) -> None:
         self._outer, self._lock = outer, threading.Lock()
-        self.traffic = dict.fromkeys(KINDS, Traffic())
+        self._counts = {kind: asdict(Traffic()) for kind in KINDS}
         self.received_nbytes, self.wire_s = 0, 0.0  # of the calls that have timed their messages
+
+    def traffic(self) -> dict[str, Traffic]:
+        with self._lock:
+            return {kind: Traffic(**counts) for kind, counts in self._counts.items()}
 
     def add(self, kind: str, raw_bytes: int, bytes_sent: int | None = None) -> None:
         """Counts a call; without ``bytes_sent`` one that was not compressed."""
         with self._lock:
-            before = self.traffic[kind]
-            self.traffic[kind] = Traffic(
-                calls=before.calls + 1,
-                compressed=before.compressed + (bytes_sent is not None),
-                bytes_sent=before.bytes_sent + (raw_bytes if bytes_sent is None else bytes_sent),
-                raw_bytes=before.raw_bytes + raw_bytes,
-            )
+            counts = self._counts[kind]
+            counts["calls"] += 1
+            counts["compressed"] += bytes_sent is not None
+            counts["bytes_sent"] += raw_bytes if bytes_sent is None else bytes_sent
+            counts["raw_bytes"] += raw_bytes
         if self._outer is not None:
             self._outer.add(kind, raw_bytes, bytes_sent)
 

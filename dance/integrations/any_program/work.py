@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
+from functools import cache
 from typing import Any
 
 import torch
@@ -33,7 +34,10 @@ class Pending(dist.Work):
             # Its caller gets this very object, and need not wait; so the thread's next call releases it.
             self._key = threading.get_ident()
         elif caller.partition(".")[0] in ("torch", ""):  # C++, which may wait any number of times
-            return dist.ProcessGroup.barrier(_Carrier(self)).boxed()
+            if _torch_can_own_handles():
+                return dist.ProcessGroup.barrier(_Carrier(self)).boxed()
+            self.wait()
+            return _DONE.boxed()
         _KEPT[self._key] = self
         return self.boxed()
 
@@ -83,9 +87,25 @@ class Pending(dist.Work):
 class _Carrier(dist.ProcessGroup):
     """Gets a C++ handle that owns ``work``: torch makes one of whatever a group in Python returns."""
 
-    def __init__(self, work: Pending) -> None:
+    def __init__(self, work: dist.Work) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]
         self._work = work
 
-    def barrier(self, *_: Any, **__: Any) -> Pending:
+    def barrier(self, *_: Any, **__: Any) -> dist.Work:
         return self._work
+
+
+class _Done(dist.Work):
+    """The handle of any call that has ended."""
+
+    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
+        return True
+
+
+_DONE = _Done()
+
+
+@cache
+def _torch_can_own_handles() -> bool:
+    """Returns whether a `_Carrier` works; torch 2.6 returns the Python object itself."""
+    return dist.ProcessGroup.barrier(_Carrier(_DONE)) is not _DONE
