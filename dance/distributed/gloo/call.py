@@ -464,7 +464,7 @@ class WireCall:
         try:
             spec.check(header)
         except FrameError as error:
-            other = other or str(error)
+            other = f"{other} ({error})" if other else str(error)
         if other:
             self._mismatched_peers.add(source)
             self._refuse(source, PeerError, other)
