@@ -43,7 +43,7 @@ def attach(
         trainer: A `transformers.Trainer` or a subclass, an `accelerate.Accelerator`, or a Lightning
             `Trainer`.
         codec: A codec, its string or a policy. By default "auto" for gradients, and "int8" for local SGD.
-        every: Optimizer steps between two messages of local SGD, or "auto".
+        every: Optimizer steps in a round of local SGD, or "auto".
         **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`
             or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all
             of its dataset; by default ranks divide a dataset only if they have the same.

@@ -14,7 +14,7 @@ from torch.utils.data import DistributedSampler
 
 from dance.codecs import codec as to_codec
 from dance.integrations import checkpoints, report
-from dance.integrations.patching import ANY_PROGRAM, around, caller, check_library
+from dance.integrations.patching import ANY_PROGRAM, around, caller, check_library, warn_if_launched
 from dance.integrations.run import Run
 
 _NEEDED = (
@@ -39,6 +39,7 @@ def install(trainer: Any, run: Run) -> None:
             "--max-restarts, and resume from the last checkpoint"
         )
     if isinstance(trainer.strategy, strategies.SingleDeviceStrategy):
+        warn_if_launched("pass strategy='ddp', and as `devices` the number of processes on a machine")
         return
     sharded = isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
     if sharded or not isinstance(trainer.strategy, strategies.DDPStrategy):

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import sys
 import warnings
 from collections.abc import Callable, Iterable
@@ -43,6 +44,15 @@ def check_library(library: str, owner: Any = None, needed: Iterable[str] = ()) -
 def warn(text: str) -> None:
     """Warns, and blames the first caller outside of this package."""
     warnings.warn(f"attach: {text}", stacklevel=_outside(())[1])
+
+
+def warn_if_launched(remedy: str) -> None:
+    """Warns if a launcher has started several processes; call it for a trainer that knows only its own."""
+    if (world := os.environ.get("WORLD_SIZE", "")).isdecimal() and int(world) > 1:
+        warn(
+            f"{world} processes were launched, but the trainer is not distributed, so each trains alone and "
+            f"nothing is sent; {remedy}"
+        )
 
 
 def caller(*libraries: str) -> FrameType:

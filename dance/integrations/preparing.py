@@ -13,7 +13,7 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.integrations import sharded
 from dance.integrations.members import leave_default_group
-from dance.integrations.patching import ANY_PROGRAM, around, check_library
+from dance.integrations.patching import ANY_PROGRAM, around, check_library, warn_if_launched
 from dance.integrations.run import Run
 
 _NEEDED = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_objects", "ddp_handler")
@@ -22,6 +22,7 @@ _NEEDED = ("_models", "_optimizers", "_schedulers", "_dataloaders", "_custom_obj
 def enter(accelerator: Any, run: Run) -> bool:
     """Returns whether there are other ranks. Raises ValueError for a setup that is not supported."""
     if accelerator.num_processes == 1 and run.members is None:
+        warn_if_launched("without a GPU, pass use_cpu=True to TrainingArguments, or cpu=True to Accelerator")
         return False
     check_library("accelerate", accelerator, (*_NEEDED, "dataloader_config.dispatch_batches"))
     run.device = accelerator.device

@@ -72,8 +72,8 @@ def check_unsent(moved: torch.Tensor, residuals: torch.Tensor) -> bool:
     if share > _UNSENT:
         warn(
             f"after sync() the model lacks up to {min(share, 1.0):.0%} of what this rank has learned, which "
-            "the codec has not sent yet; pass sync_codec='int8' to send it at one byte a parameter, or train "
-            "longer"
+            "the codec has not sent yet. It follows if you train longer; to send it at once, at one byte a "
+            "parameter, pass sync_codec='int8' where you pass the codec"
         )
     return share > _UNSENT
 

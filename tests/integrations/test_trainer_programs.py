@@ -427,3 +427,25 @@ def test_scale_lr_gives_the_bits_of_a_rate_that_was_raised_by_hand(library: str)
     scaled, by_hand = (at_ranks(scaled_or_by_hand, library, each) for each in (False, True))
     assert scaled[0].found == scaled[1].found == by_hand[0].found != weights(Net())
     assert "scale_lr raises the learning rate" in scaled[0].lines[0]
+
+
+def _not_distributed(rank, library):
+    if library == "transformers":
+        trainer_of(rows(4), use_cpu=False, ddp_backend=None)
+    elif library == "lightning":
+        lit(devices=1, strategy="auto")
+    else:
+        from accelerate import Accelerator
+
+        attach(Accelerator(), **LINE)
+
+
+@pytest.mark.skipif(torch.cuda.is_available(), reason="with a GPU these trainers are distributed")
+@pytest.mark.parametrize(
+    ("library", "remedy"),
+    [("transformers", "use_cpu=True"), ("accelerate", " cpu=True"), ("lightning", "strategy='ddp'")],
+)
+def test_a_trainer_that_ignores_the_launcher_gets_a_warning(library, remedy):
+    for each in at_ranks(_not_distributed, library):
+        assert "each trains alone" in each.warned
+        assert remedy in each.warned
