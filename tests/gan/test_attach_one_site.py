@@ -173,3 +173,14 @@ def test_it_needs_only_torch_and_nothing_of_the_runner():
     code += "; print(*{name.split('.')[2] for name in sys.modules if name.startswith('dance.gan.')})"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True, cwd="/")
     assert {*done.stdout.split()} == {"attached", "config", "skew"}
+
+
+def test_a_process_alone_needs_a_loader_and_says_whether_it_had_batches():
+    g, d = mlp(4, 2), mlp(2, 1)
+    gan = attach(g, d, *adams(g, d))
+    with pytest.raises(ValueError, match="runs alone"):
+        next(gan.batches(None))
+    for loader in ([1, 2], []):
+        assert [*gan.batches(loader)] == loader
+        assert gan.has_data == bool(loader)
+    gan.close()

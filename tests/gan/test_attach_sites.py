@@ -72,7 +72,8 @@ def results(*key):
 
 
 def said(*key):
-    return [line for each in run_once(at_ranks, 4) for line in each[key][1]]
+    lines = [line for each in run_once(at_ranks, 4) for line in each[key][1]]
+    return [line for line in lines if key[0] == "seeds" or "share a random seed" not in line]
 
 
 def vector(module):
@@ -300,6 +301,25 @@ def skewed(rank, differ):
 def test_averaging_warns_of_skewed_data(differ):
     assert len({*results("skewed", differ)}) == 1
     assert sum('layout="model-parallel"' in line for line in said("skewed", differ)) == differ
+
+
+@each_layout((0, 0, 1, 2), (5, 7, 6, 7))
+def seeds(rank, layout, of_ranks):
+    g, d = mlp(4, 8, 2), mlp(2, 1)
+    gan = attach(g, d, *(optimizers := sgd(g, d)), layout=layout)
+    torch.manual_seed(of_ranks[rank])
+    for _ in range(2):
+        for real in gan.batches([given(rank, 0, 2)] if rank else None):
+            usual_step(g, d, *optimizers, real)
+        assert gan.has_data == (rank > 0)
+    gan.close()
+
+
+@pytest.mark.parametrize("layout", LAYOUTS)
+def test_sites_with_one_seed_get_one_warning(layout):
+    assert not [line for line in said("seeds", layout, (0, 0, 1, 2)) if "seed" in line]
+    (warning,) = (line for line in said("seeds", layout, (5, 7, 6, 7)) if "seed" in line)
+    assert "ranks 1, 3 share" in warning
 
 
 # ---- faults and resuming

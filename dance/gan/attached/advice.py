@@ -1,9 +1,10 @@
-"""Measurements that tell a user which layout suits: the bytes of both, and the skew of the sites' data."""
+"""Measurements that advise a user: the bytes of both layouts, the skew of the sites' data, equal seeds."""
 
 from __future__ import annotations
 
 import warnings
-from collections.abc import Sequence
+import zlib
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from statistics import median
@@ -25,9 +26,26 @@ def compare_layouts(used: str, nbytes: float, other_nbytes: float) -> None:
     """Logs the bytes a step of the layout in use, and of the other one with its codecs for slow links."""
     other = "data-parallel" if used == "model-parallel" else "model-parallel"
     LOG.warning(
-        f"dance.gan: a site sends and receives {nbytes / 1e3:,.1f} kB a step in the {used} layout; on a slow "
-        f"link layout={other!r} would need about {other_nbytes / 1e3:,.1f} kB"
+        f"dance.gan: a site sends and receives {nbytes / 1e3:,.1f} kB a step in the {used} layout with its "
+        f"present codecs; layout={other!r} would need about {other_nbytes / 1e3:,.1f} kB with its coarsest"
     )
+
+
+def noise_digest() -> int:
+    """Returns 24 bits that are equal at ranks whose torch would draw the same random numbers."""
+    return zlib.crc32(torch.get_rng_state().numpy().tobytes()) >> 8
+
+
+def compare_noise(digests: Mapping[int, int]) -> None:
+    """Warns if several sites have the same `noise_digest`."""
+    values = [*digests.values()]
+    if same := [str(site) for site in sorted(digests) if values.count(digests[site]) > 1]:
+        warnings.warn(
+            f"attach: ranks {', '.join(same)} share a random seed, so they draw the same noise, and from "
+            "equal loaders the same batches; call torch.manual_seed(seed + gan.rank) after attach, and give "
+            "each site its own data",
+            stacklevel=4,
+        )
 
 
 def averaging_nbytes(both: Side, codecs: Codecs, sites: int) -> float:

@@ -21,7 +21,7 @@ from torch.optim import Optimizer
 import dance.distributed as dd
 from dance.distributed.members import Members
 from dance.gan.attached import weights
-from dance.gan.attached.advice import RemoteBytes, SkewMeter, compare_layouts
+from dance.gan.attached.advice import RemoteBytes, SkewMeter, compare_layouts, compare_noise, noise_digest
 from dance.gan.attached.codecs import MODEL, Codecs
 from dance.gan.attached.network import release
 from dance.gan.attached.role import MAIN, Progress, Role, Side
@@ -39,6 +39,7 @@ class Row(NamedTuple):
     done: int
     nbytes: int
     weight: float
+    noise: int = 0
 
 
 class Worker(Role):
@@ -113,7 +114,8 @@ class Worker(Role):
         if not self._local.round and weights.learned(self.own.trained(), start.data).any():
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
         start.requires_grad_(False)  # so that this round sends the rows alone
-        rows = self._average(Row(progress.epoch, progress.step, progress.step + length, False, 0, weight))
+        until = progress.step + length
+        rows = self._average(Row(progress.epoch, progress.step, until, False, 0, weight, noise_digest()))
         places = sorted({(each.epoch, each.step) for each in rows.values()})
         if len(places) > 1 and self._group is not None:
             raise ValueError(
@@ -121,6 +123,8 @@ class Worker(Role):
                 "ranks, and resume all of them from states of the same epoch"
             )
         sites = [node for node, each in rows.items() if each.weight]
+        if self._node == MAIN and not progress.epoch:
+            compare_noise({node: rows[node].noise for node in sites})
         self._lone = sites[0] if len(sites) == 1 and self._group is not None else None
         start.requires_grad_(self._lone is None)
         self._until = max(each.until for each in rows.values())
@@ -186,10 +190,10 @@ class Worker(Role):
         rows = {}
         for node, mean in enumerate(table.double()):
             if mean[0, 1]:  # the mean has divided the 1, and all else, by the number of ranks
-                *counts, weight = (
+                *counts, weight, noise = (
                     round(high) * _DIGIT + low for high, low in (mean / mean[0, 1])[1:].tolist()
                 )
-                rows[node] = Row._make([*map(round, counts), weight])
+                rows[node] = Row._make([*map(round, counts), weight, round(noise)])
         if total := sum(each.weight for each in rows.values()):
             self._factor = len(self._local.nodes) * self._weight / total
             self.progress.step = self._step = max(each.step for each in rows.values() if each.weight)

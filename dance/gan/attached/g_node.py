@@ -10,7 +10,7 @@ from typing import Any
 
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.advice import compare_layouts
+from dance.gan.attached.advice import compare_layouts, compare_noise
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.network import Network, check_main
 from dance.gan.attached.role import MAIN, Progress, Role, Side
@@ -133,6 +133,8 @@ class GNode(Role):
                     f"attach: the ranks are not at the same point of the run: {at}; call gan.batches at all "
                     "ranks, and resume all of them from states of the same epoch"
                 )
+            if not self.progress.epoch:
+                compare_noise({k: each.facts["noise"] for k, each in asked.items() if each.facts["weight"]})
             self._until = self.progress.step + max(each.facts["length"] for each in asked.values())
         heaviest = max(self._generator.weights.get(site, 0.0) for site in self._queues)
         return dict.fromkeys(asked, (self._until, heaviest))

@@ -26,12 +26,13 @@ class AttachedGan:
     Attributes:
         rank: This rank. Use it to choose the site's data and seed.
         is_main: Whether this is rank 0, which has the generator in either layout.
+        has_data: Whether the latest loop over `batches` has yielded a batch here; log its losses only then.
     """
 
     def __init__(self, role: Role, rank: int, layout: str, weight: float | str) -> None:
         self.rank, self.is_main = rank, rank == MAIN
         self._role, self._progress, self._layout, self._weight = role, role.progress, layout, weight
-        self._in_epoch = self._in_loop = self._has_looped = self._is_closed = False
+        self._in_epoch = self._in_loop = self.has_data = self._is_closed = False
         self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
         atexit.register(self._leave)
 
@@ -52,13 +53,18 @@ class AttachedGan:
 
         Raises:
             PeerError: A rank was lost, and the run cannot continue without it.
-            ValueError: The ranks were resumed from different epochs.
+            ValueError: The ranks were resumed from different epochs, or the only process has no loader.
         """
         self._finish()
         if self._is_closed:
             raise ValueError("attach: this GAN is closed; call gan.close() only after the last epoch")
         role, progress, epoch = self._role, self._progress, self._progress.epoch
-        loader = () if loader is None else loader
+        if loader is None and type(role) is Role:
+            raise ValueError(
+                "attach: the loader is None, and no other rank has data, since this process runs alone; "
+                "give it a loader, or start sites with torchrun --nproc-per-node 3"
+            )
+        loader, self.has_data = () if loader is None else loader, False
         length = _length(loader)
         until = role.begin(length or 0, self._weight_of(loader, length))
         if until is None:
@@ -74,7 +80,7 @@ class AttachedGan:
             if batch is _NOTHING and (batch := next(source, _NOTHING)) is _NOTHING:
                 batch = next(source, _NOTHING)
             if batch is not _NOTHING:
-                self._in_loop = self._has_looped = True
+                self._in_loop = self.has_data = True
                 try:
                     yield batch
                 except GeneratorExit:
@@ -180,11 +186,14 @@ class AttachedGan:
 
     def _leave(self) -> None:
         error = getattr(sys, "last_value", None)  # which an uncaught exception sets
-        if isinstance(error, NameError) and self._progress.epoch and not self._has_looped:
+        # An unset variable, len(None), None.dataset, the mean of no losses, the last of them.
+        of_no_batches = NameError, TypeError, AttributeError, ZeroDivisionError, IndexError
+        if isinstance(error, of_no_batches) and self._progress.epoch and not self.has_data:
             LOG.error(
                 f"dance.gan: rank {self.rank} has no data, so it skips the body of the loop over gan.batches "
-                "and lacks the variables that are set there. Print losses inside that loop, and draw samples "
-                "under `if gan.is_main:` from noise that is made outside of it"
+                "and lacks the variables that are set there. Print losses inside that loop or under `if "
+                "gan.has_data:`, and draw samples under `if gan.is_main:` from noise that is made "
+                "outside of the loop"
             )
         with suppress(PeerError):
             self._close(failed=error is not None)

@@ -13,6 +13,7 @@ from torch.optim import Optimizer
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached import trees
+from dance.gan.attached.advice import noise_digest
 from dance.gan.attached.discriminators import Discriminators
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.network import Network, check_main
@@ -84,7 +85,7 @@ class Site(Role):
 
     def begin(self, length: int, weight: float) -> int | None:
         def ask() -> Any:
-            facts = {"length": length, "weight": weight, "step": self.progress.step}
+            facts = {"length": length, "weight": weight, "step": self.progress.step, "noise": noise_digest()}
             return None if self.progress.epoch < self.run_epoch else self._ask(("begin", facts, None))[0]
 
         if (answer := self._network.run(ask)) is None:
