@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import base64
-import io
 import json
 import statistics
 from collections.abc import Iterable, Mapping, Sequence
@@ -16,6 +15,7 @@ from dance.base.write_text import address, in_markdown, markdown_code, visible
 from dance.gan.compare.contents import Contents, ResultTable
 from dance.gan.compare.curves import curves_of
 from dance.gan.compare.folder import Finished, by_label
+from dance.gan.output.pictures import png_of
 
 _COLOURS = 8
 _PICTURE_PIXELS = 440
@@ -130,6 +130,4 @@ def _embedded(path: Path) -> str:
 
     with Image.open(path) as image:
         image.thumbnail((_PICTURE_PIXELS, _PICTURE_PIXELS), Image.Resampling.LANCZOS)
-        buffer = io.BytesIO()
-        image.save(buffer, format="PNG", optimize=True)
-    return f"data:image/png;base64,{base64.b64encode(buffer.getvalue()).decode()}"
+        return f"data:image/png;base64,{base64.b64encode(png_of(image)).decode()}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, nullcontext
 
 import numpy as np
 import torch
@@ -22,7 +22,8 @@ def plain_torch() -> Iterator[None]:
     torch.set_default_dtype(torch.float32)
     try:
         with (
-            torch.device("cpu"),
+            # A device context sends every operation through Python.
+            nullcontext() if torch.empty(0).is_cpu else torch.device("cpu"),
             torch.inference_mode(False),
             torch.enable_grad(),
             torch.autocast("cpu", enabled=False),

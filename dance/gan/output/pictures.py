@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import math
+import zlib
 from collections.abc import Mapping, Sequence
 from functools import cache
 from itertools import cycle
@@ -70,9 +71,10 @@ def rows_png(rows: Mapping[str, torch.Tensor]) -> bytes:
     return png_of(page)
 
 
-def png_of(image: Any, *, optimize: bool = True) -> bytes:
+def png_of(image: Any) -> bytes:
     buffer = io.BytesIO()
-    image.save(buffer, format="PNG", optimize=optimize)
+    # Samples repeat no strings of pixels, so a search for them takes many times as long and saves little.
+    image.save(buffer, format="PNG", compress_type=zlib.Z_RLE)
     return buffer.getvalue()
 
 

@@ -113,7 +113,7 @@ class Progress:
         used = fields.get("codecs")
         if used and codecs:
             named = used.items() if isinstance(used, Mapping) else [("codec", used)]
-            parts.append(", ".join(f"{kind} {text}" for kind, text in named))
+            parts.append(", ".join(f"{kind} {'exact' if text == 'none' else text}" for kind, text in named))
         return "  ".join(parts)
 
     def _print_line(self) -> None:

@@ -128,7 +128,7 @@ def png(image: NDArray[Any], value_range: tuple[float, float] | None) -> bytes:
         image = np.rint((image.astype(np.float64) - low) / (high - low) * 255).astype(np.uint8)
     elif image.dtype == np.float32:
         image = np.rint((image.astype(np.float64) - low) / (high - low) * _LARGEST).astype(np.uint16)
-    return png_of(Image.fromarray(image), optimize=False)
+    return png_of(Image.fromarray(image))
 
 
 def _class_folders(out: Path, class_names: Sequence[str]) -> list[Path]:
