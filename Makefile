@@ -46,7 +46,7 @@ help:  ## list the commands
 demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a DCGAN at three sites over a link that slows down; a picture in runs/demo/
 	$(BIN)/python examples/demo.py
 
-# Each worker has a core, so more threads would only spin; and the many processes of tests share compiled modules.
+# The workers fill all cores, so more threads would only spin; and the many processes of tests share compiled modules.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 

@@ -86,6 +86,7 @@ def test_it_is_short_and_runs(example: Path, tmp_path: Path) -> None:
     more = {
         "dcgan_sites": ["--epochs=1", f"--out={tmp_path}/generator.pt"],
         "elastic_training": ["--folder", str(tmp_path)],
+        "follow_weights": ["--steps=3"],
         "trainer_gpt2": ["--steps=6", f"--out={tmp_path}"],
     }
     printed = run(example, *more.get(example.stem, []))

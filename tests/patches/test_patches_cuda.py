@@ -33,6 +33,7 @@ def compare(program: Path, **environment: str) -> None:
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.native
 def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
     sources = [COMPARISON, "cuda/patches.cu", "csrc/cpu/parallel.cpp", *build.ROOT.glob("csrc/patches/*.cpp")]
     flags = ["-std=c++17", "-O1", "-pthread", "-DDANCE_TARGET=baseline", "-fsanitize=alignment", *INCLUDES]
@@ -42,6 +43,7 @@ def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
 
 @pytest.mark.processes
 @pytest.mark.slow
+@pytest.mark.native
 def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
     names = ("patches.cu.o", "arrays.cpp.o", "parallel.cpp.o")
     parts = [path for path in build.objects() if path.name in names or "dance_patches_" in str(path)]

@@ -20,6 +20,7 @@ from typing import Any
 
 import simulated_patches
 import torch
+from filelock import FileLock
 
 from dance.errors import FrameError
 
@@ -46,8 +47,10 @@ def build(*flags: str) -> Path:
     for path in sorted(SOURCES.iterdir()):
         key.update(path.read_bytes())
     made = ROOT / "build" / "simulated_cuda" / f"{key.hexdigest()[:16]}.so"
-    if not made.exists():
-        made.parent.mkdir(parents=True, exist_ok=True)
+    made.parent.mkdir(parents=True, exist_ok=True)
+    with FileLock(made.with_suffix(".lock")):  # other workers wait, instead of compiling it too
+        if made.exists():
+            return made
         home = Path(torch.__file__).parent
         partial = made.with_suffix(f".{os.getpid()}")
         includes = [f"-I{home / 'include'}", f"-I{home / 'include/torch/csrc/api/include'}"]
