@@ -120,22 +120,27 @@ def added_s() -> dict[str, float]:
 
     from dance.integrations import compress_all
 
-    large = torch.zeros(1 << 14)
-    calls = {"small": torch.zeros(16), "integers": large.int(), "large": large}
+    small, large = torch.zeros(16), torch.zeros(1 << 14)
+    calls = {
+        "small, in a group of one rank": partial(dist.all_reduce, small, group=dist.new_subgroups(1)[0]),
+        "small": partial(dist.all_reduce, small),
+        "integers": partial(dist.all_reduce, large.int()),
+        "large": partial(dist.all_reduce, large),
+    }
 
-    def each_s(x: torch.Tensor) -> float:
-        dist.all_reduce(x)
+    def each_s(call: Callable[[], object]) -> float:
+        call()
         start_s = time.thread_time()
         for _ in range(200):
-            dist.all_reduce(x)
+            call()
         return (time.thread_time() - start_s) / 200
 
-    def difference_s(x: torch.Tensor) -> float:
-        plain_s = each_s(x)
+    def difference_s(call: Callable[[], object]) -> float:
+        plain_s = each_s(call)
         with compress_all():
-            return each_s(x) - plain_s
+            return each_s(call) - plain_s
 
-    return {name: statistics.median(difference_s(x) for _ in range(15)) for name, x in calls.items()}
+    return {name: statistics.median(difference_s(call) for _ in range(15)) for name, call in calls.items()}
 
 
 def loss(steps: int, parent: Parent) -> None:

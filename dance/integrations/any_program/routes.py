@@ -17,8 +17,8 @@ from dance.integrations.any_program.link import FAST_MBPS, Probe, in_background
 from dance.integrations.any_program.rules import LOSSLESS, Rules
 from dance.policy import Auto
 
-_SLOW_MBPS = 400.0  # up to here `lossless` pays for any call; from here to FAST_MBPS a policy times them
-_PAYS_MBPS = 1200.0  # the limit for calls whose sizes differ between ranks, which no policy can time
+# Up to here `lossless` pays. From here to FAST_MBPS a policy times the calls of equal size at all ranks.
+_PAYS_MBPS = 1500.0
 _MOST_LEFT = 4096  # signatures that a route remembers
 PROBED_MBPS: list[float] = []  # of all links; they are reported after their groups have ended
 _ROUTES: WeakKeyDictionary[dist.ProcessGroup, Route] = WeakKeyDictionary()
@@ -58,9 +58,9 @@ class Route:
         if codec != LOSSLESS or rules.always:
             return codec
         rate_mbps = self._rates_mbps.get(None) or self._measure(group)
-        if not is_even:
-            return codec if rate_mbps < _PAYS_MBPS else None
-        return codec if rate_mbps < _SLOW_MBPS else self._policy if rate_mbps < FAST_MBPS else None
+        if rate_mbps < _PAYS_MBPS:
+            return codec
+        return self._policy if is_even and rate_mbps < FAST_MBPS else None
 
     def _measure(self, group: dist.ProcessGroup) -> float:
         """Returns the rate of the slowest link in the ring of all ranks."""
