@@ -60,7 +60,8 @@ columns (medians over rounds):
 On a GPU the calls cycle through arrays of four times its L2 cache, and the output names the GPU, its driver
 and its clocks (docs/gpu_benchmarks.md).
 
-Below 64Ki elements, Python's call overhead takes most of the time.
+Below 64Ki elements, Python's call overhead takes most of the time. `dance codecs --data FILE` measures sizes
+and errors on your own tensors.
 
 examples:
   dance bench
@@ -91,6 +92,7 @@ columns:
   normal, heavy-tailed, your data
                 the relative error ||decoded - x|| / ||x|| on normal numbers, on Student's t with 3 degrees of
                 freedom, and on the tensors of --data
+  your bits     per element of those tensors, in their dtype
   feedback      yes: train with error feedback (dance.ErrorFeedback), which sends later what was lost
   encode, + feedback, decode
                 1e9 bytes of float32 per second, here, on one thread
@@ -101,9 +103,11 @@ examples:
   dance codecs --codec int8 eden:bits=2 topk:ratio=0.001 --data step1.npy step2.npy --no-speed"""
     arguments = joined(arguments, ("--codec", "--data"))
     config = parse(codecs.CodecsConfig, "dance codecs", description, arguments)
-    print(codecs.table(codecs.compare(config)))
+    notes = ["", "Bits are per element, and the columns of data are relative errors."]
+    table = codecs.table(codecs.compare(config, notes.append))
+    print(table, *notes, sep="\n")
     if config.speed:
-        print(f"\nA copy of an array here: {codecs.copy_gb_s():.1f} GB/s.")
+        print(f"Speeds are in GB/s. A copy of an array here: {codecs.copy_gb_s():.1f} GB/s.")
     return 0
 
 

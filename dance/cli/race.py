@@ -143,6 +143,7 @@ def print_table(config: RaceConfig, found: Sequence[Outcome]) -> None:
         COLUMNS, [[name, when if has_target else "-", *rest] for name, when, *rest in map(cells, found)]
     )
     note = f"simulated, with --optimizer {config.optimizer}: copies of the methods, not LocalSGD itself"
+    note += "\nas accurate as DDP: within one point of its final accuracy, at some time" * has_target
     print(visible(f"{note}\n{config.out} shows the curves\n{last_line(found)}", lines=True))
 
 

@@ -31,7 +31,7 @@ def test_every_codec_and_operation_is_measured() -> None:
     seen: list[Case] = []
     run = bench.measure(QUICK, seen.append)
     assert dance.info()["threads"] == threads
-    names = {kind.name for kind in CODECS}
+    names = {kind.name for kind in CODECS} | {"lossless"}
     assert {result.case.codec.partition(":")[0] for result in run.results} == names | {"-"}
     # Each codec with every operation but mix.
     assert len(seen) == 2 * ((len(bench.OPERATIONS) - 1) * len(names) + 1)
@@ -370,6 +370,15 @@ def test_without_peers_the_table_says_why(
     arguments = "--peers --codec int8 --operation encode --numel 1Ki --repetitions 1"
     _, out, _ = run_cli(capsys, *arguments.split())
     assert "no peers: they need torch" in out
+
+
+@pytest.mark.medium
+@pytest.mark.parametrize("flags", ["--numel 1000", "--numel 1Ki --dtype bfloat16"])
+def test_the_remedy_for_missing_peers_helps(flags, capsys):
+    words = f"--peers --codec fp16 --operation decode --repetitions 1 {flags}".split()
+    flag, value = run_cli(capsys, *words)[1].partition("no peers: ")[2].split()[-2:]
+    words[words.index(flag) + 1] = value
+    assert "    torch" in run_cli(capsys, *words)[1]
 
 
 def test_every_peer_stands_for_an_operation_and_a_codec_of_ours() -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import numpy as np
 import pytest
 
+import dance
 from dance import cli
 from dance.cli import codecs
 from dance.cli.codecs import CodecsConfig
@@ -43,6 +44,15 @@ def test_errors_on_a_users_tensors(kind: str, tmp_path: Path, capsys: pytest.Cap
     head, _, topk, sign, *_ = capsys.readouterr().out.splitlines()
     column = [cell.strip() for cell in head.split("|")].index("your data")
     assert [line.split("|")[column].strip() for line in (topk, sign)] == ["0.866", "0"]
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16, torch.float32])
+def test_sizes_are_those_of_a_users_tensors_in_their_dtype(dtype, tmp_path):
+    x = torch.randn(300, 200, generator=torch.Generator().manual_seed(0)).to(dtype).T
+    torch.save({"w": x, "step": torch.tensor(1e6)}, path := tmp_path / "weights.pt")
+    rows = {row.codec: row for row in codecs.compare(CodecsConfig(data=(path,), speed=False))}
+    assert rows["lossless"].your_bits == 8 * dance.encode(x.contiguous(), "lossless").nbytes / x.numel()
+    assert rows["lossless"].errors["your data"] == 0
 
 
 def test_files_without_floats_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:

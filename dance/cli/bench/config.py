@@ -60,7 +60,8 @@ def cases(config: BenchConfig) -> list[Case]:
         if getattr(config, name) < 1:
             raise ValueError(f"bench: --{name}: expected at least 1, got {getattr(config, name)}")
     element_nbytes(config.dtype)
-    codecs = [str(codec_of(text)) for text in config.codec or default_codecs()]
+    on_host = ["lossless"] if config.device == "cpu" else []
+    codecs = [str(codec_of(text)) for text in config.codec or (*default_codecs(), *on_host)]
     found = []
     for numel in (elements(text) for text in config.numel):
         for codec in codecs:
@@ -73,7 +74,7 @@ def cases(config: BenchConfig) -> list[Case]:
 
 
 def default_codecs() -> tuple[str, ...]:
-    """Returns every codec with its defaults, as text."""
+    """Returns every codec but `lossless` with its defaults, as text."""
     return tuple(_EXAMPLES.get(kind.name, kind.name) for kind in CODECS)
 
 

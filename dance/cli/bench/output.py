@@ -8,7 +8,7 @@ from typing import Any
 
 import dance
 from dance.base.write_text import print_whole
-from dance.cli.bench.config import BenchConfig, sized
+from dance.cli.bench.config import BenchConfig, elements, sized
 from dance.cli.bench.results import Measurement, Measurements
 
 _COLUMNS = ("GB/s", "x bare pass", "min..max", "B/elem.", "error")
@@ -80,13 +80,21 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
     for note in gpu_notes(run) if run.gpu else ():
         console.print(note, markup=False)
     if config.peers and all(result.peer is None for result in run.results):
-        console.print(
-            "no peers: they need torch (others: docs/kernels.md), float32 of a multiple of 256 elements, "
-            "and the codec's default options"
-        )
+        console.print(f"no peers: {_why_no_peers(config)}")
     for reason in dict.fromkeys(reason for _, reason in run.not_built):
         without = dict.fromkeys(f"{c.codec} {c.operation}" for c, found in run.not_built if found == reason)
         console.print(f"not built: {', '.join(without)}: {reason}", markup=False)
+
+
+def _why_no_peers(config: BenchConfig) -> str:
+    sizes = [elements(text) for text in config.numel]
+    if "lossless" in config.codec:
+        return "`python -m benchmarks.lossless` compares that codec"
+    if config.dtype != "float32":
+        return "they need --dtype float32"
+    if all(numel % 256 for numel in sizes):
+        return f"they need a multiple of 256 elements; pass --numel {sizes[0] + -sizes[0] % 256}"
+    return "they need torch (others: docs/kernels.md), and the codec's default options"
 
 
 def marks(result: Measurement) -> list[str]:
