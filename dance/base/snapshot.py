@@ -118,8 +118,10 @@ class HasRankState:
     def all_ranks(self) -> AllRanks:
         """This object with `full_state_dict` as its ``state_dict``, for trainers that save and load.
 
-        accelerator.register_for_checkpointing(state.all_ranks)
-        dcp.save({"model": model.state_dict(), "compression": state.all_ranks}, checkpoint_id=folder)
+        Example::
+
+            accelerator.register_for_checkpointing(state.all_ranks)
+            dcp.save({"model": model.state_dict(), "compression": state.all_ranks}, checkpoint_id=folder)
         """
         return AllRanks(self)
 

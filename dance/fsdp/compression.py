@@ -249,7 +249,7 @@ class Compression(HasRankState):
         """Returns a snapshot of this rank: residuals by parameter, unsharded; empty without feedback.
 
         Any sharding can load it. For another number of ranks save `full_state_dict`, or load the result of
-        `dance.feedback.reshard` for the snapshots of all ranks.
+        `dance.codecs.feedback.reshard` for the snapshots of all ranks.
         """
         if self.feedback is None:
             return {}

@@ -140,6 +140,7 @@ def test_the_changes_of_the_readme_train_a_gan_over_sites(tmp_path):
 # Flags that are added, so that a command takes seconds.
 BRIEFLY = {
     "bench": ["--numel", "4Ki", "--repetitions", "1"],
+    "codecs": ["--no-speed"],
     "evaluate": ["--count", "16"],
     "race": ["--steps", "2"],
     "train": ["--evaluate-images", "20"],

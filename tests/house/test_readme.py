@@ -57,7 +57,7 @@ def test_a_package_index_shows_no_dead_links(tmp_path: Path, monkeypatch: pytest
     metadata = email.message_from_string(written.read_text())
     links = re.findall(r"\]\(([^)]+)\)", metadata.get_payload())
     assert [link for link in links if not link.startswith(("https://", "#"))] == []
-    assert "docs/collectives.md" in metadata.get_payload()
+    assert "| collectives |" in metadata.get_payload()
     assert metadata.get_all("Project-URL")
     assert sum("Python :: 3." in each for each in metadata.get_all("Classifier", [])) == 4
 
