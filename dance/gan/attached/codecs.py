@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from typing import TypeAlias
 
 from dance.bandwidth import LinkInfo
@@ -21,6 +21,8 @@ SAFE = {
     "discriminator": ("none", "int8", "eden:bits=3", "eden:bits=1"),
 }
 MODEL = "model"  # the kind of the data parallel layout, for which LocalSGD makes the choice
+_COARSEST_FOR_MODEL = "eden:bits=3"
+_KINDS = (*SAFE, MODEL)
 _SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
 _NUMEL = 1 << 16  # at which the sizes of codecs are compared
 
@@ -29,21 +31,11 @@ class Codecs:
     """The argument ``codec`` of `attach`: "auto", the coarsest codec to use, or a codec for each kind."""
 
     def __init__(self, setting: Setting) -> None:
-        if not isinstance(setting, Mapping):
-            given = dict.fromkeys([*SAFE, MODEL], setting)
-        elif unknown := setting.keys() - {*SAFE, MODEL}:
-            kinds = ", ".join([*SAFE, MODEL])
-            raise ValueError(f"attach: codec has the key {min(unknown)!r}; the kinds of tensors are {kinds}")
-        else:
-            given = dict(setting)
-        self.fixed = {kind: to_codec(each) for kind, each in given.items() if each != "auto"}
-        if not isinstance(setting, Mapping):
-            for kind in SAFE.keys() & self.fixed.keys():
-                self.fixed[kind] = max(self.fixed[kind], to_codec(SAFE[kind][-1]), key=_nbytes)
+        self.fixed = _parse_setting(setting)
         self._policy = Auto(SAFE, objective="error")
 
     def __str__(self) -> str:
-        return " ".join(f"{kind}={each}" for kind, each in sorted(self.fixed.items())) or "auto"
+        return " ".join(f"{kind}={codec}" for kind, codec in sorted(self.fixed.items())) or "auto"
 
     @property
     def is_exact(self) -> bool:
@@ -52,20 +44,40 @@ class Codecs:
 
     def coarsest(self, kind: str) -> Codec:
         """Returns the codec of ``kind`` on a slow link."""
-        return self.fixed.get(kind) or to_codec(SAFE.get(kind, ["eden:bits=3"])[-1])
+        if kind in self.fixed:
+            return self.fixed[kind]
+        if kind in SAFE:
+            return to_codec(SAFE[kind][-1])
+        return to_codec(_COARSEST_FOR_MODEL)
 
     def choose(
         self, kind: str, numel: int, links: Mapping[int, LinkInfo | None], step: int, step_s: float | None
     ) -> Codec:
         """Returns the finest codec that crosses ``links`` in a small share of a step of ``step_s``."""
-        known: Sequence[LinkInfo] = [each for each in links.values() if each is not None]
-        if kind in self.fixed or not step_s or len(known) < len(links):
+        estimates = [link for link in links.values() if link is not None]
+        if kind in self.fixed or not step_s or len(estimates) < len(links):
             return self.coarsest(kind)
-        target, budget_s = str([*links]), _SHARE * step_s
-        return self._policy.choose(
-            Send(kind=kind, round=step, numel=numel, target=target, links=known, budget_s=budget_s)
-        )
+        target = str(list(links))
+        budget_s = _SHARE * step_s
+        send = Send(kind=kind, round=step, numel=numel, target=target, links=estimates, budget_s=budget_s)
+        return self._policy.choose(send)
 
 
-def _nbytes(codec: Codec) -> int:
-    return codec.packet_nbytes(_NUMEL)
+def _parse_setting(setting: Setting) -> dict[str, Codec]:
+    """Returns the codecs of the kinds that ``setting`` does not leave to "auto"."""
+    if isinstance(setting, Mapping):
+        unknown_kinds = setting.keys() - set(_KINDS)
+        if unknown_kinds:
+            kinds = ", ".join(_KINDS)
+            raise ValueError(
+                f"attach: codec has the key {min(unknown_kinds)!r}; the kinds of tensors are {kinds}"
+            )
+        return {kind: to_codec(codec) for kind, codec in setting.items() if codec != "auto"}
+    if setting == "auto":
+        return {}
+    codecs = dict.fromkeys(_KINDS, to_codec(setting))
+    for kind, safe_codecs in SAFE.items():
+        coarsest = to_codec(safe_codecs[-1])
+        if codecs[kind].packet_nbytes(_NUMEL) < coarsest.packet_nbytes(_NUMEL):
+            codecs[kind] = coarsest
+    return codecs

@@ -14,9 +14,11 @@ from collections import Counter, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, fields
 from statistics import median
-from typing import Any
+from typing import Any, TypedDict
 
+import torch
 from torch import Tensor
+from torch.distributed import ProcessGroup
 
 from dance.bandwidth import LinkEstimate
 from dance.codecs import Codec
@@ -29,6 +31,8 @@ from dance.gan.attached.role import Progress
 
 MOST_DESCRIPTION_NBYTES = 1 << 20
 MOST_NUMEL = 1 << 28
+_LENGTH_NBYTES = 4
+_FIRST_DICTIONARY = b" "
 _INVALID = (ValueError, TypeError, LookupError, AttributeError, RuntimeError, StopIteration, OverflowError)
 
 
@@ -40,141 +44,212 @@ class Part:
     kind: str = ""
 
 
+class _LinkStats(TypedDict):
+    mbps: float | None
+    codecs: dict[str, str]
+
+
+class _Entry(tensors.Header):
+    """A tensor in the description of a message."""
+
+    nbytes: int
+
+
 class Links:
     """The links of ``node`` to its peers, with their meters and counts, which outlast a process group."""
 
     def __init__(self, node: int, codecs: Codecs, progress: Progress) -> None:
-        self.node, self.codecs, self._progress = node, codecs, progress
-        self.counts, self.wait_s = Traffic(), 0.0
+        self.node = node
+        self.codecs = codecs
+        self.counts = Traffic()
+        self.wait_s = 0.0
+        self._progress = progress
         self._meters = Meters()
-        self._reported: dict[int, LinkEstimate] = {}  # of outgoing links, by their receivers
-        self._used: dict[int, dict[str, str]] = {}
+        self._estimates: dict[int, LinkEstimate] = {}  # of outgoing links, by their receivers
+        self._last_codecs: dict[int, dict[str, str]] = {}
         self._channels: Channels | None = None
         self._steps_s: deque[float] = deque(maxlen=9)
-        self._step, self._step_began_s = -1, 0.0
+        self._step = -1
+        self._step_began_s = 0.0
         # The last description in each direction is the dictionary that compresses the next one.
         self._last_sent: dict[int, bytes] = {}
         self._last_received: dict[int, bytes] = {}
 
-    def connect(self, group: Any, nodes: Sequence[int], peers: Iterable[int]) -> None:
+    def connect(self, group: ProcessGroup, nodes: Sequence[int], peers: Iterable[int]) -> None:
         self._channels = Channels(group, nodes, peers, self._meters)
-        self._last_sent, self._last_received = {}, {}
+        self._last_sent = {}
+        self._last_received = {}
 
     def close(self) -> None:
         if self._channels is not None:
             self._channels.close()
             self._channels = None
 
-    def _open(self) -> Channels:
+    def _require_channels(self) -> Channels:
         if self._channels is None:
             raise PeerError("attach: this rank has left the run, so it cannot reach the G-Node or its peers")
         return self._channels
 
     def choose(self, kind: str, numel: int, peers: Sequence[int]) -> Codec:
         """Returns the codec for ``numel`` elements of ``kind`` that go to all of ``peers``."""
-        step, now_s = self._progress.step, time.monotonic()
-        if step != self._step:
-            if step > self._step >= 0:
-                self._steps_s.append((now_s - self._step_began_s) / (step - self._step))
-            self._step, self._step_began_s = step, now_s
-        links = {peer: self._reported.get(peer) for peer in peers}
-        codec = self.codecs.choose(kind, numel, links, step, median(self._steps_s or [0.0]))
+        self._time_step()
+        step_s = median(self._steps_s or [0.0])
+        estimates = {peer: self._estimates.get(peer) for peer in peers}
+        codec = self.codecs.choose(kind, numel, estimates, self._step, step_s)
         for peer in peers:
-            self._used.setdefault(peer, {})[kind] = str(codec)
+            self._last_codecs.setdefault(peer, {})[kind] = str(codec)
         return codec
+
+    def _time_step(self) -> None:
+        """Records the duration of a step, if a new one has begun."""
+        step = self._progress.step
+        if step == self._step:
+            return
+        now_s = time.monotonic()
+        if step > self._step >= 0:
+            self._steps_s.append((now_s - self._step_began_s) / (step - self._step))
+        self._step = step
+        self._step_began_s = now_s
 
     def send(self, messages: Mapping[int, Sequence[Part]], *, raw_nbytes: int = 0) -> None:
         """Starts to send a message to each peer; ``raw_nbytes`` is added to its uncompressed size."""
-        self._open().send({peer: self._packed(peer, each, raw_nbytes) for peer, each in messages.items()})
+        channels = self._require_channels()
+        payloads = {peer: self._pack(peer, parts, raw_nbytes) for peer, parts in messages.items()}
+        channels.send(payloads)
 
-    def receive(self, peer: int, device: Any = "cpu") -> list[Any]:
+    def receive(self, peer: int, device: torch.device | str = "cpu") -> list[Any]:
         """Returns the values of the next message of ``peer``. Raises PeerError if it is lost or invalid.
 
         Tensors that were on an accelerator arrive on ``device``.
         """
         start_s = time.monotonic()
         try:
-            data = self._open().receive(peer)
+            data = self._require_channels().receive(peer)
         finally:
             self.wait_s += time.monotonic() - start_s
         self.counts.received(self.node, "", len(data), len(data))
         try:
-            return self._unpacked(peer, data, device)
+            return self._unpack(peer, data, device)
         except (*_INVALID, zlib.error) as error:
             raise PeerError(f"node {peer} sent an invalid message: {error!r:.200}") from error
 
     def stats(self) -> dict[str, Any]:
         total = self.counts.of()
-        links = {
-            peer: {"mbps": each.rate_mbps if (each := self._reported.get(peer)) else None, "codecs": {**used}}
-            for peer, used in sorted(self._used.items())
-        }
+        links = {}
+        for peer, codecs in sorted(self._last_codecs.items()):
+            estimate = self._estimates.get(peer)
+            mbps = estimate.rate_mbps if estimate else None
+            links[peer] = _LinkStats(mbps=mbps, codecs=dict(codecs))
+        codec_by_kind = {}
+        for codecs in self._last_codecs.values():
+            codec_by_kind.update(codecs)
         return {
             "bytes_sent": total.sent_bytes,
             "bytes_received": total.received_bytes,
             "raw_bytes": total.raw_sent_bytes,
             "messages_sent": total.sent_messages,
             "wait_s": self.wait_s,
-            "codecs": {kind: each for used in self._used.values() for kind, each in used.items()},
+            "codecs": codec_by_kind,
             "links": links,
         }
 
-    def _packed(self, peer: int, parts: Sequence[Part], raw_nbytes: int) -> bytearray:
-        structures, found = [], list[tuple[Tensor, str]]()
+    def _pack(self, peer: int, parts: Sequence[Part], raw_nbytes: int) -> bytearray:
+        structures = []
+        leaves = []
         for part in parts:
-            structure, own = trees.split(part.value)
+            structure, part_tensors = trees.split(part.value)
             structures.append(structure)
-            found += [(each, tensors.kind_of(each, part.kind)) for each in own]
+            for tensor in part_tensors:
+                leaves.append((tensor, tensors.kind_of(tensor, part.kind)))
+                raw_nbytes += tensor.numel() * tensor.element_size()
+        entries, payloads = self._encode_tensors(peer, leaves)
+        description = json.dumps([structures, entries, self._make_report(peer)], separators=(",", ":"))
+        head = self._compress_description(peer, description.encode())
+        length = len(head).to_bytes(_LENGTH_NBYTES, "little")
+        message = bytearray().join([length, head, *payloads])
+        raw_nbytes += _LENGTH_NBYTES + len(head)
+        self.counts.sent(self.node, "", len(message), raw_nbytes)
+        return message
+
+    def _unpack(self, peer: int, message: memoryview, device: torch.device | str) -> list[Any]:
+        head_end = _LENGTH_NBYTES + int.from_bytes(message[:_LENGTH_NBYTES], "little")
+        description = self._decompress_description(peer, message[_LENGTH_NBYTES:head_end])
+        structures, entries, report = json.loads(description)
+        leaves = iter(_decode_tensors(entries, message[head_end:], device))
+        if report is not None:
+            self._read_report(peer, report)
+        return [trees.join(structure, leaves) for structure in structures]
+
+    def _encode_tensors(
+        self, peer: int, leaves: Sequence[tuple[Tensor, str]]
+    ) -> tuple[list[_Entry], list[bytes]]:
+        """Encodes tensors, given with their kinds, in one codec per kind."""
         numels = Counter[str]()
-        for each, kind in found:
-            numels[kind] += each.numel()
+        for tensor, kind in leaves:
+            numels[kind] += tensor.numel()
         if numels.total() > MOST_NUMEL:
             raise ValueError(f"attach: a message has {numels.total():,} elements, the limit is 2^28")
         codecs = {kind: self.choose(kind, numel, [peer]) for kind, numel in numels.items() if kind}
-        abouts, blobs = [], []
-        for index, (each, kind) in enumerate(found):
+        entries: list[_Entry] = []
+        payloads = []
+        for index, (tensor, kind) in enumerate(leaves):
             seed = derive_seed(0, self._progress.step, self.node, f"{peer} {index}", kind)
-            about, blob = tensors.to_bytes(each, kind, codecs.get(kind), seed)
-            abouts.append({**about, "nbytes": len(blob)})
-            blobs.append(blob)
-        text = json.dumps([structures, abouts, self._report(peer)], separators=(",", ":")).encode()
-        if len(text) > MOST_DESCRIPTION_NBYTES:
+            header, payload = tensors.to_bytes(tensor, kind, codecs.get(kind), seed)
+            entries.append({**header, "nbytes": len(payload)})
+            payloads.append(payload)
+        return entries, payloads
+
+    def _compress_description(self, peer: int, description: bytes) -> bytes:
+        if len(description) > MOST_DESCRIPTION_NBYTES:
             raise ValueError("attach: a message has over 1 MiB of values that are no tensors; use tensors")
-        compressor = zlib.compressobj(zdict=self._last_sent.get(peer, b" "))
-        head, self._last_sent[peer] = compressor.compress(text) + compressor.flush(), text
-        data = bytearray().join([len(head).to_bytes(4, "little"), head, *blobs])
-        raw_nbytes += 4 + len(head) + sum(each.nbytes for each, _ in found)
-        self.counts.sent(self.node, "", len(data), raw_nbytes)
-        return data
+        compressor = zlib.compressobj(zdict=self._last_sent.get(peer, _FIRST_DICTIONARY))
+        self._last_sent[peer] = description
+        return compressor.compress(description) + compressor.flush()
 
-    def _report(self, peer: int) -> list[float] | None:
-        meter = self._meters.get((peer, self.node))
-        estimate = meter and meter.estimate()
-        return [float(f"{each:.3g}") for each in astuple(estimate)] if estimate else None
-
-    def _unpacked(self, peer: int, data: memoryview, device: Any) -> list[Any]:
-        at, numel = 4 + int.from_bytes(data[:4], "little"), 0
-        decompressor = zlib.decompressobj(zdict=self._last_received.get(peer, b" "))
-        text = self._last_received[peer] = decompressor.decompress(data[4:at], MOST_DESCRIPTION_NBYTES)
+    def _decompress_description(self, peer: int, head: memoryview) -> bytes:
+        decompressor = zlib.decompressobj(zdict=self._last_received.get(peer, _FIRST_DICTIONARY))
+        description = decompressor.decompress(head, MOST_DESCRIPTION_NBYTES)
+        self._last_received[peer] = description
         if not decompressor.eof:
             raise ValueError("its description is cut off, or longer than 1 MiB")
-        structures, abouts, report = json.loads(text)
+        return description
 
-        def admit(more: int) -> None:
-            nonlocal numel
-            if (numel := numel + more) > MOST_NUMEL:
-                raise ValueError("its tensors have more than 2^28 elements")
+    def _make_report(self, peer: int) -> list[float] | None:
+        """Returns the estimate of the link from ``peer``, rounded to three digits, if there is one."""
+        meter = self._meters.get((peer, self.node))
+        if meter is None:
+            return None
+        estimate = meter.estimate()
+        if estimate is None:
+            return None
+        return [float(f"{value:.3g}") for value in astuple(estimate)]
 
-        found = []
-        for about in abouts:
-            tensor = tensors.from_bytes(about, data[at : (at := at + about["nbytes"])], admit)
-            found.append(tensor if about["on_cpu"] else tensor.to(device))
-        if report is not None:
-            values = {
-                field.name: float(each) for field, each in zip(fields(LinkEstimate), report, strict=True)
-            }
-            estimate = LinkEstimate(**values)
-            if min(estimate.rate_mbps, estimate.peak_mbps) > 0 and math.isfinite(estimate.predict_s(1)):
-                self._reported[peer] = estimate
-        source = iter(found)
-        return [trees.join(each, source) for each in structures]
+    def _read_report(self, peer: int, report: Sequence[float]) -> None:
+        """Keeps the estimate of the link to ``peer``, if it is plausible."""
+        values = {field.name: float(value) for field, value in zip(fields(LinkEstimate), report, strict=True)}
+        estimate = LinkEstimate(**values)
+        if min(estimate.rate_mbps, estimate.peak_mbps) > 0 and math.isfinite(estimate.predict_s(1)):
+            self._estimates[peer] = estimate
+
+
+def _decode_tensors(
+    entries: Iterable[_Entry], payloads: memoryview, device: torch.device | str
+) -> list[Tensor]:
+    total_numel = 0
+
+    def admit(numel: int) -> None:
+        nonlocal total_numel
+        total_numel += numel
+        if total_numel > MOST_NUMEL:
+            raise ValueError("its tensors have more than 2^28 elements")
+
+    leaves = []
+    start = 0
+    for entry in entries:
+        end = start + entry["nbytes"]
+        tensor = tensors.from_bytes(entry, payloads[start:end], admit)
+        if not entry["on_cpu"]:
+            tensor = tensor.to(device)
+        leaves.append(tensor)
+        start = end
+    return leaves

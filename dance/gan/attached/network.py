@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import Any, TypeVar
+from typing import TypeVar
 
 import torch.distributed as dist
 
@@ -20,7 +20,7 @@ _T = TypeVar("_T")
 class Network:
     """Gives a replica its groups, and repeats work that a lost site has interrupted."""
 
-    def __init__(self, members: Members | None, settings: Mapping[str, Any]) -> None:
+    def __init__(self, members: Members | None, settings: Mapping[str, object]) -> None:
         self.node = dist.get_rank() if members is None else members.node
         self._group: dist.ProcessGroup | None = None  # without members
         self._recovery = None
@@ -31,6 +31,7 @@ class Network:
             )
 
     def start(self, replica: Replica) -> None:
+        """Forms the first group, and gives it to ``replica``."""
         if self._recovery is not None:
             self._recovery.enter()
             self._recovery.attach(replica)
@@ -41,7 +42,10 @@ class Network:
         replica.rebuild(Roster(group=group, statuses={}, joined=nodes, settings={}))
 
     def run(self, work: Callable[[], _T]) -> _T:
-        return work() if self._recovery is None else self._recovery.run(work)
+        """Returns the result of ``work``, which is repeated if a lost site interrupts it."""
+        if self._recovery is None:
+            return work()
+        return self._recovery.run(work)
 
     def allow(self, waited_s: float) -> None:
         """Lets heartbeats be as late as the last message was: they share its link."""
@@ -69,7 +73,7 @@ def release(group: dist.ProcessGroup | None) -> None:
 
 def check_main(roster: Roster) -> None:
     """Raises AbortError if the G-Node is lost, or was restarted without the generator of a running run."""
-    has_begun = any(each["round"] for each in roster.statuses.values())
+    has_begun = any(status["round"] for status in roster.statuses.values())
     if MAIN not in roster.nodes or (has_begun and MAIN not in roster.statuses):
         raise AbortError(
             "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "

@@ -6,7 +6,8 @@ clipping and unscaling the gradients is passed on to the G-Node. Any other use o
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Any, NoReturn, Protocol
 
 import torch
@@ -38,42 +39,48 @@ class Gradients(Protocol):
         """Multiplies all gradients by ``factor``, once a step; returns whether they are finite."""
 
 
+@dataclass(frozen=True)
+class _Remote:
+    """The tensor at the G-Node that a stand-in represents."""
+
+    gradients: Gradients
+    index: int
+    label: str
+
+
+@dataclass(frozen=True)
+class _Call:
+    """A call of torch that has a stand-in among its arguments."""
+
+    function: Callable[..., object]
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+
+    def run_locally(self) -> object:
+        with torch._C.DisableTorchFunctionSubclass():
+            return self.function(*self.args, **self.kwargs)
+
+
 class _StandIn(Tensor):
-    _remote: tuple[Gradients, int, str]  # with the index and the name of the tensor
+    _remote: _Remote
+    _gradient: _Gradient | None = None
 
     @classmethod
-    def __torch_function__(cls, func: Callable[..., Any], _: Any, args: Any = (), kwargs: Any = None) -> Any:
-        name, kwargs = getattr(func, "__name__", ""), kwargs or {}
-        is_property = name in ("__get__", "__set__")
-        name = func.__self__.__name__ if is_property else name  # type: ignore[attr-defined]
-        own = next(each for each in _flat([*args, *kwargs.values()]) if isinstance(each, _StandIn))
-        gradients, index, label = own._remote
-        reads = func.__name__ == "__get__" if is_property else True
-        if func is torch.autograd.grad:  # its name is that of the attribute
-            refuse(f"the derivative by {label} (torch.autograd.grad)")
-        if name in ("data", "detach") and reads:
-            return own
-        if name in ("__repr__", "__format__"):
-            return f"<{label} at the G-Node>"
-        if name == "grad" and reads:
-            return vars(own).get("_gradient") if gradients.exists(index) else None
-        if name == "grad" and args[1] is None:
-            return gradients.clear(index)
-        if (
-            isinstance(own, _Gradient)
-            and (result := _forwarded(own, name, args, kwargs)) is not NotImplemented
-        ):
-            return result
-        is_template = name in ("to", "type_as") and args[0] is not own
-        if name in _HARMLESS or is_template or (is_property and reads):
-            with torch._C.DisableTorchFunctionSubclass():
-                result = func(*args, **kwargs)
-            if not (is_property and isinstance(result, Tensor)):
-                return result
-        return refuse(f"{label} ({name})")
+    def __torch_function__(
+        cls, func: Any, _: object, args: Sequence[object] = (), kwargs: Mapping[str, object] | None = None
+    ) -> Any:
+        call = _Call(func, args, kwargs or {})
+        arguments = _flatten([*call.args, *call.kwargs.values()])
+        stand_in = next(argument for argument in arguments if isinstance(argument, _StandIn))
+        name = getattr(func, "__name__", "")
+        if name == "__get__":
+            return _get_property(stand_in, func.__self__.__name__, call)
+        if name == "__set__":
+            return _set_property(stand_in, func.__self__.__name__, call)
+        return _call_function(stand_in, name, call)
 
-    def __reduce_ex__(self, _: Any) -> NoReturn:
-        refuse(f"a copy of {self._remote[2]}")
+    def __reduce_ex__(self, _: object) -> NoReturn:
+        refuse(f"a copy of {self._remote.label}")
 
     __deepcopy__ = __reduce_ex__
 
@@ -99,39 +106,115 @@ def convert(tensor: Tensor, gradients: Gradients, index: int, name: str) -> None
     """Turns a parameter or a buffer into a stand-in, and frees its memory."""
     value = torch.nan if tensor.is_floating_point() else 0  # so that code that evades the checks fails, too
     tensor.data = torch.full((), value, dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
-    tensor.grad, gradient = None, tensor.detach().as_subclass(_Gradient)
-    gradient._remote = gradients, index, f"the gradient of the generator's {name!r}"
-    vars(tensor).update(_remote=(gradients, index, f"the generator's {name!r}"), _gradient=gradient)
+    tensor.grad = None
+    label = f"the generator's {name!r}"
+    gradient = tensor.detach().as_subclass(_Gradient)
+    gradient._remote = _Remote(gradients, index, f"the gradient of {label}")
+    vars(tensor).update(_remote=_Remote(gradients, index, label), _gradient=gradient)
     tensor.__class__ = _Weight if isinstance(tensor, nn.Parameter) else _StandIn
 
 
-def _forwarded(own: _Gradient, name: str, args: Any, kwargs: dict[str, Any]) -> Any:
+def _get_property(stand_in: _StandIn, name: str, call: _Call) -> object:
+    remote = stand_in._remote
+    if name == "data":
+        return stand_in
+    if name == "grad":
+        return stand_in._gradient if remote.gradients.exists(remote.index) else None
+    value = call.run_locally()
+    if isinstance(value, Tensor):
+        refuse(f"{remote.label} ({name})")
+    return value
+
+
+def _set_property(stand_in: _StandIn, name: str, call: _Call) -> None:
+    remote = stand_in._remote
+    value = call.args[1]
+    if name == "grad" and value is None:
+        remote.gradients.clear(remote.index)
+    elif name in _HARMLESS:
+        call.run_locally()
+    else:
+        refuse(f"{remote.label} ({name})")
+
+
+def _call_function(stand_in: _StandIn, name: str, call: _Call) -> object:
+    label = stand_in._remote.label
+    if call.function is torch.autograd.grad:
+        refuse(f"the derivative by {label} (torch.autograd.grad)")
+    if name == "detach":
+        return stand_in
+    if name in ("__repr__", "__format__"):
+        return f"<{label} at the G-Node>"
+    if isinstance(stand_in, _Gradient):
+        result = _forward(stand_in, name, call)
+        if result is not NotImplemented:
+            return result
+    is_template = name in ("to", "type_as") and call.args[0] is not stand_in
+    if name in _HARMLESS or is_template:
+        return call.run_locally()
+    refuse(f"{label} ({name})")
+
+
+def _forward(gradient: _Gradient, name: str, call: _Call) -> object:
     """Passes an operation on gradients to the G-Node; returns NotImplemented if that is not possible."""
-    gradients, index, _ = own._remote
     if name == "_amp_foreach_non_finite_check_and_unscale_":
-        if not gradients.unscale(float(args[2])):
-            args[1].fill_(1.0)
+        _, overflow_flag, inverse_scale = call.args
+        is_finite = gradient._remote.gradients.unscale(float(inverse_scale))
+        if not is_finite:
+            overflow_flag.fill_(1.0)
         return None
-    if name.startswith("_foreach_"):
-        results = [_forwarded(each, name[9:], (each, *args[1:]), kwargs) for each in args[0]]
-        return NotImplemented if any(each is NotImplemented for each in results) else results
-    values = [*args[1:], *(kwargs.get(key) for key in ("min", "max") if name == "clamp_" and len(args) < 2)]
-    if any(isinstance(each, _StandIn) or (isinstance(each, Tensor) and each.dim()) for each in values):
+    if not name.startswith("_foreach_"):
+        return _forward_one(gradient, name, call)
+    operation = name.removeprefix("_foreach_")
+    results = [_forward_one(tensor, operation, call) for tensor in call.args[0]]
+    if any(result is NotImplemented for result in results):
         return NotImplemented
+    return results
+
+
+def _forward_one(gradient: _Gradient, name: str, call: _Call) -> object:
+    gradients = gradient._remote.gradients
+    index = gradient._remote.index
+    operands = list(call.args[1:])
+    if name == "clamp_" and not operands:
+        operands = [call.kwargs.get("min"), call.kwargs.get("max")]
+    if not all(_is_scalar(operand) for operand in operands):
+        return NotImplemented
+    if name in _NORMS and len(operands) < 2 and call.kwargs.get("dim") is None:
+        norm = gradients.norm(index, _read_norm_order(call))
+        return torch.tensor(norm, dtype=gradient.dtype, device=gradient.device)
     if name == "zero_":
         gradients.clear(index)
-    elif name in ("clamp_min_", "clamp_max_"):
-        gradients.change(index, "clamp_", [float(values[0]), None][:: 1 if name == "clamp_min_" else -1])
+    elif name == "clamp_min_":
+        gradients.change(index, "clamp_", [float(operands[0]), None])
+    elif name == "clamp_max_":
+        gradients.change(index, "clamp_", [None, float(operands[0])])
     elif name in CHANGES:
-        gradients.change(index, name, [None if each is None else float(each) for each in values])
-    elif name in _NORMS and len(values) < 2 and kwargs.get("dim") is None:
-        order = next((each for each in (*values, kwargs.get("ord"), kwargs.get("p")) if each is not None), 2)
-        norm = gradients.norm(index, 2.0 if order == "fro" else float(order))
-        return torch.tensor(norm, dtype=own.dtype, device=own.device)
+        scalars = [None if operand is None else float(operand) for operand in operands]
+        gradients.change(index, name, scalars)
     else:
         return NotImplemented
-    return own
+    return gradient
 
 
-def _flat(values: list[Any]) -> list[Any]:
-    return [each for value in values for each in (value if isinstance(value, (list, tuple)) else [value])]
+def _is_scalar(operand: object) -> bool:
+    if isinstance(operand, _StandIn):
+        return False
+    return not isinstance(operand, Tensor) or operand.dim() == 0
+
+
+def _read_norm_order(call: _Call) -> float:
+    for order in (*call.args[1:], call.kwargs.get("ord"), call.kwargs.get("p")):
+        if order is not None and order != "fro":
+            return float(order)
+    return 2.0
+
+
+def _flatten(arguments: Iterable[object]) -> list[object]:
+    leaves: list[object] = []
+    for argument in arguments:
+        if isinstance(argument, (list, tuple)):
+            leaves.extend(argument)
+        else:
+            leaves.append(argument)
+    return leaves

@@ -1,11 +1,14 @@
-"""Nested arguments and results of a generator: their leaves, and their structure as JSON."""
+"""Nested arguments and results of a generator: their leaves, and their structure as JSON.
+
+A structure is a plain value, ["tensor"], ["list", items], ["tuple", items], ["dict", values, keys], or, for a
+dataclass or a named tuple, ["record", values, module, class name].
+"""
 
 from __future__ import annotations
 
 import dataclasses
 import sys
-from collections.abc import Callable, Iterable, Mapping
-from functools import reduce
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
 import numpy as np
@@ -15,74 +18,105 @@ MOST_DEPTH = 32
 PLAIN = (bool, int, float, str, type(None))
 
 
-def split(tree: Any, depth: int = 0, found: list[Tensor] | None = None) -> tuple[Any, list[Tensor]]:
+def split(tree: object) -> tuple[Any, list[Tensor]]:
     """Returns the structure of ``tree`` as JSON, and its tensors. Raises ValueError for other types."""
-    tensors = [] if found is None else found
+    tensors: list[Tensor] = []
+    structure = _describe(tree, tensors, depth=0)
+    return structure, tensors
+
+
+def join(structure: object, tensors: Iterable[Tensor]) -> Any:
+    """Inverts `split` for an untrusted ``structure``; it imports nothing and runs no constructor."""
+    return _build(structure, iter(tensors), depth=0)
+
+
+def mapped(function: Callable[[Tensor], Tensor], tree: object) -> Any:
+    """Returns a copy of ``tree`` with ``function`` applied to its tensors."""
+    structure, tensors = split(tree)
+    return join(structure, map(function, tensors))
+
+
+def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:
+    """Returns the structure of ``tree``, and appends its tensors to ``tensors``."""
     if depth > MOST_DEPTH:
         raise ValueError(f"a value that is nested more than {MOST_DEPTH} levels deep")
 
-    def each_of(values: Iterable[Any]) -> list[Any]:
-        return [split(each, depth + 1, tensors)[0] for each in values]
+    def describe_all(children: Iterable[object]) -> list[object]:
+        return [_describe(child, tensors, depth + 1) for child in children]
 
-    kind = type(tree)
+    cls = type(tree)
     if isinstance(tree, Tensor):
         tensors.append(tree)
-        return ["tensor"], tensors
+        return ["tensor"]
     if isinstance(tree, np.generic):
-        return tree.item(), tensors
-    if kind in PLAIN:
-        return tree, tensors
-    if _fields(kind) is not None and _class(kind.__module__, kind.__qualname__) is kind:
-        values = each_of(getattr(tree, name) for name in _fields(kind) or ())
-        return ["record", values, kind.__module__, kind.__qualname__], tensors
+        return tree.item()
+    if cls in PLAIN:
+        return tree
+    field_names = _list_fields(cls)
+    if field_names is not None and _find_class(cls.__module__, cls.__qualname__) is cls:
+        values = describe_all(getattr(tree, name) for name in field_names)
+        return ["record", values, cls.__module__, cls.__qualname__]
     if isinstance(tree, Mapping):
-        return ["dict", each_of(tree.values()), each_of(tree)], tensors
-    if isinstance(tree, (list, tuple)) and _fields(kind) is None:
-        return ["list" if isinstance(tree, list) else "tuple", each_of(tree)], tensors
-    raise ValueError(f"a {kind.__qualname__}")
+        return ["dict", describe_all(tree.values()), describe_all(tree.keys())]
+    if isinstance(tree, list) and field_names is None:
+        return ["list", describe_all(tree)]
+    if isinstance(tree, tuple) and field_names is None:
+        return ["tuple", describe_all(tree)]
+    raise ValueError(f"a {cls.__qualname__}")
 
 
-def join(structure: Any, tensors: Iterable[Tensor], depth: int = 0) -> Any:
-    """Inverts `split` for an untrusted ``structure``; it imports nothing and runs no constructor."""
+def _build(structure: object, tensors: Iterator[Tensor], depth: int) -> object:
     if depth > MOST_DEPTH:
         raise ValueError(f"a value is nested more than {MOST_DEPTH} levels deep")
     if type(structure) in PLAIN:
         return structure
-    source, (what, *parts) = iter(tensors), structure
-    if what == "tensor":
-        return next(source)
-    values = [join(each, source, depth + 1) for each in parts[0]]
-    if what == "dict":
-        return dict(zip([join(each, source, depth + 1) for each in parts[1]], values, strict=True))
-    if what != "record":
-        return {"list": list, "tuple": tuple}[what](values)
-    kind = _class(*parts[1:])
-    named = dict(zip(_fields(kind) or (), values, strict=True))
-    if not named:
+
+    def build_all(children: Iterable[object]) -> list[object]:
+        return [_build(child, tensors, depth + 1) for child in children]
+
+    match structure:
+        case ["tensor"]:
+            return next(tensors)
+        case ["list", list(children)]:
+            return build_all(children)
+        case ["tuple", list(children)]:
+            return tuple(build_all(children))
+        case ["dict", list(children), list(keys)]:
+            values = build_all(children)  # their tensors come before those of the keys
+            return dict(zip(build_all(keys), values, strict=True))
+        case ["record", list(children), str(module), str(class_name)]:
+            return _build_record(_find_class(module, class_name), build_all(children))
+    raise ValueError("a value has an unknown structure")
+
+
+def _build_record(cls: Any, values: list[object]) -> object:
+    field_names = _list_fields(cls)
+    if not field_names or len(field_names) != len(values):
         raise ValueError("a record is of a class that this script does not define")
-    if issubclass(kind, tuple):
-        return tuple.__new__(kind, values)
-    record = kind.__new__(kind)
-    for name, value in named.items():
+    if issubclass(cls, tuple):
+        return tuple.__new__(cls, values)
+    record = cls.__new__(cls)
+    for name, value in zip(field_names, values, strict=True):
         object.__setattr__(record, name, value)
         if isinstance(record, dict) and value is not None:  # as the outputs of Hugging Face's models are
             record[name] = value
     return record
 
 
-def mapped(function: Callable[[Tensor], Tensor], tree: Any) -> Any:
-    structure, tensors = split(tree)
-    return join(structure, map(function, tensors))
+def _find_class(module: str, qualified_name: str) -> object:
+    """Looks a name up in a module that is already imported; returns `object` if the module lacks it."""
+    scope: object = sys.modules.get(module)
+    for name in qualified_name.split("."):
+        scope = vars(scope).get(name, object)
+    return scope
 
 
-def _class(module: str, name: str) -> Any:
-    return reduce(lambda owner, part: vars(owner).get(part, object), name.split("."), sys.modules.get(module))
-
-
-def _fields(kind: Any) -> list[str] | None:
+def _list_fields(cls: object) -> list[str] | None:
     """Returns the fields of a dataclass or a named tuple, and None for any other type."""
-    if not isinstance(kind, type):
+    if not isinstance(cls, type):
         return None
-    if dataclasses.is_dataclass(kind):
-        return [field.name for field in dataclasses.fields(kind)]
-    return [*kind._fields] if issubclass(kind, tuple) and hasattr(kind, "_fields") else None
+    if dataclasses.is_dataclass(cls):
+        return [field.name for field in dataclasses.fields(cls)]
+    if issubclass(cls, tuple) and hasattr(cls, "_fields"):
+        return list(cls._fields)
+    return None

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -12,36 +12,45 @@ from dance.gan.attached.role import LOG, Side
 
 
 def flattened(tensors: Sequence[Tensor]) -> Tensor:
-    parts = [each.detach().flatten().to("cpu", torch.float32) for each in tensors]
-    return torch.cat(parts) if parts else torch.zeros(0, dtype=torch.float32, device="cpu")
+    """Returns a copy of ``tensors`` as one vector."""
+    if not tensors:
+        return torch.zeros(0, dtype=torch.float32, device="cpu")
+    parts = [tensor.detach().flatten().to("cpu", torch.float32) for tensor in tensors]
+    return torch.cat(parts)
 
 
 def assign(tensors: Sequence[Tensor], vector: Tensor) -> None:
     """Copies ``vector`` into ``tensors``, unseen by autograd, as a graph may outlast a batch."""
-    for each, part in zip(tensors, torch.split(vector, [each.numel() for each in tensors]), strict=False):
-        each.data.copy_(part.view(each.shape))
+    for tensor, part in _pair_with_parts(tensors, vector):
+        tensor.data.copy_(part.view(tensor.shape))
 
 
 def learned(tensors: Sequence[Tensor], vector: Tensor) -> Tensor:
     """Returns how ``tensors`` have changed since ``vector`` was assigned to them, and rounded if need be."""
-    if sum(each.numel() for each in tensors) != len(vector):
+    if sum(tensor.numel() for tensor in tensors) != len(vector):
         raise ValueError(
             "attach: the networks or their optimizers have gained or lost tensors; create all layers before "
             "attach, and freeze those that start later"
         )
-    parts = zip(tensors, torch.split(vector, [each.numel() for each in tensors]), strict=False)
-    return flattened(tensors) - flattened([part.to(each.dtype) for each, part in parts])
+    start = [part.to(tensor.dtype) for tensor, part in _pair_with_parts(tensors, vector)]
+    return flattened(tensors) - flattened(start)
 
 
 def is_sound(side: Side, node: int, *changes: Tensor) -> bool:
     """Returns whether ``changes`` are finite. If not, it warns and clears what the NaN may have spoiled."""
-    if all(math.isfinite(each.sum()) for each in changes):
+    if all(math.isfinite(change.sum()) for change in changes):
         return True
     LOG.warning("dance.gan: site %d has NaN or infinity in its weights; it returns to the shared ones", node)
     for optimizer in side.optimizers:
         optimizer.state.clear()
-    for module in (each for root in side.modules for each in root.modules()):
-        for each in module.buffers(recurse=False):
-            if each.is_floating_point() and each.isnan().any():
-                each.data.fill_(1.0)  # running statistics and power iterations recover from any finite value
+    for module in side.modules:
+        for buffer in module.buffers():
+            if buffer.is_floating_point() and buffer.isnan().any():
+                # Running statistics and power iterations recover from any finite value.
+                buffer.data.fill_(1.0)
     return False
+
+
+def _pair_with_parts(tensors: Sequence[Tensor], vector: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
+    sizes = [tensor.numel() for tensor in tensors]
+    return zip(tensors, torch.split(vector, sizes), strict=False)
