@@ -1,4 +1,4 @@
-"""Trains a DCGAN on handwritten digits at three sites, each of which has other digits. Rank 0 is the G-Node.
+"""Trains a conditional DCGAN at three sites with different handwritten digits. Rank 0 is the G-Node.
 
     torchrun --standalone --nproc-per-node 4 examples/dcgan_sites.py
 
@@ -11,49 +11,52 @@ import os
 import torch
 from sklearn.datasets import load_digits
 from torch import nn
-from torch.nn.functional import interpolate, softplus
+from torch.nn.functional import softplus
+from torch.optim.lr_scheduler import LinearLR
+from torch.utils.data import DataLoader, TensorDataset
 
 import dance
 
+SITE_DIGITS = [[], [0, 1, 2], [3, 4, 5, 6], [7, 8, 9]]
+NOISE_SIZE = 8
+DIGIT_CODES = 2 * torch.eye(10)
+
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
-parser.add_argument("--epochs", type=int, default=30)
+parser.add_argument("--epochs", type=int, default=80)
 parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 1)), help="whose digits to use")
 parser.add_argument("--out", default="generator.pt")
 options = parser.parse_args()
 
-digits, labels = map(torch.tensor, load_digits(return_X_y=True))
-images = interpolate(digits.view(-1, 1, 8, 8).float() / 8 - 1, 16, mode="bilinear")
-classes = torch.tensor([[], [0, 6, 8], [1, 4, 7, 9], [2, 3, 5]][options.site])
-own = images[torch.isin(labels, classes)]
-loader = torch.utils.data.DataLoader(own, 32, shuffle=True, drop_last=True) if len(own) else None
+pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
+images = pixels.view(-1, 1, 8, 8).float() / 8 - 1
+at_site = torch.isin(labels, torch.tensor(SITE_DIGITS[options.site]))
+dataset = TensorDataset(images[at_site], labels[at_site])
+loader = DataLoader(dataset, 64, shuffle=True, drop_last=True) if len(dataset) else None
 
 torch.manual_seed(options.site)
-generator = nn.Sequential(
-    *(nn.ConvTranspose2d(16, 32, 4, bias=False), nn.BatchNorm2d(32), nn.ReLU()),
-    *(nn.ConvTranspose2d(32, 16, 4, 2, 1, bias=False), nn.BatchNorm2d(16), nn.ReLU()),
-    *(nn.ConvTranspose2d(16, 1, 4, 2, 1), nn.Tanh()),
+generator = nn.Sequential(  # takes noise and the code of a digit
+    *(nn.Linear(NOISE_SIZE + 10, 512), nn.Unflatten(1, (32, 4, 4)), nn.BatchNorm2d(32), nn.ReLU()),
+    *(nn.ConvTranspose2d(32, 1, 4, 2, 1), nn.Tanh()),
 )
-discriminator = nn.Sequential(
-    *(nn.Conv2d(1, 16, 4, 2, 1), nn.LeakyReLU(0.2)),
-    *(nn.Conv2d(16, 32, 4, 2, 1), nn.GroupNorm(4, 32), nn.LeakyReLU(0.2)),
-    nn.Conv2d(32, 1, 4),
-)
-g_optimizer = torch.optim.Adam(generator.parameters(), 4e-3, (0.5, 0.999))
-d_optimizer = torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999))
-schedules = [
-    torch.optim.lr_scheduler.LinearLR(each, 1, 0, options.epochs) for each in (g_optimizer, d_optimizer)
-]
+# One score per digit, so that a site does not learn to reject the digits of the others.
+discriminator = nn.Sequential(nn.Conv2d(1, 32, 4, 2, 1), nn.LeakyReLU(0.2), nn.Flatten(), nn.Linear(512, 10))
+g_optimizer = torch.optim.Adam(generator.parameters(), 2e-3, (0.5, 0.999))
+d_optimizer = torch.optim.Adam(discriminator.parameters(), 8e-3, (0.5, 0.999))
+schedules = [LinearLR(optimizer, 1, 0, options.epochs) for optimizer in (g_optimizer, d_optimizer)]
 
 gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, layout=options.layout)
 for epoch in range(options.epochs):
-    for real in gan.batches(loader):
-        fake = generator(torch.randn(len(real), 16, 1, 1))
+    for real, digits in gan.batches(loader):
+        noise = torch.randn(len(real), NOISE_SIZE)
+        fake = generator(torch.cat([noise, DIGIT_CODES[digits]], dim=1))
         d_optimizer.zero_grad()
-        (softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))).mean().backward()
+        d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
+        d_losses.gather(1, digits[:, None]).mean().backward()
         d_optimizer.step()
         g_optimizer.zero_grad()
-        softplus(-discriminator(fake)).mean().backward()
+        g_losses = softplus(-discriminator(fake))
+        g_losses.gather(1, digits[:, None]).mean().backward()
         g_optimizer.step()
     for schedule in schedules:
         schedule.step()

@@ -27,7 +27,10 @@ import dance
 from dance.base.launch import launch
 
 EXAMPLE = Path(__file__).with_name("dcgan_sites.py")
-SITES, FAST_MBPS, SLOW_MBPS, STEPS_AN_EPOCH = (1, 2, 3), 300.0, 4.0, 22
+SITES = (1, 2, 3)
+FAST_MBPS = 300.0
+SLOW_MBPS = 4.0
+STEPS_PER_EPOCH = 11
 
 
 class SlowLink:
@@ -36,19 +39,19 @@ class SlowLink:
     def __init__(self) -> None:
         self.mbps, self._queue = FAST_MBPS, queue.SimpleQueue[Any]()
         self._send = torch.distributed.ProcessGroup.send
-        torch.distributed.ProcessGroup.send = lambda *given: self._later(given)
+        torch.distributed.ProcessGroup.send = lambda *arguments: self._later(arguments)
         threading.Thread(target=self._carry, daemon=True).start()
 
-    def _later(self, given: tuple[Any, ...]) -> Any:
-        self._queue.put((sent := Future[Any](), given))
+    def _later(self, arguments: tuple[Any, ...]) -> Any:
+        self._queue.put((sent := Future[Any](), arguments))
         return argparse.Namespace(wait=lambda *timeout: sent.result().wait(*timeout))
 
     def _carry(self) -> None:
         while True:
-            sent, given = self._queue.get()
-            time.sleep(8 * given[1][0].nbytes / (1e6 * self.mbps))
+            sent, arguments = self._queue.get()
+            time.sleep(8 * arguments[1][0].nbytes / (1e6 * self.mbps))
             try:
-                sent.set_result(self._send(*given))
+                sent.set_result(self._send(*arguments))
             except RuntimeError as error:
                 sent.set_exception(error)
 
@@ -63,18 +66,18 @@ def at_rank(out: Path, epochs: int) -> None:
     """Trains together, and notes the link and the codecs before each batch; then trains alone."""
     link, attach, history = SlowLink(), dance.gan.attach, []
 
-    def observed(*given: Any, **options: Any) -> Any:
-        gan = attach(*given, **options)
+    def observed(*arguments: Any, **options: Any) -> Any:
+        gan = attach(*arguments, **options)
 
         def note(*_: Any) -> None:
             stats = gan.stats()
-            link.mbps = SLOW_MBPS if stats["steps"] >= epochs * STEPS_AN_EPOCH // 2 else FAST_MBPS
+            link.mbps = SLOW_MBPS if stats["steps"] >= epochs * STEPS_PER_EPOCH // 2 else FAST_MBPS
             history.append({**stats, "true_mbps": link.mbps})
-            if gan.is_main and stats["steps"] % (5 * STEPS_AN_EPOCH) == 1:
+            if gan.is_main and stats["steps"] % 100 == 1:
                 codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
                 print(f"step {stats['steps']}: {link.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
 
-        given[2 if gan.is_main else 3].register_step_post_hook(note)
+        arguments[2 if gan.is_main else 3].register_step_post_hook(note)
         return gan
 
     torch.distributed.init_process_group("gloo")
@@ -90,7 +93,7 @@ def at_rank(out: Path, epochs: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-    parser.add_argument("--epochs", type=int, default=30)
+    parser.add_argument("--epochs", type=int, default=80)
     parser.add_argument("--out", type=Path, default=Path("runs/demo"))
     options = parser.parse_args()
     if "RANK" in os.environ:

@@ -7,64 +7,123 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from matplotlib.figure import Figure
-from sklearn.neighbors import KNeighborsClassifier
+from matplotlib.axes import Axes
+from matplotlib.figure import Figure, SubFigure
+from torch.nn.functional import interpolate, pad
 
 import dance
 
 RUNS = {"site-1": "site 1 alone", "site-2": "site 2 alone", "site-3": "site 3 alone", "together": "together"}
+SAMPLES_PER_DIGIT = 80
+DIGITS = torch.arange(10).repeat(SAMPLES_PER_DIGIT)
+PASS_MARK = 0.8
+NOISE_SCALE = 0.6  # the truncation trick: cleaner samples, less variety
+ROWS = 5
 
 
 def show(out: Path, script: dict[str, Any]) -> None:
     """``script`` has the variables of dcgan_sites.py, and ``out`` the files of all ranks."""
-    real, labels, generator = script["images"], script["labels"], script["generator"].eval()
-    judge = KNeighborsClassifier().fit(real.flatten(1), labels)
-    noise, samples = torch.randn(1000, 16, 1, 1), {}
-    for file, name in RUNS.items():
-        generator.load_state_dict(torch.load(out / f"{file}.pt"))
-        samples[name] = generator(noise).detach()
-    samples["real"] = real[::2]
-    figure = Figure(figsize=(11, 6.4), layout="constrained")
-    top, bottom = figure.subfigures(2, 1, height_ratios=(1, 1.35))
-    print(f"\n{'':14}digits drawn  distance from real images")
-    for axes, (name, images) in zip(top.subplots(1, len(samples)), samples.items(), strict=True):
-        digits = torch.tensor(judge.predict(images.flatten(1)))
-        drawn = int((digits.bincount() >= 0.02 * len(digits)).sum())
-        distance = torch.cdist(real[1::2].flatten(1), images.flatten(1)).amin(1).mean()
-        print(f"{name:14}{drawn:6} of 10  {distance:25.2f}")
-        shown = torch.arange(0, 36 * 20, 20)
-        cells = torch.nn.functional.pad(images[shown[digits[shown].argsort()]], (1, 1, 2, 2), value=-1.0)
-        grid = cells.view(6, 6, 20, 18).transpose(1, 2).reshape(120, 108)
-        axes.imshow(grid, cmap="gray_r", vmin=-1, vmax=1)
-        axes.set(title=f"{name}: {drawn} digits", xticks=[], yticks=[])
+    images, labels = script["images"], script["labels"]
+    order = torch.randperm(len(labels))
+    columns = [order[labels[order] == digit][:SAMPLES_PER_DIGIT] for digit in range(10)]
+    held_out = torch.stack(columns, dim=1).flatten()
+    references = order[~torch.isin(order, held_out)]
+    panels = generate(out, script)
+    panels["real"] = images[held_out]
+
+    figure = Figure(figsize=(11, 9), layout="constrained")
+    top, middle, bottom = figure.subfigures(3, 1, height_ratios=(1, 1.45, 1.2))
+    panel_axes = [*top.subplots(1, 3), *middle.subplots(1, 2)]
+    print(f"\n{'':14}digits drawn  samples that pass")
+    for axes, (name, samples) in zip(panel_axes, panels.items(), strict=True):
+        pass_rates = judge(samples, images[references], labels[references])
+        is_drawn = pass_rates >= PASS_MARK
+        print(f"{name:14}{is_drawn.sum():6} of 10  {pass_rates.mean():17.0%}")
+        draw_panel(axes, name, samples, is_drawn)
+    print("A sample passes if the nearest real image is close and shows the digit that was asked for.")
+    print(f"A digit counts if {PASS_MARK:.0%} of its samples pass. The noise is scaled by {NOISE_SCALE}.")
+
     main, site = (json.loads((out / f"rank-{rank}.json").read_text()) for rank in (0, 1))
     draw_link(bottom, main, site)
     figure.savefig(out / "demo.png", dpi=90)
-    for rate in dict.fromkeys(each["true_mbps"] for each in site):
-        first, *_, last = (each for each in site if each["true_mbps"] == rate)
-        nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
-        nbytes /= last["steps"] - first["steps"]
-        print(f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB a step.")
+    print_traffic(site)
     print(f"No real image has left its site. The picture is {out / 'demo.png'}")
 
 
-def draw_link(figure: Any, main: list[dict[str, Any]], site: list[dict[str, Any]]) -> None:
+def generate(out: Path, script: dict[str, Any]) -> dict[str, torch.Tensor]:
+    """Asks the generators of all runs for ``DIGITS``, with the same noise."""
+    generator = script["generator"].eval()
+    noise = NOISE_SCALE * torch.randn(len(DIGITS), script["NOISE_SIZE"])
+    latents = torch.cat([noise, script["DIGIT_CODES"][DIGITS]], dim=1)
+    samples = {}
+    for file, name in RUNS.items():
+        generator.load_state_dict(torch.load(out / f"{file}.pt"))
+        samples[name] = generator(latents).detach()
+    return samples
+
+
+def judge(samples: torch.Tensor, references: torch.Tensor, labels: torch.Tensor) -> torch.Tensor:
+    """Per digit, the share of samples whose nearest reference shows that digit and is close.
+
+    A classifier alone would take any blot for some digit. Close means within the 99th percentile of the
+    distances from a reference to its nearest neighbour.
+    """
+    references = references.flatten(1)
+    spacings = torch.cdist(references, references).kthvalue(2).values
+    distances, neighbours = torch.cdist(samples.flatten(1), references).min(1)
+    passes = (labels[neighbours] == DIGITS) & (distances <= spacings.quantile(0.99))
+    return passes.view(-1, 10).float().mean(0)
+
+
+def draw_panel(axes: Axes, name: str, samples: torch.Tensor, is_drawn: torch.Tensor) -> None:
+    """Draws the first samples, in one column per digit."""
+    cells = interpolate(samples[: 10 * ROWS], size=(64, 56), mode="bicubic")
+    cells = pad(cells, (8, 8, 8, 8), value=-1.0)
+    grid = torch.cat([torch.cat(list(row), dim=1) for row in cells[:, 0].split(10)])
+    axes.imshow(grid, cmap="gray_r", vmin=-0.6, vmax=0.9, extent=(-0.5, 9.5, 0, ROWS), aspect="auto")
+    axes.set_title(
+        f"{name}: {is_drawn.sum()} of 10 digits", weight="bold" if name == "together" else "normal"
+    )
+    axes.set_xticks(range(10), [f"{digit}{'✓' if is_drawn[digit] else '✗'}" for digit in range(10)])
+    axes.set_yticks([])
+    axes.tick_params(length=0)
+    for digit, label in enumerate(axes.get_xticklabels()):
+        label.set_color("darkgreen" if is_drawn[digit] else "firebrick")
+        if not is_drawn[digit]:
+            axes.axvspan(digit - 0.5, digit + 0.5, color="firebrick", alpha=0.15, linewidth=0)
+
+
+def print_traffic(site: list[dict[str, Any]]) -> None:
+    for rate in dict.fromkeys(stats["true_mbps"] for stats in site):
+        first, *_, last = (stats for stats in site if stats["true_mbps"] == rate)
+        nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
+        nbytes /= last["steps"] - first["steps"]
+        print(f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB per step.")
+
+
+def draw_link(figure: SubFigure, main: list[dict[str, Any]], site: list[dict[str, Any]]) -> None:
     rates, bits = figure.subplots(2, 1, sharex=True)
-    steps = [each["steps"] for each in site]
-    rates.plot(steps, [each["true_mbps"] for each in site], color="gray", label="true rate")
-    rates.plot(steps, [each["links"]["0"]["mbps"] for each in site], label="estimate, site 1 to the G-Node")
+    steps = [stats["steps"] for stats in site]
+    rates.plot(steps, [stats["true_mbps"] for stats in site], color="gray", label="true rate")
+    rates.plot(steps, [stats["links"]["0"]["mbps"] for stats in site], label="estimate, site 1 to the G-Node")
     rates.set(yscale="log", ylabel="Mbit/s")
     for label, history, peer, kind in (
         ("samples", main, "1", "image"),
         ("feedback", site, "0", "feedback"),
         ("discriminator", site, "2", "discriminator"),
     ):
-        used = {each["steps"]: each["links"].get(peer, {}).get("codecs", {}).get(kind) for each in history}
-        sizes = {k: 8 * dance.codec(v).packet_nbytes(1 << 16) / (1 << 16) for k, v in used.items() if v}
-        last = [*used.values()][-1].partition(":block")[0]
+        codecs = {
+            stats["steps"]: stats["links"].get(peer, {}).get("codecs", {}).get(kind) for stats in history
+        }
+        sizes = {
+            step: 8 * dance.codec(spec).packet_nbytes(1 << 16) / (1 << 16)
+            for step, spec in codecs.items()
+            if spec
+        }
+        last = [*codecs.values()][-1].partition(":block")[0]
         bits.step([*sizes], [*sizes.values()], where="post", label=f"{label}, in the end {last}")
     ticks = [1, 2, 4, 8, 16, 32]
     bits.set_yscale("log", base=2)
-    bits.set(xlabel="step", ylabel="bits a number", yticks=ticks, yticklabels=ticks)
+    bits.set(xlabel="step", ylabel="bits per element", yticks=ticks, yticklabels=ticks)
     for axes in (rates, bits):
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
