@@ -4,26 +4,41 @@ from __future__ import annotations
 
 import warnings
 from collections import deque
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
-from typing import Any
+from typing import TypeVar
 
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached.advice import compare_layouts, compare_noise
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.network import Network, check_main
+from dance.gan.attached.protocol import (
+    OUTSIDE_LOOP,
+    Answer,
+    Begin,
+    Call,
+    Change,
+    Close,
+    Done,
+    Envelope,
+    EpochPlan,
+    Gradients,
+    Norms,
+    Request,
+    Step,
+    decode_requests,
+    encode_answer,
+)
 from dance.gan.attached.role import MAIN, Progress, Role, Side
-from dance.gan.attached.served import Asked, Request, ServedGenerator
+from dance.gan.attached.served import ServedGenerator
 
-# Within a batch, a request waits until no site has an earlier one. So sites that make extra calls or skip a
-# step stay in lockstep, and the result does not depend on the order in which messages arrive.
-_ORDER = ("done", "call", "gradients", "norms", "change", "step", "begin", "close")
 _COMPARED_STEPS = 10  # the bytes of so many steps are logged
+_R = TypeVar("_R", bound=Request)
 
 
 class GNode(Role):
-    """``averaging_nbytes`` is what the data parallel layout would send a step, for the line in the log."""
+    """``averaging_nbytes`` is what the data parallel layout would send per step, for the line in the log."""
 
     def __init__(
         self,
@@ -34,14 +49,18 @@ class GNode(Role):
         averaging_nbytes: Callable[[int], float],
     ) -> None:
         super().__init__(generator, progress)
-        self._network, self._links, self._averaging_nbytes = network, links, averaging_nbytes
+        self._network = network
+        self._links = links
+        self._averaging_nbytes = averaging_nbytes
         self._generator = ServedGenerator(generator.modules[0], generator.optimizers[0])
-        self._queues: dict[int, deque[Request]] = {}
-        self._answers: dict[int, list[Part]] = {}
-        self._until: int | None = None  # the least last step of the running epoch
-        self._ended, self._is_closing = 0, False  # the epochs that the sites have been told are over
-        self._first: tuple[int, int] | None = None  # step and bytes of the first site, for the log
-        self._has_reported = False
+        self._queues: dict[int, deque[Envelope]] = {}
+        self._replies: dict[int, list[Part]] = {}
+        self._weights: dict[int, float] = {}  # of all sites so far, lost ones too
+        self._until_step: int | None = None  # the running epoch lasts at least so long
+        self._ended_epochs = 0  # that the sites have been told are over
+        self._is_closing = False
+        self._first_traffic: tuple[int, int] | None = None  # step and bytes of the first site, for the log
+        self._has_logged_traffic = False
         network.start(self)
 
     def begin(self, length: int, weight: float) -> None:
@@ -52,113 +71,163 @@ class GNode(Role):
                 "that data to a site",
                 stacklevel=3,
             )
-        self._ended = self.progress.epoch
-        while self._network.run(lambda: self._ended == self.progress.epoch and self._advance()):
+        self._ended_epochs = self.progress.epoch
+        while self._network.run(self._serve_in_epoch):
             pass
 
     def close(self, *, failed: bool) -> None:
         self._is_closing = True
-        with suppress(PeerError):
-            while not failed and self._advance():
-                pass
-            for site in () if failed else self._queues:  # it hangs up when it has its answer
-                with suppress(PeerError):
-                    self._links.receive(site)
+        if not failed:
+            with suppress(PeerError):
+                self._serve_to_end()
         self._links.close()
         self._network.close()
 
-    def _advance(self) -> bool:
-        """Executes the earliest requests; returns False if the scripts of all sites have ended."""
-        before_s = self._links.wait_s
-        for site in [site for site, queue in self._queues.items() if not queue]:
-            self._receive(site)
-        self._network.allow(self._links.wait_s - before_s)
-        if not self._is_closing:
-            self._network.check()
-        ended = [site for site, queue in self._queues.items() if queue[0].name == "close"]
-        heads = {site: queue[0] for site, queue in self._queues.items() if site not in ended}
-        if not heads:
-            if self._is_closing:
-                self._links.send({site: [Part(None)] for site in ended})
+    def _serve_in_epoch(self) -> bool:
+        if self._ended_epochs != self.progress.epoch:
             return False
-        earliest = min(map(_place, heads.values()))
-        asked = {site: each for site, each in heads.items() if _place(each) == earliest}
-        name = _ORDER[earliest[-1]]
-        if ended and name == "begin":
-            self._links.send({site: [Part(None)] for site in ended})
-            raise PeerError(f"attach: the script of site {ended[0]} has ended; all need as many epochs")
-        if earliest[1] >= 0:
-            self.progress.step = earliest[1]
-        own = {"begin": self._begin, "done": self._done}
-        answers = (own.get(name) or getattr(self._generator, name))(asked) or dict.fromkeys(asked)
-        for site in asked:
-            self._queues[site].popleft()
-            self._answers[site].append(Part(answers[site], "sample" if name == "call" else ""))
-        complete = {site: self._answers.pop(site) for site in asked if not self._queues[site]}
-        self._links.send(complete)
+        return self._serve_earliest()
+
+    def _serve_to_end(self) -> None:
+        while self._serve_earliest():
+            pass
+        self._dismiss(self._queues)
+        for site in self._queues:
+            with suppress(PeerError):  # it hangs up when it has its answer
+                self._links.receive(site)
+
+    def _dismiss(self, sites: Iterable[int]) -> None:
+        """Answers the `Close` of ``sites``."""
+        self._links.send({site: [Part(None)] for site in sites})
+
+    def _serve_earliest(self) -> bool:
+        """Executes the earliest requests; returns False if the scripts of all sites have ended."""
+        self._fill_queues()
+        ended_sites = [site for site, queue in self._queues.items() if isinstance(queue[0].request, Close)]
+        heads = {site: queue[0] for site, queue in self._queues.items() if site not in ended_sites}
+        if not heads:
+            return False
+        earliest = min(heads.values(), key=lambda envelope: envelope.position)
+        if ended_sites and isinstance(earliest.request, Begin):
+            self._dismiss(ended_sites)
+            raise PeerError(f"attach: the script of site {ended_sites[0]} has ended; all need as many epochs")
+        if earliest.step != OUTSIDE_LOOP:
+            self.progress.step = earliest.step
+        requests = {site: head.request for site, head in heads.items() if head.position == earliest.position}
+        answers = self._execute(earliest, requests)
+        self._reply(answers)
         return True
 
+    def _execute(self, earliest: Envelope, requests: Mapping[int, Request]) -> Mapping[int, Answer]:
+        """Executes ``requests``, which all have the position of ``earliest``; returns the answers by site."""
+        answer: Answer = None
+        match earliest.request:
+            case Call():
+                return self._generator.forward(_select(requests, Call))
+            case Norms():
+                return self._generator.compute_norms(_select(requests, Norms))
+            case Gradients():
+                answer = self._generator.backward(_select(requests, Gradients), self._weights)
+            case Change():
+                self._generator.change_gradients(_select(requests, Change))
+            case Step():
+                self._generator.step(_select(requests, Step))
+            case Begin():
+                answer = self._plan_epoch(earliest.epoch, _select(requests, Begin))
+            case Done():
+                answer = self._end_epoch_if_done(_select(requests, Done))
+        return dict.fromkeys(requests, answer)
+
+    def _reply(self, answers: Mapping[int, Answer]) -> None:
+        """Sends a site its answers once all requests of its message have one."""
+        messages = {}
+        for site, answer in answers.items():
+            self._queues[site].popleft()
+            self._replies[site].append(encode_answer(answer))
+            if not self._queues[site]:
+                messages[site] = self._replies.pop(site)
+        self._links.send(messages)
+
+    def _fill_queues(self) -> None:
+        """Waits until every site has a request."""
+        earlier_wait_s = self._links.wait_s
+        for site, queue in self._queues.items():
+            if not queue:
+                self._receive(site)
+        self._network.allow(self._links.wait_s - earlier_wait_s)
+        if not self._is_closing:
+            self._network.check()
+
     def _receive(self, site: int) -> None:
-        received = self._links.receive(site, self._generator.device)
-        try:
-            (live, nbytes), *parts = received
-            pairs = zip(parts[::2], parts[1::2], strict=True)
-            requests = [Request(int(e), int(s), name, facts, values) for (e, s, name, facts), values in pairs]
-            if not requests or any(each.name not in _ORDER for each in requests):
-                raise ValueError("an unknown request")
-            self._generator.keep(site, live)
-        except (TypeError, ValueError) as error:
-            raise PeerError(f"node {site} sent an invalid message: {error!r:.200}") from error
-        self._queues[site], self._answers[site] = deque(requests), []
-        if site == min(self._queues) and requests[-1].step >= 0 and not self._has_reported:
-            self._report(requests[-1].step, nbytes)
+        message = self._links.receive(site, self._generator.device)
+        header, envelopes = decode_requests(site, message, self._generator.size)
+        self._generator.free_graphs(site, header.live_calls)
+        self._queues[site].extend(envelopes)
+        self._replies[site] = []
+        if site == min(self._queues):
+            self._log_traffic(envelopes[-1].step, header.traffic_nbytes)
 
-    def _report(self, step: int, nbytes: int) -> None:
-        self._first = first_step, first_nbytes = self._first or (step, nbytes)
+    def _log_traffic(self, step: int, nbytes: int) -> None:
+        if self._has_logged_traffic or step == OUTSIDE_LOOP:
+            return
+        if self._first_traffic is None:
+            self._first_traffic = (step, nbytes)
+        first_step, first_nbytes = self._first_traffic
         if step >= first_step + _COMPARED_STEPS:
-            used = (nbytes - first_nbytes) / (step - first_step)
-            compare_layouts("model-parallel", used, self._averaging_nbytes(len(self._queues)))
-            self._has_reported = True
+            nbytes_per_step = (nbytes - first_nbytes) / (step - first_step)
+            compare_layouts("model-parallel", nbytes_per_step, self._averaging_nbytes(len(self._queues)))
+            self._has_logged_traffic = True
 
-    def _begin(self, asked: Asked) -> Mapping[int, Any] | None:
+    def _plan_epoch(self, epoch: int, requests: Mapping[int, Begin]) -> EpochPlan | None:
         if self._is_closing:
             return None
-        self._generator.weights |= {site: float(each.facts["weight"]) for site, each in asked.items()}
-        if self._until is None:
-            places = {site: (each.epoch, each.facts["step"]) for site, each in asked.items()}
-            places[MAIN] = self.progress.epoch, self.progress.step
-            if len({*places.values()}) > 1 or len(asked) < len(self._queues):
-                at = ", ".join(f"rank {k} at epoch {e} and step {s}" for k, (e, s) in sorted(places.items()))
-                raise ValueError(
-                    f"attach: the ranks are not at the same point of the run: {at}; call gan.batches at all "
-                    "ranks, and resume all of them from states of the same epoch"
-                )
-            if not self.progress.epoch:
-                compare_noise({k: each.facts["noise"] for k, each in asked.items() if each.facts["weight"]})
-            self._until = self.progress.step + max(each.facts["length"] for each in asked.values())
-        heaviest = max(self._generator.weights.get(site, 0.0) for site in self._queues)
-        return dict.fromkeys(asked, (self._until, heaviest))
+        for site, request in requests.items():
+            self._weights[site] = request.weight
+        if self._until_step is None:  # otherwise these sites join a running epoch
+            self._check_same_progress(epoch, requests)
+            if self.progress.epoch == 0:
+                digests = {site: request.noise_digest for site, request in requests.items() if request.weight}
+                compare_noise(digests)
+            epoch_length = max(request.loader_length for request in requests.values())
+            self._until_step = self.progress.step + epoch_length
+        max_weight = max(self._weights.get(site, 0.0) for site in self._queues)
+        return EpochPlan(self._until_step, max_weight)
 
-    def _done(self, asked: Asked) -> Mapping[int, bool]:
-        is_over = len(asked) == len(self._queues) and all(each.facts for each in asked.values())
-        if is_over:
-            self._ended, self._until = self._ended + 1, None
-        return dict.fromkeys(asked, is_over)
+    def _check_same_progress(self, epoch: int, requests: Mapping[int, Begin]) -> None:
+        points = {site: (epoch, request.step) for site, request in requests.items()}
+        points[MAIN] = (self.progress.epoch, self.progress.step)
+        if len(set(points.values())) == 1 and len(requests) == len(self._queues):
+            return
+        listing = ", ".join(
+            f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
+        )
+        raise ValueError(
+            f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
+            "ranks, and resume all of them from states of the same epoch"
+        )
 
-    def status(self) -> Mapping[str, Any]:
-        return {"round": self.progress.step, "epoch": max(self._ended, self.progress.epoch)}
+    def _end_epoch_if_done(self, requests: Mapping[int, Done]) -> bool:
+        done_sites = [site for site, request in requests.items() if request.is_done]
+        if len(done_sites) < len(self._queues):
+            return False
+        self._ended_epochs += 1
+        self._until_step = None
+        return True
+
+    def status(self) -> Mapping[str, int]:
+        return {"round": self.progress.step, "epoch": max(self._ended_epochs, self.progress.epoch)}
 
     def rebuild(self, roster: Roster) -> None:
         self._links.close()
         check_main(roster)
         self._queues = {site: deque() for site in roster.nodes[1:]}
         for site in self._queues:
-            self._generator.keep(site, [])
+            self._generator.free_graphs(site, live_calls=[])
         self._links.connect(roster.group.process_group, roster.nodes, self._queues)
 
-    def stats(self) -> dict[str, Any]:
+    def stats(self) -> dict[str, object]:
         return {**self._links.stats(), "nodes": (MAIN, *self._queues)}
 
 
-def _place(request: Request) -> tuple[int, int, int]:
-    return request.epoch, request.step, _ORDER.index(request.name)
+def _select(requests: Mapping[int, Request], request_type: type[_R]) -> dict[int, _R]:
+    return {site: request for site, request in requests.items() if isinstance(request, request_type)}

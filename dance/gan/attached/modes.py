@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from typing import Any
+from dataclasses import dataclass
+from typing import NoReturn
 
 import torch
 from torch import Tensor, nn
@@ -15,77 +16,106 @@ from dance.gan.attached.tensors import DTYPES
 from dance.gan.attached.trees import PLAIN
 
 
-class Modes:
+@dataclass(frozen=True)
+class CallModes:
     """Training mode, frozen parameters, autocast, and plain attributes such as a temperature."""
 
+    training: list[bool]  # per module
+    requires_grad: list[bool]  # per parameter
+    attributes: list[tuple[int, str, object]]  # the module's index, the name, and the value set since attach
+    autocast_dtype: str | None
+    is_grad_enabled: bool
+
+
+class Modes:
+    """Reads the `CallModes` of a generator at a site, and applies them at the G-Node."""
+
     def __init__(self, generator: nn.Module) -> None:
-        self._modules, self._parameters = [*generator.modules()], [*generator.parameters()]
-        self._device = self._parameters[0].device.type
-        self._initial = [{**vars(each)} for each in self._modules]
-        self._parts = _parts(generator)
+        self._generator = generator
+        self._modules = list(generator.modules())
+        self._parameters = list(generator.parameters())
+        self._device_type = self._parameters[0].device.type
+        self._initial_attributes = [dict(vars(module)) for module in self._modules]
+        self._initial_parts = _list_parts(generator)
 
-    def read(self) -> dict[str, Any]:
-        """Returns the modes at a site, as JSON values. Raises RuntimeError for changes that cannot travel."""
-        changed = [
-            [index, name, value]
-            for index, (module, initial) in enumerate(zip(self._modules, self._initial, strict=True))
-            for name, value in vars(module).items()
-            if value is not initial.get(name) and _is_setting(name)
-        ]
-        others = [f"the attribute {name!r}" for _, name, value in changed if type(value) not in PLAIN]
-        if others or [*map(id, _parts(self._modules[0]))] != [*map(id, self._parts)]:
-            raise RuntimeError(
-                f"attach: this site has replaced {next(iter(others), 'a layer or a tensor')} of the "
-                f"generator, but only numbers and strings reach the G-Node; do that before attach, or "
-                + OTHER_LAYOUT
-            )
-        dtype = torch.get_autocast_dtype(self._device) if torch.is_autocast_enabled(self._device) else None
-        return {
-            "training": [each.training for each in self._modules],
-            "trainable": [each.requires_grad for each in self._parameters],
-            "attributes": changed,
-            "autocast": dtype and str(dtype).removeprefix("torch."),
-            "grad": torch.is_grad_enabled(),
-        }
+    def read(self) -> CallModes:
+        """Returns the modes at a site. Raises RuntimeError for changes that cannot travel."""
+        attributes = self._read_changed_attributes()
+        parts = _list_parts(self._generator)
+        if list(map(id, parts)) != list(map(id, self._initial_parts)):
+            _refuse_replacement("a layer or a tensor")
+        autocast_dtype = None
+        if torch.is_autocast_enabled(self._device_type):
+            autocast_dtype = str(torch.get_autocast_dtype(self._device_type)).removeprefix("torch.")
+        return CallModes(
+            training=[bool(module.training) for module in self._modules],
+            requires_grad=[parameter.requires_grad for parameter in self._parameters],
+            attributes=attributes,
+            autocast_dtype=autocast_dtype,
+            is_grad_enabled=torch.is_grad_enabled(),
+        )
 
-    def set_trainable(self, flags: list[bool]) -> None:
-        for parameter, flag in zip(self._parameters, flags, strict=True):
-            parameter.requires_grad_(flag)
+    def _read_changed_attributes(self) -> list[tuple[int, str, object]]:
+        attributes = []
+        for index, module in enumerate(self._modules):
+            for name, value in vars(module).items():
+                if value is self._initial_attributes[index].get(name) or not _is_setting(name):
+                    continue
+                if type(value) not in PLAIN:
+                    _refuse_replacement(f"the attribute {name!r}")
+                attributes.append((index, name, value))
+        return attributes
 
     @contextmanager
-    def applied(self, modes: Mapping[str, Any]) -> Iterator[None]:
+    def apply(self, modes: CallModes) -> Iterator[None]:
         """Gives the generator at the G-Node the modes of a site, within a block."""
-        self.set_trainable(modes["trainable"])
-        settings = [
-            (each, "training", flag) for each, flag in zip(self._modules, modes["training"], strict=True)
-        ]
-        settings += [
-            (self._modules[k], name, value) for k, name, value in modes["attributes"] if _is_setting(name)
-        ]
+        for parameter, requires_grad in zip(self._parameters, modes.requires_grad, strict=True):
+            parameter.requires_grad_(requires_grad)
         with ExitStack() as stack:
-            for module, name, value in settings:
-                before = vars(module).get(name)
-                if type(before) in PLAIN and type(value) in PLAIN and value != before:
-                    stack.callback(vars(module).__setitem__, name, before)
-                    vars(module)[name] = value
-            if modes["autocast"]:
-                stack.enter_context(torch.autocast(self._device, DTYPES[modes["autocast"]]))
-            stack.enter_context(torch.set_grad_enabled(modes["grad"]))
+            for module, training in zip(self._modules, modes.training, strict=True):
+                _override_attribute(module, "training", training, stack)
+            for index, name, value in modes.attributes:
+                if _is_setting(name):
+                    _override_attribute(self._modules[index], name, value, stack)
+            if modes.autocast_dtype is not None:
+                stack.enter_context(torch.autocast(self._device_type, DTYPES[modes.autocast_dtype]))
+            stack.enter_context(torch.set_grad_enabled(modes.is_grad_enabled))
             yield
+
+
+def read_hyperparameters(optimizer: Optimizer) -> list[dict[str, object]]:
+    """Returns the learning rates and other numbers of each group, which a site's schedulers set."""
+    return [
+        {name: value for name, value in group.items() if _is_hyperparameter(value)}
+        for group in optimizer.param_groups
+    ]
+
+
+def _is_hyperparameter(value: object) -> bool:
+    if isinstance(value, tuple):
+        return all(map(_is_hyperparameter, value))
+    return isinstance(value, (*PLAIN, Tensor))
+
+
+def _override_attribute(module: nn.Module, name: str, value: object, stack: ExitStack) -> None:
+    """Sets a plain attribute until ``stack`` closes."""
+    attributes = vars(module)
+    old_value = attributes.get(name)
+    if type(old_value) in PLAIN and type(value) in PLAIN and value != old_value:
+        stack.callback(attributes.__setitem__, name, old_value)
+        attributes[name] = value
 
 
 def _is_setting(name: str) -> bool:
     return name not in ("training", "forward") and not name.startswith("_")
 
 
-def _parts(generator: nn.Module) -> list[object]:
+def _list_parts(generator: nn.Module) -> list[object]:
     return [*generator.modules(), *generator.parameters(), *generator.buffers()]
 
 
-def hyperparameters(optimizer: Optimizer) -> list[dict[str, Any]]:
-    """Returns the learning rates and other numbers of each group, which a site's schedulers set."""
-
-    def is_plain(value: Any) -> bool:
-        return all(map(is_plain, value)) if isinstance(value, tuple) else isinstance(value, (*PLAIN, Tensor))
-
-    return [{k: v for k, v in group.items() if is_plain(v)} for group in optimizer.param_groups]
+def _refuse_replacement(part: str) -> NoReturn:
+    raise RuntimeError(
+        f"attach: this site has replaced {part} of the generator, but only numbers and strings reach the "
+        f"G-Node; do that before attach, or {OTHER_LAYOUT}"
+    )

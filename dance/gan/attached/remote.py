@@ -9,9 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from itertools import count
 from types import MethodType
-from typing import Any, Protocol
+from typing import Any, Protocol, TypeVar
 from weakref import WeakValueDictionary
 
 import torch
@@ -19,8 +20,11 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from dance.gan.attached import stand_ins, trees
-from dance.gan.attached.modes import Modes, hyperparameters
+from dance.gan.attached.modes import CallModes, Modes, read_hyperparameters
+from dance.gan.attached.protocol import Call, CallResult, Change, Gradients, Inputs, Norms, Request, Step
 from dance.gan.attached.role import LOG, OTHER_LAYOUT, random_state, set_random_state
+
+_T = TypeVar("_T")
 
 
 class Requests(Protocol):
@@ -30,20 +34,35 @@ class Requests(Protocol):
     def is_exact(self) -> bool:
         """Whether results must equal those of the plain script: one site, and no compression."""
 
-    def tell(self, name: str, facts: Any, values: Any = None) -> None:
-        """Queues a request; the tensors in ``values`` may be compressed."""
+    def tell(self, request: Request) -> None:
+        """Queues a request."""
 
-    def ask(self, *requests: tuple[str, Any, Any]) -> list[Any]:
+    def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
         """Sends the queue and ``requests``, and returns the answers to the latter."""
 
 
 @dataclass(eq=False)
-class _Call:
-    """A call whose graph the G-Node keeps for as long as this object lives."""
+class _Graph:
+    """The autograd graph of a call, which the G-Node keeps for as long as this object lives."""
 
-    number: int
-    trainable: set[int]
-    steps: int  # of the generator, when it was made
+    call_number: int
+    trainable_parameters: list[int]
+    steps: int  # of the generator, when the call was made
+
+
+@dataclass(frozen=True)
+class _Reply:
+    graph: _Graph
+    result: CallResult
+
+
+@dataclass(frozen=True)
+class _NoiseSpec:
+    """With ``noise_only``, calls that agree in these are interchangeable."""
+
+    shape: torch.Size
+    dtype: torch.dtype
+    modes: CallModes
 
 
 class _Sample(torch.autograd.Function):
@@ -51,23 +70,27 @@ class _Sample(torch.autograd.Function):
 
     @staticmethod
     def forward(
-        ctx: Any, collect: Callable[[Tensor], None], inputs: int, value: Tensor, *_: Tensor
+        ctx: Any, collect: Callable[[Tensor], None], inputs_need_grad: bool, output: Tensor, *_: Tensor
     ) -> Tensor:
-        ctx.collect, ctx.inputs = collect, inputs
+        ctx.collect = collect
+        ctx.inputs_need_grad = inputs_need_grad
         ctx.set_materialize_grads(False)
-        return value.clone()
+        return output.clone()
 
     @staticmethod
-    def backward(ctx: Any, gradient: Tensor | None) -> tuple[None, ...]:
-        if gradient is not None:
-            if torch.is_grad_enabled() or ctx.inputs:
-                what = "gradients for its inputs" if ctx.inputs else "a penalty on its derivatives"
-                advice = "detach the inputs if they need none, or " if ctx.inputs else ""
+    def backward(ctx: Any, grad: Tensor | None) -> tuple[None, ...]:
+        if grad is not None:
+            if ctx.inputs_need_grad:
                 raise RuntimeError(
-                    f"attach: the generator is at the G-Node, so a site cannot compute {what}; {advice}"
-                    + OTHER_LAYOUT
+                    "attach: the generator is at the G-Node, so a site cannot compute gradients for its "
+                    f"inputs; detach the inputs if they need none, or {OTHER_LAYOUT}"
                 )
-            ctx.collect(gradient)
+            if torch.is_grad_enabled():
+                raise RuntimeError(
+                    "attach: the generator is at the G-Node, so a site cannot compute a penalty on its "
+                    f"derivatives; {OTHER_LAYOUT}"
+                )
+            ctx.collect(grad)
         return (None,) * len(ctx.needs_input_grad)
 
 
@@ -77,158 +100,230 @@ class RemoteGenerator:
     def __init__(
         self, generator: nn.Module, optimizer: Optimizer, requests: Requests, noise_only: bool
     ) -> None:
-        self._requests, self._optimizer, self._noise_only = requests, optimizer, noise_only
-        self._modes, self._parameters = Modes(generator), [*generator.parameters()]
+        self._requests = requests
+        self._optimizer = optimizer
+        self._modes = Modes(generator)
+        self._parameters = list(generator.parameters())
+        self._optimized_parameters = _find_optimized(self._parameters, optimizer)
+        self._call_numbers = count()
+        self._graphs: WeakValueDictionary[int, _Graph] = WeakValueDictionary()
         self.device = self._parameters[0].device
-        stepped = {id(each) for group in optimizer.param_groups for each in group["params"]}
-        self._stepped = {k for k, each in enumerate(self._parameters) if id(each) in stepped}
-        self._numbers, self.steps = count(), 0
-        self._calls: WeakValueDictionary[int, _Call] = WeakValueDictionary()
-        self._passes: list[dict[tuple[_Call, int], Tensor]] = []  # unsent feedback, by backward pass
-        self._pass_has_ended, self._zeroed, self._is_finite = True, False, True
-        self._unscaled: bool | None = None  # whether the feedback of this step was unscaled; None if unsent
-        self._filled: set[int] = set()  # the parameters that have a gradient
-        self._norms: dict[float, list[float]] = {}
-        self._changes: list[Any] = []
-        self._made: list[Any] = []  # the noise shapes and modes of the calls in this batch, and in the last
-        self._expected: list[Any] = []
-        self._ahead: list[tuple[Any, _Call, Any]] = []
-        for index, (name, each) in enumerate([*generator.named_parameters(), *generator.named_buffers()]):
-            stand_ins.convert(each, self, index, name)
-        untyped: Any = generator
-        untyped.forward = torch.compiler.disable(self._forward)  # type: ignore[no-untyped-call]
-        untyped.register_state_dict_pre_hook(lambda *_: stand_ins.refuse("the generator's state_dict"))
-        optimizer.state.clear()
-        optimizer.register_state_dict_pre_hook(lambda _: stand_ins.refuse("the state of its optimizer"))
-        self._replace_step(optimizer)
+        self.steps = 0
 
-    def _replace_step(self, optimizer: Optimizer) -> None:
-        def step(_: Optimizer, closure: Any = None) -> None:
+        self._passes: list[dict[tuple[_Graph, int], Tensor]] = []  # unsent feedback, by backward pass
+        self._pass_has_ended = True
+        self._must_zero_grad = False
+        self._is_finite = True
+        self._is_unscaled: bool | None = None  # of this step's feedback; None while it is unsent
+        self._parameters_with_grad: set[int] = set()
+        self._norms: dict[float, list[float]] = {}  # by their order
+        self._changes: list[tuple[int, str, list[float | None]]] = []
+
+        self._noise_only = noise_only
+        self._batch_specs: list[_NoiseSpec] = []  # of the calls in this batch
+        self._last_batch_specs: list[_NoiseSpec] = []
+        self._prefetched: list[tuple[_NoiseSpec, _Reply]] = []
+
+        self._stub_generator(generator)
+        self._stub_optimizer(optimizer)
+
+    def _stub_generator(self, generator: nn.Module) -> None:
+        named_tensors = [*generator.named_parameters(), *generator.named_buffers()]
+        for index, (name, tensor) in enumerate(named_tensors):
+            stand_ins.convert(tensor, self, index, name)
+        generator.forward = torch.compiler.disable(self._forward)  # type: ignore[no-untyped-call]
+        generator.register_state_dict_pre_hook(  # type: ignore[no-untyped-call]
+            lambda *_: stand_ins.refuse("the generator's state_dict")
+        )
+
+    def _stub_optimizer(self, optimizer: Optimizer) -> None:
+        def step(_: Optimizer, closure: Callable[[], float] | None = None) -> None:
             if closure is not None:
                 raise RuntimeError(f"attach: the G-Node cannot call a closure of the step; {OTHER_LAYOUT}")
             vars(optimizer)["_opt_called"] = True
             self._step()
 
+        optimizer.state.clear()
+        optimizer.register_state_dict_pre_hook(lambda _: stand_ins.refuse("the state of its optimizer"))
         # Schedulers look for these marks, and GradScaler would leave the unscaling to a fused optimizer.
         vars(step)["_wrapped_by_lr_sched"] = True
-        vars(optimizer).update(step=MethodType(step, optimizer), _step_supports_amp_scaling=False)
+        vars(optimizer)["step"] = MethodType(step, optimizer)
+        vars(optimizer)["_step_supports_amp_scaling"] = False
 
-    def live_calls(self) -> list[int]:
-        return [*self._calls]
+    def get_live_calls(self) -> set[int]:
+        return set(self._graphs)
 
-    def next_batch(self) -> None:
-        self._expected, self._made, self._ahead = self._made, [], []
+    def start_batch(self) -> None:
+        self._last_batch_specs = self._batch_specs
+        self._batch_specs = []
+        self._prefetched = []
 
-    def _forward(self, *args: Any, **kwargs: Any) -> Any:
+    def _forward(self, *args: object, **kwargs: object) -> object:
         self._pass_has_ended = True
+        inputs = (list(args), kwargs)
         try:
-            inputs = trees.split((args, kwargs))[1]
+            _, input_tensors = trees.split(inputs)
         except ValueError as error:
             raise RuntimeError(
                 f"attach: the generator got {error}, which cannot travel to the G-Node; pass tensors, "
                 f"numbers and strings in lists, tuples, dicts or dataclasses, or {OTHER_LAYOUT}"
             ) from None
         modes = self._modes.read()
-        call, result = self._fetched(args, kwargs, modes)
-        structure, outputs = trees.split(result["output"])
-        sources = [each for each in inputs if each.requires_grad] if modes["grad"] else []
-        upstream = [*sources, *(self._parameters[k] for k in sorted(call.trainable))]
+        if self._noise_only and not self._requests.is_exact:
+            reply = self._fetch_from_noise(modes, inputs)
+        else:
+            [reply] = self._fetch([(modes, inputs)])
+        differentiable_inputs = []
+        if modes.is_grad_enabled:
+            differentiable_inputs = [tensor for tensor in input_tensors if tensor.requires_grad]
+        return self._connect_to_autograd(reply, differentiable_inputs)
+
+    def _connect_to_autograd(self, reply: _Reply, differentiable_inputs: list[Tensor]) -> object:
+        """Returns the output of a call, with tensors whose gradients become feedback."""
+        structure, outputs = trees.split(reply.result.output)
+        inputs_need_grad = bool(differentiable_inputs)
+        parameters = [self._parameters[index] for index in reply.graph.trainable_parameters]
+        upstream = [*differentiable_inputs, *parameters]
         # Larger outputs may depend on smaller ones, as an image does on its latent code.
-        for index in sorted(range(len(outputs)), key=lambda k: outputs[k].numel()):
-            if index in result["differentiable"] or (sources and outputs[index].is_floating_point()):
-                collect = lambda gradient, index=index: self._collect(call, index, gradient)  # noqa: E731
-                outputs[index] = _Sample.apply(collect, len(sources), outputs[index], *upstream)  # type: ignore[no-untyped-call]
+        for index in sorted(range(len(outputs)), key=lambda index: outputs[index].numel()):
+            output = outputs[index]
+            if index in reply.result.differentiable or (inputs_need_grad and output.is_floating_point()):
+                collect = partial(self._collect_feedback, reply.graph, index)
+                outputs[index] = _Sample.apply(collect, inputs_need_grad, output, *upstream)  # type: ignore[no-untyped-call]
                 upstream.append(outputs[index])
         return trees.join(structure, outputs)
 
-    def _fetched(self, args: Any, kwargs: Any, modes: dict[str, Any]) -> tuple[_Call, Any]:
-        """Returns the answer to a call. With ``noise_only`` a batch's first call fetches its later ones."""
-        wanted = [(modes, args, kwargs)]
-        if self._noise_only and not self._requests.is_exact:
-            if kwargs or len(args) != 1 or not (isinstance(args[0], Tensor) and args[0].is_floating_point()):
-                raise RuntimeError("attach: the generator takes more than noise; leave out noise_only=True")
-            self._made.append(form := (args[0].shape, args[0].dtype, modes))
-            if self._ahead and self._ahead[0][0] == form:
-                return self._ahead.pop(0)[1:]
-            for shape, dtype, later in self._expected[1:] if len(self._made) == 1 else ():
-                wanted.append((later, (torch.randn(shape, dtype=dtype, device=args[0].device),), {}))
-        calls, requests = [], []
-        for each, *values in wanted:
-            trainable = {k for k, flag in enumerate(each["trainable"]) if flag}
-            calls.append(call := _Call(next(self._numbers), trainable, self.steps))
-            self._calls[call.number] = call
-            state = random_state(self.device) if self._requests.is_exact else None
-            requests.append(("call", {"number": call.number, "modes": each, "random": state}, values))
-        first, *others = self._requests.ask(*requests)
-        if first["random"] is not None:  # so that dropout draws what it would in the plain script
-            set_random_state(first["random"], self.device)
-        self._ahead = [*zip(self._expected[1:], calls[1:], others, strict=False)] or self._ahead
-        return calls[0], first
+    def _fetch_from_noise(self, modes: CallModes, inputs: Inputs) -> _Reply:
+        """The first call of a batch also fetches the later calls that the last batch made, from new noise."""
+        noise = _get_noise(inputs)
+        spec = _NoiseSpec(noise.shape, noise.dtype, modes)
+        self._batch_specs.append(spec)
+        if self._prefetched:
+            next_spec, reply = self._prefetched[0]
+            if next_spec == spec:
+                del self._prefetched[0]
+                return reply
+        calls = [(modes, inputs)]
+        later_specs = self._last_batch_specs[1:] if len(self._batch_specs) == 1 else []
+        for later_spec in later_specs:
+            later_noise = torch.randn(later_spec.shape, dtype=later_spec.dtype, device=noise.device)
+            calls.append((later_spec.modes, ([later_noise], {})))
+        reply, *later_replies = self._fetch(calls)
+        self._prefetched.extend(zip(later_specs, later_replies, strict=True))
+        return reply
 
-    def _collect(self, call: _Call, index: int, gradient: Tensor) -> None:
-        if self._pass_has_ended or not self._passes or (call, index) in self._passes[-1]:
+    def _fetch(self, calls: list[tuple[CallModes, Inputs]]) -> list[_Reply]:
+        """Runs ``calls`` at the G-Node, in one round trip."""
+        # The random state travels there and back, so that dropout draws what it would in the plain script.
+        state = random_state(self.device) if self._requests.is_exact else None
+        graphs = []
+        requests = []
+        for modes, inputs in calls:
+            number = next(self._call_numbers)
+            trainable = [index for index, requires_grad in enumerate(modes.requires_grad) if requires_grad]
+            graph = _Graph(number, trainable, self.steps)
+            self._graphs[number] = graph
+            graphs.append(graph)
+            requests.append(Call(number, modes, state, inputs))
+        results = self._requests.ask(CallResult, *requests)
+        if results[0].random_state is not None:
+            set_random_state(results[0].random_state, self.device)
+        return [_Reply(graph, result) for graph, result in zip(graphs, results, strict=True)]
+
+    def _collect_feedback(self, graph: _Graph, index: int, grad: Tensor) -> None:
+        if self._pass_has_ended or not self._passes or (graph, index) in self._passes[-1]:
             self._passes.append({})
-        self._passes[-1][call, index], self._pass_has_ended = gradient.clone(), False
-        self._filled |= call.trainable
+        self._passes[-1][graph, index] = grad.clone()
+        self._pass_has_ended = False
+        self._parameters_with_grad.update(graph.trainable_parameters)
 
-    def _request(self, factor: float = 1.0) -> tuple[str, Any, Any]:
+    def _take_feedback(self, inverse_scale: float = 1.0) -> Gradients:
         """Returns the request that turns the unsent feedback into gradients of the weights."""
-        passes, self._passes, self._norms = self._passes, [], {}
-        if any(call.steps < self.steps for each in passes for call, _ in each):
-            raise RuntimeError("attach: these gradients are of samples from before the generator's last step")
-        self._is_finite = all(math.isfinite(g.float().sum()) for each in passes for g in each.values())
+        passes = self._passes
+        self._passes = []
+        self._norms = {}
+        outputs = []
+        feedback = []
+        for backward_pass in passes:
+            if any(graph.steps < self.steps for graph, _ in backward_pass):
+                raise RuntimeError(
+                    "attach: these gradients are of samples from before the generator's last step"
+                )
+            outputs.append([(graph.call_number, index) for graph, index in backward_pass])
+            feedback.append(list(backward_pass.values()))
+        self._is_finite = all(math.isfinite(grad.float().sum()) for grads in feedback for grad in grads)
         if not self._is_finite:
-            passes = []
-            if factor == 1.0:  # GradScaler provokes overflows
+            outputs = []
+            feedback = []
+            if inverse_scale == 1.0:  # GradScaler provokes overflows
                 LOG.warning(
                     "dance.gan: this site's feedback has NaN or infinity; the G-Node steps without it"
                 )
-        places = [[[call.number, index] for call, index in each] for each in passes]
-        facts = {"places": places, "zero": self._zeroed, "factor": factor, "filled": sorted(self._filled)}
-        self._zeroed, self._unscaled = False, factor != 1.0
-        return "gradients", facts, [[*each.values()] for each in passes]
+        parameters_with_grad = sorted(self._parameters_with_grad)
+        request = Gradients(outputs, self._must_zero_grad, inverse_scale, parameters_with_grad, feedback)
+        self._must_zero_grad = False
+        self._is_unscaled = inverse_scale != 1.0
+        return request
 
     def _flush(self) -> None:
         """Queues the changes to the gradients so far, and the feedback that has collected since."""
         if self._changes:
-            self._requests.tell("change", self._changes)
+            self._requests.tell(Change(self._changes))
             self._changes = []
-        if self._passes or self._zeroed:
-            self._requests.tell(*self._request())
+        if self._passes or self._must_zero_grad:
+            self._requests.tell(self._take_feedback())
 
     def _step(self) -> None:
         self._flush()
-        facts = {
-            "groups": hyperparameters(self._optimizer),
-            "steps": self.steps,
-            "filled": sorted(self._filled),
-        }
-        self._requests.tell("step", facts)
-        self.steps, self._ahead, self._unscaled = self.steps + 1, [], None
+        param_groups = read_hyperparameters(self._optimizer)
+        self._requests.tell(Step(param_groups, self.steps, sorted(self._parameters_with_grad)))
+        self.steps += 1
+        self._prefetched = []
+        self._is_unscaled = None
 
     def exists(self, index: int) -> bool:
-        return index in self._filled
+        return index in self._parameters_with_grad
 
     def clear(self, index: int) -> None:
-        self._filled.discard(index)
-        if self._filled.isdisjoint(self._stepped):
-            self._passes, self._changes, self._norms, self._zeroed, self._unscaled = [], [], {}, True, None
+        self._parameters_with_grad.discard(index)
+        if self._parameters_with_grad.isdisjoint(self._optimized_parameters):
+            self._passes = []
+            self._changes = []
+            self._norms = {}
+            self._must_zero_grad = True
+            self._is_unscaled = None
 
     def norm(self, index: int, order: float) -> float:
         if self._passes or self._changes or order not in self._norms:
             self._flush()
-            self._norms = {order: self._requests.ask(("norms", order, None))[0]}
+            [norms] = self._requests.ask(list[float], Norms(order))
+            self._norms = {order: norms}
         return self._norms[order][index]
 
     def change(self, index: int, name: str, values: list[float | None]) -> None:
         if self._passes:
             self._flush()
-        self._changes.append([index, name, values])
+        self._changes.append((index, name, values))
 
     def unscale(self, factor: float) -> bool:
-        if self._passes and self._unscaled is None:
-            self._is_finite = self._requests.ask(self._request(factor))[0] and self._is_finite
-            self._unscaled = True
-        elif not self._unscaled:
+        if self._passes and self._is_unscaled is None:
+            request = self._take_feedback(factor)
+            [is_finite_at_g_node] = self._requests.ask(bool, request)
+            self._is_finite = self._is_finite and is_finite_at_g_node
+            self._is_unscaled = True
+        elif not self._is_unscaled:
             raise RuntimeError("attach: call scaler.unscale_(g_optimizer) before you clip or read gradients")
         return self._is_finite
+
+
+def _find_optimized(parameters: list[nn.Parameter], optimizer: Optimizer) -> set[int]:
+    """Returns the indices of the ``parameters`` that ``optimizer`` steps."""
+    optimized_ids = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
+    return {index for index, parameter in enumerate(parameters) if id(parameter) in optimized_ids}
+
+
+def _get_noise(inputs: Inputs) -> Tensor:
+    args, kwargs = inputs
+    if kwargs or len(args) != 1 or not isinstance(args[0], Tensor) or not args[0].is_floating_point():
+        raise RuntimeError("attach: the generator takes more than noise; leave out noise_only=True")
+    return args[0]

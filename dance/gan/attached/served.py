@@ -4,174 +4,227 @@ from __future__ import annotations
 
 import math
 from collections import defaultdict
-from collections.abc import Mapping
-from contextlib import suppress
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Mapping
+from typing import TypeAlias
 
 import torch
 from torch import Tensor, nn
+from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.modes import Modes
+from dance.gan.attached.protocol import Call, CallResult, Change, GeneratorSize, Gradients, Norms, Step
 from dance.gan.attached.role import LOG, OTHER_LAYOUT, random_state, set_random_state
-from dance.gan.attached.stand_ins import CHANGES
 
-
-class Request(NamedTuple):
-    """A request of a site in its batch ``step`` of ``epoch``; the step is -1 outside of the loop."""
-
-    epoch: int
-    step: int
-    name: str
-    facts: Any
-    values: Any
-
-
-Asked = Mapping[int, Request]
+_BackwardPass: TypeAlias = list[tuple[Tensor, Tensor]]  # outputs, and the gradients at them
 
 
 class ServedGenerator:
-    """Its methods take requests of one name by site, and return the answers by site, if any."""
+    """Its methods take the requests of one type, by site."""
 
     def __init__(self, generator: nn.Module, optimizer: Optimizer) -> None:
-        self._generator, self._optimizer = generator, optimizer
-        self._modes, self._parameters = Modes(generator), [*generator.parameters()]
-        self.device = self._parameters[0].device
-        self.weights: dict[int, float] = {}
+        self._generator = generator
+        self._optimizer = optimizer
+        self._modes = Modes(generator)
+        self._parameters = list(generator.parameters())
         self._outputs: dict[int, dict[int, list[Tensor]]] = defaultdict(dict)  # by site and call
+        modules = list(generator.modules())
         # Batch statistics have to cover the conditions of all sites, as they do when the generator is used.
-        self._joins = any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in generator.modules())
+        self._joins_batches = any(isinstance(module, _BatchNorm) for module in modules)
+        self.device = self._parameters[0].device
+        self.size = GeneratorSize(len(modules), len(self._parameters))
 
-    def keep(self, site: int, numbers: list[int]) -> None:
+    def free_graphs(self, site: int, live_calls: list[int]) -> None:
         """Frees the graphs of the calls of ``site``, except those that it can still send feedback for."""
-        self._outputs[site] = {k: each for k, each in self._outputs[site].items() if k in numbers}
+        for number in self._outputs[site].keys() - live_calls:
+            del self._outputs[site][number]
 
-    def call(self, asked: Asked) -> dict[int, Any]:
-        alike: dict[str, dict[int, Request]] = defaultdict(dict)
-        for site, request in asked.items():
-            structure, inputs = trees.split(request.values)
-            shapes = [(each.shape[1:], each.dtype, each.device) for each in inputs]
-            batched = len({each.shape[:1] for each in inputs}) == 1 and inputs[0].dim() and _finite(inputs)
-            alike[str((structure, shapes, request.facts["modes"])) if batched else f"{site}"][site] = request
-        outputs: dict[int, Any] = {}
-        for group in alike.values():
-            joint = self._joint(group) if self._joins and len(group) > 1 else None
-            outputs |= joint or {site: self._alone(request) for site, request in group.items()}
-        answers = {}
-        for site, request in asked.items():
+    def forward(self, calls: Mapping[int, Call]) -> dict[int, CallResult]:
+        outputs: dict[int, object] = {}
+        for group in _group_joinable_calls(calls):
+            outputs.update(self._forward_group(group))
+        return {site: self._record_output(site, call, outputs[site]) for site, call in calls.items()}
+
+    def _forward_group(self, calls: Mapping[int, Call]) -> dict[int, object]:
+        if self._joins_batches and len(calls) > 1:
             try:
-                found = self._outputs[site][request.facts["number"]] = trees.split(outputs[site])[1]
-            except ValueError as error:
-                raise RuntimeError(
-                    f"attach: the generator returned {error}, which cannot travel to a site; return tensors, "
-                    f"numbers and strings in lists, tuples, dicts or dataclasses, or {OTHER_LAYOUT}"
-                ) from None
-            answers[site] = {
-                "output": outputs[site],
-                "differentiable": [k for k, each in enumerate(found) if each.requires_grad],
-                "random": request.facts["random"] and random_state(self.device),
-            }
-        return answers
+                return self._forward_jointly(calls)
+            except (RuntimeError, AssertionError, ValueError):  # as from a generator with a fixed batch size
+                self._joins_batches = False
+        return {site: self._forward_alone(call) for site, call in calls.items()}
 
-    def _alone(self, request: Request) -> Any:
-        args, kwargs = request.values
-        if request.facts["random"]:
-            set_random_state(request.facts["random"], self.device)
-        is_doubtful = not _finite(trees.split(request.values)[1])
-        buffers = [each.clone() for each in self._generator.buffers() if is_doubtful]
-        with self._modes.applied(request.facts["modes"]):
-            output = self._generator.forward(
-                *args, **kwargs
-            )  # the hooks of the module itself run at the site
-        if is_doubtful and not _finite(trees.split(output)[1]):  # masks hold infinities, and do no harm
-            for own, before in zip(self._generator.buffers(), buffers, strict=True):
-                own.data.copy_(before)
-            return trees.mapped(lambda each: each.detach().requires_grad_(each.requires_grad), output)
-        return output
+    def _forward_jointly(self, calls: Mapping[int, Call]) -> dict[int, object]:
+        """Runs the calls as one batch."""
+        first_call = next(iter(calls.values()))
+        input_structure, _ = trees.split(first_call.inputs)
+        site_inputs = [_list_tensors(call.inputs) for call in calls.values()]
+        batch_sizes = [len(inputs[0]) for inputs in site_inputs]
+        joint_inputs = [torch.cat(tensors) for tensors in zip(*site_inputs, strict=True)]
+        args, kwargs = trees.join(input_structure, joint_inputs)
+        with self._modes.apply(first_call.modes):
+            output = self._generator.forward(*args, **kwargs)
+            output_structure, joint_outputs = trees.split(output)
+            split_outputs = [torch.split(tensor, batch_sizes) for tensor in joint_outputs]
+        outputs = {}
+        for index, site in enumerate(calls):
+            outputs[site] = trees.join(output_structure, [chunks[index] for chunks in split_outputs])
+        return outputs
 
-    def _joint(self, group: Asked) -> dict[int, Any] | None:
-        """Runs the calls as one batch; returns None, from now on, if the generator does not allow that."""
-        first = next(iter(group.values()))
-        inputs = [trees.split(each.values)[1] for each in group.values()]
-        rows = [len(each[0]) for each in inputs]
-        args, kwargs = trees.join(trees.split(first.values)[0], map(torch.cat, zip(*inputs, strict=True)))
-        with suppress(RuntimeError, AssertionError, ValueError), self._modes.applied(first.facts["modes"]):
-            structure, outputs = trees.split(self._generator.forward(*args, **kwargs))
-            parts = [torch.split(each, rows) for each in outputs]
-            return {site: trees.join(structure, [each[k] for each in parts]) for k, site in enumerate(group)}
-        self._joins = False
-        return None
+    def _forward_alone(self, call: Call) -> object:
+        if call.random_state is not None:
+            set_random_state(call.random_state, self.device)
+        if _are_finite(_list_tensors(call.inputs)):
+            return self._run_generator(call)
+        saved_buffers = [buffer.clone() for buffer in self._generator.buffers()]
+        output = self._run_generator(call)
+        if _are_finite(_list_tensors(output)):  # masks hold infinities, and do no harm
+            return output
+        for buffer, saved_buffer in zip(self._generator.buffers(), saved_buffers, strict=True):
+            buffer.data.copy_(saved_buffer)
+        return trees.mapped(lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad), output)
 
-    def gradients(self, asked: Asked) -> dict[int, bool]:
-        """Backpropagates the weighted mean of the sites' feedback; answers whether the result is finite."""
-        if any(each.facts["zero"] for each in asked.values()):
+    def _run_generator(self, call: Call) -> object:
+        args, kwargs = call.inputs
+        with self._modes.apply(call.modes):
+            # The hooks of the module itself run at the site.
+            return self._generator.forward(*args, **kwargs)
+
+    def _record_output(self, site: int, call: Call, output: object) -> CallResult:
+        try:
+            tensors = _list_tensors(output)
+        except ValueError as error:
+            raise RuntimeError(
+                f"attach: the generator returned {error}, which cannot travel to a site; return tensors, "
+                f"numbers and strings in lists, tuples, dicts or dataclasses, or {OTHER_LAYOUT}"
+            ) from None
+        self._outputs[site][call.number] = tensors
+        differentiable = [index for index, tensor in enumerate(tensors) if tensor.requires_grad]
+        state = None if call.random_state is None else random_state(self.device)
+        return CallResult(output, differentiable, state)
+
+    def backward(self, requests: Mapping[int, Gradients], weights: Mapping[int, float]) -> bool:
+        """Backpropagates the weighted mean of the sites' feedback; returns whether the result is finite."""
+        if any(request.zero_grad for request in requests.values()):
             self._generator.zero_grad()
-        feedback = {site: own for site, each in asked.items() if (own := self._passes(site, each))}
-        total = sum(self.weights.get(site, 0.0) for site in feedback)
-        # The backward pass runs at the smallest loss scale of any site.
-        factor = max((asked[site].facts["factor"] for site in feedback), default=1.0)
-        passes: dict[int, list[tuple[Tensor, Tensor]]] = defaultdict(list)
-        for site, own in feedback.items():
-            share = self.weights.get(site, 0.0) / total if total else 1.0 / len(feedback)
-            share *= asked[site].facts["factor"] / factor
-            for number, pairs in enumerate(own):
-                passes[number] += [(output, gradient.to(output.device) * share) for output, gradient in pairs]
-        filled = {k for each in asked.values() for k in each.facts["filled"]}
-        self._modes.set_trainable(
-            [k in filled or each.requires_grad for k, each in enumerate(self._parameters)]
-        )
-        for pairs in passes.values():
-            outputs, gradients = zip(*pairs, strict=True)
-            torch.autograd.backward(outputs, gradients, retain_graph=True)
-        found = [each.grad for each in self._parameters if each.grad is not None]
-        for each in found if factor != 1.0 else ():
-            each.mul_(factor)
-        if not (is_finite := _finite(found)):
-            self._generator.zero_grad()
-            if factor == 1.0:
-                LOG.warning("dance.gan: the generator's gradients have NaN or infinity; it skips this step")
-        return dict.fromkeys(asked, is_finite)
+        passes, inverse_scale = self._merge_feedback(requests, weights)
+        for index in _collect_parameters_with_grad(requests.values()):
+            self._parameters[index].requires_grad_(True)
+        for backward_pass in passes:
+            outputs, output_grads = zip(*backward_pass, strict=True)
+            torch.autograd.backward(outputs, output_grads, retain_graph=True)
+        grads = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
+        if inverse_scale != 1.0:
+            for grad in grads:
+                grad.mul_(inverse_scale)
+        if _are_finite(grads):
+            return True
+        self._generator.zero_grad()
+        if inverse_scale == 1.0:  # GradScaler provokes overflows
+            LOG.warning("dance.gan: the generator's gradients have NaN or infinity; it skips this step")
+        return False
 
-    def _passes(self, site: int, request: Request) -> list[list[tuple[Tensor, Tensor]]]:
-        """Returns outputs and their gradients by backward pass, unless a regrouping has voided the calls."""
-        known = self._outputs[site]
-        passes = [
-            [
-                (known[number][k], each)
-                for (number, k), each in zip(places, values, strict=True)
-                if number in known
-            ]
-            for places, values in zip(request.facts["places"], request.values, strict=True)
-        ]
-        return [*filter(None, passes)] if _finite([g for pairs in passes for _, g in pairs]) else []
+    def _merge_feedback(
+        self, requests: Mapping[int, Gradients], weights: Mapping[int, float]
+    ) -> tuple[list[_BackwardPass], float]:
+        """Returns the weighted passes at the smallest loss scale of any site, and that scale's inverse."""
+        site_passes = {}
+        for site, request in requests.items():
+            passes = self._match_feedback(site, request)
+            if passes:
+                site_passes[site] = passes
+        total_weight = sum(weights.get(site, 0.0) for site in site_passes)
+        inverse_scale = max((requests[site].inverse_scale for site in site_passes), default=1.0)
+        merged_passes: dict[int, _BackwardPass] = defaultdict(list)
+        for site, passes in site_passes.items():
+            share = weights.get(site, 0.0) / total_weight if total_weight else 1.0 / len(site_passes)
+            share *= requests[site].inverse_scale / inverse_scale
+            for index, backward_pass in enumerate(passes):
+                for output, grad in backward_pass:
+                    merged_passes[index].append((output, grad.to(output.device) * share))
+        return list(merged_passes.values()), inverse_scale
 
-    def norms(self, asked: Asked) -> dict[int, list[float]]:
-        def of(order: float) -> list[float]:
-            gradients = (each.grad for each in self._parameters)
-            return [0.0 if g is None else float(torch.linalg.vector_norm(g, order)) for g in gradients]
+    def _match_feedback(self, site: int, request: Gradients) -> list[_BackwardPass]:
+        """Pairs a site's feedback with its outputs; returns no pass if the feedback is not finite."""
+        passes = []
+        for references, grads in zip(request.outputs, request.feedback, strict=True):
+            backward_pass = []
+            for (number, index), grad in zip(references, grads, strict=True):
+                outputs = self._outputs[site].get(number)
+                if outputs is None:  # a regrouping has voided the call
+                    continue
+                if not 0 <= index < len(outputs) or grad.shape != outputs[index].shape:
+                    raise PeerError(f"node {site} sent an invalid message: its feedback fits no output")
+                if not _are_finite([grad]):
+                    return []
+                backward_pass.append((outputs[index], grad))
+            if backward_pass:
+                passes.append(backward_pass)
+        return passes
 
-        known = {order: of(order) for order in {each.facts for each in asked.values()}}
-        return {site: known[each.facts] for site, each in asked.items()}
+    def compute_norms(self, requests: Mapping[int, Norms]) -> dict[int, list[float]]:
+        norms = {}
+        for order in {request.order for request in requests.values()}:
+            norms[order] = [_compute_grad_norm(parameter, order) for parameter in self._parameters]
+        return {site: norms[request.order] for site, request in requests.items()}
 
-    def change(self, asked: Asked) -> None:
+    def change_gradients(self, requests: Mapping[int, Change]) -> None:
         """Scales or clamps the gradients. All sites have seen the same norms, so the first one decides."""
-        for index, name, values in next(iter(asked.values())).facts:
-            if name in CHANGES and (gradient := self._parameters[index].grad) is not None:
-                getattr(gradient, name)(*values)
+        first_request = next(iter(requests.values()))
+        for index, method, arguments in first_request.operations:
+            grad = self._parameters[index].grad
+            if grad is not None:
+                getattr(grad, method)(*arguments)  # the decoder admits only `stand_ins.CHANGES`
 
-    def step(self, asked: Asked) -> None:
+    def step(self, requests: Mapping[int, Step]) -> None:
         """Steps with the learning rates of the site whose schedulers have run longest."""
-        groups = max((each.facts for each in asked.values()), key=lambda each: each["steps"])["groups"]
-        for own, given in zip(self._optimizer.param_groups, groups, strict=True):
-            own.update({name: value for name, value in given.items() if name != "params"})
-        filled = {k for each in asked.values() for k in each.facts["filled"]}
+        leader = max(requests, key=lambda site: requests[site].steps_taken)
+        site_groups = requests[leader].param_groups
+        for group, site_group in zip(self._optimizer.param_groups, site_groups, strict=True):
+            group.update({name: value for name, value in site_group.items() if name != "params"})
+        parameters_with_grad = _collect_parameters_with_grad(requests.values())
         for index, parameter in enumerate(self._parameters):
-            parameter.grad = parameter.grad if index in filled else None
+            if index not in parameters_with_grad:
+                parameter.grad = None
         self._optimizer.step()
         self._outputs.clear()
 
 
-def _finite(tensors: list[Tensor]) -> bool:
-    sums = [each.detach().sum(dtype=torch.float32) for each in tensors if each.is_floating_point()]
+def _group_joinable_calls(calls: Mapping[int, Call]) -> list[dict[int, Call]]:
+    """Groups the calls that differ only in the rows of their inputs."""
+    groups: dict[str, dict[int, Call]] = defaultdict(dict)
+    for site, call in calls.items():
+        structure, inputs = trees.split(call.inputs)
+        if _is_batch(inputs) and _are_finite(inputs):
+            row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs]
+            key = str((structure, row_types, call.modes))
+        else:
+            key = str(site)
+        groups[key][site] = call
+    return list(groups.values())
+
+
+def _is_batch(inputs: list[Tensor]) -> bool:
+    batch_sizes = {tensor.shape[:1] for tensor in inputs}
+    return len(batch_sizes) == 1 and inputs[0].dim() > 0
+
+
+def _collect_parameters_with_grad(requests: Iterable[Gradients | Step]) -> set[int]:
+    return {index for request in requests for index in request.parameters_with_grad}
+
+
+def _compute_grad_norm(parameter: Tensor, order: float) -> float:
+    if parameter.grad is None:
+        return 0.0
+    return float(torch.linalg.vector_norm(parameter.grad, order))
+
+
+def _list_tensors(tree: object) -> list[Tensor]:
+    _, tensors = trees.split(tree)
+    return tensors
+
+
+def _are_finite(tensors: list[Tensor]) -> bool:
+    sums = [tensor.detach().sum(dtype=torch.float32) for tensor in tensors if tensor.is_floating_point()]
     return all(map(math.isfinite, sums))

@@ -1,0 +1,308 @@
+"""The requests of a site to the G-Node, their answers, and the form in which both travel.
+
+A site's message is a `Header`, and then two parts per request: its position, name and fields, which travel
+exactly, and the tensors that may be compressed. The G-Node's reply has one part per request. A dataclass
+travels as the list of its fields, and the receiver checks them against their annotations.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, fields, is_dataclass
+from functools import cache
+from types import UnionType
+from typing import TypeAlias, TypeVar, cast, get_args, get_origin, get_type_hints
+
+from torch import Tensor
+
+from dance.errors import PeerError
+from dance.gan.attached.links import Part
+from dance.gan.attached.modes import CallModes
+from dance.gan.attached.role import MAIN
+from dance.gan.attached.stand_ins import CHANGES
+from dance.gan.attached.tensors import DTYPES
+
+OUTSIDE_LOOP = -1  # the step of a request that is made between two epochs
+Inputs: TypeAlias = tuple[list[object], dict[str, object]]  # positional and keyword arguments
+_T = TypeVar("_T")
+
+
+@dataclass(frozen=True)
+class Begin:
+    """Begins an epoch. The answer is an `EpochPlan`, or None if the script of rank 0 has ended."""
+
+    loader_length: int
+    weight: float
+    step: int
+    noise_digest: int
+
+
+@dataclass(frozen=True)
+class Done:
+    """Says whether the site has read all its batches. The answer is whether the epoch is over."""
+
+    is_done: bool
+
+
+@dataclass(frozen=True)
+class Call:
+    """Runs the generator's forward pass. The answer is a `CallResult`."""
+
+    number: int
+    modes: CallModes
+    random_state: dict[str, object] | None
+    inputs: Inputs
+
+
+@dataclass(frozen=True)
+class Gradients:
+    """Backpropagates feedback. The answer is whether the gradients of the weights are finite."""
+
+    outputs: list[list[tuple[int, int]]]  # per backward pass: the call's number and the output's index
+    zero_grad: bool
+    inverse_scale: float  # of a GradScaler
+    parameters_with_grad: list[int]
+    feedback: list[list[Tensor]]  # the gradients at ``outputs``
+
+
+@dataclass(frozen=True)
+class Norms:
+    """Asks for the norm of the gradient of every parameter."""
+
+    order: float
+
+
+@dataclass(frozen=True)
+class Change:
+    """Scales or clamps gradients in place."""
+
+    operations: list[tuple[int, str, list[float | None]]]  # the parameter's index, the method, its arguments
+
+
+@dataclass(frozen=True)
+class Step:
+    """Steps the generator's optimizer."""
+
+    param_groups: list[dict[str, object]]
+    steps_taken: int
+    parameters_with_grad: list[int]
+
+
+@dataclass(frozen=True)
+class Close:
+    """Says that the site's script has ended. The answer comes when that of rank 0 has ended too."""
+
+
+Request: TypeAlias = Begin | Done | Call | Gradients | Norms | Change | Step | Close
+
+# Within a batch, a request waits until no site has an earlier one. So sites that make extra calls or skip a
+# step stay in lockstep, and the result does not depend on the order in which messages arrive.
+_ORDER: tuple[type[Request], ...] = (Done, Call, Gradients, Norms, Change, Step, Begin, Close)
+_REQUEST_TYPES = {request_type.__name__: request_type for request_type in _ORDER}
+
+
+@dataclass(frozen=True)
+class Envelope:
+    """A request, and the batch in which a site has made it."""
+
+    epoch: int
+    step: int
+    request: Request
+
+    @property
+    def position(self) -> tuple[int, int, int]:
+        """The key by which the G-Node orders the requests of all sites."""
+        return self.epoch, self.step, _ORDER.index(type(self.request))
+
+
+@dataclass(frozen=True)
+class Header:
+    """What a site reports with every message."""
+
+    live_calls: list[int]  # the numbers of the calls that it can still send feedback for
+    traffic_nbytes: int  # sent and received so far
+
+
+@dataclass(frozen=True)
+class EpochPlan:
+    """The answer to `Begin`."""
+
+    until_step: int  # the epoch lasts at least so long
+    max_weight: float  # of the sites that take part
+
+
+@dataclass(frozen=True)
+class CallResult:
+    """The answer to `Call`."""
+
+    output: object
+    differentiable: list[int]  # the indices of the output's tensors that require gradients
+    random_state: dict[str, object] | None
+
+
+Answer: TypeAlias = EpochPlan | CallResult | list[float] | bool | None
+
+
+@dataclass(frozen=True)
+class GeneratorSize:
+    """The bounds of the indices in a request."""
+
+    modules: int
+    parameters: int
+
+
+def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]:
+    """Returns a site's message. The order of its tensors sets the seeds of their codecs."""
+    parts = [Part(_list_fields(header))]
+    for envelope in envelopes:
+        values = _list_fields(envelope.request)
+        match envelope.request:
+            case Call():
+                payload = Part(values.pop(), "input")
+            case Gradients():
+                payload = Part(values.pop(), "feedback")
+            case _:
+                payload = Part(None)
+        name = type(envelope.request).__name__
+        parts.append(Part([envelope.epoch, envelope.step, name, *values]))
+        parts.append(payload)
+    return parts
+
+
+def decode_requests(
+    site: int, message: Sequence[object], size: GeneratorSize
+) -> tuple[Header, list[Envelope]]:
+    """Inverts `encode_requests`. Raises PeerError if the message of ``site`` is invalid."""
+    with _blame(site):
+        if len(message) < 3 or len(message) % 2 == 0:
+            raise ValueError("expected a header, and two parts per request")
+        header = _decode_as(Header, message[0])
+        envelopes = []
+        for description, payload in zip(message[1::2], message[2::2], strict=True):
+            envelope = _decode_envelope(description, payload)
+            _check_request(envelope.request, size)
+            envelopes.append(envelope)
+        return header, envelopes
+
+
+def encode_answer(answer: Answer) -> Part:
+    match answer:
+        case CallResult():
+            return Part(_list_fields(answer), "sample")
+        case EpochPlan():
+            return Part(_list_fields(answer))
+        case _:
+            return Part(answer)
+
+
+def decode_answer(answer_type: type[_T], value: object) -> _T:
+    """Inverts `encode_answer`. Raises PeerError if ``value`` is not of ``answer_type``."""
+    with _blame(MAIN):
+        return _decode_as(answer_type, value)
+
+
+@contextmanager
+def _blame(node: int) -> Iterator[None]:
+    try:
+        yield
+    except (ValueError, OverflowError) as error:
+        raise PeerError(f"node {node} sent an invalid message: {error!s:.200}") from error
+
+
+def _list_fields(record: Request | Header | CallModes | EpochPlan | CallResult) -> list[object]:
+    values = []
+    for field in fields(record):
+        value = getattr(record, field.name)
+        if isinstance(value, CallModes):
+            value = _list_fields(value)
+        values.append(value)
+    return values
+
+
+def _decode_envelope(description: object, payload: object) -> Envelope:
+    match description:
+        case [int(epoch), int(step), str(name), *values] if name in _REQUEST_TYPES:
+            if epoch < 0 or step < OUTSIDE_LOOP:
+                raise ValueError(f"a request at epoch {epoch} and step {step}")
+            if payload is not None:
+                values.append(payload)
+            request = _decode(_REQUEST_TYPES[name], values)
+            return Envelope(epoch, step, cast(Request, request))
+        case _:
+            raise ValueError("an unknown request")
+
+
+def _decode_as(value_type: type[_T], value: object) -> _T:
+    return cast(_T, _decode(value_type, value))
+
+
+def _decode(annotation: object, value: object) -> object:
+    """Returns ``value`` as the type ``annotation``, or raises ValueError."""
+    if annotation is object or annotation is type(value):
+        return value
+    if annotation is Tensor and isinstance(value, Tensor):
+        return value
+    if annotation is float and type(value) is int:
+        return float(value)
+    if isinstance(annotation, type) and is_dataclass(annotation) and isinstance(value, list):
+        return annotation(*_decode_fields(_get_field_types(annotation), value))
+    container = get_origin(annotation)
+    item_types = get_args(annotation)
+    if container is UnionType:  # always of the form `X | None`
+        return None if value is None else _decode(item_types[0], value)
+    if container is tuple and isinstance(value, tuple):
+        return _decode_fields(item_types, value)
+    if container is list and isinstance(value, list):
+        return [_decode(item_types[0], item) for item in value]
+    if container is dict and isinstance(value, dict):
+        key_type, item_type = item_types
+        return {_decode(key_type, key): _decode(item_type, item) for key, item in value.items()}
+    raise ValueError(f"expected {annotation}, got {type(value).__name__}")
+
+
+def _decode_fields(annotations: Sequence[object], values: Sequence[object]) -> tuple[object, ...]:
+    if len(values) != len(annotations):
+        raise ValueError(f"expected {len(annotations)} fields, got {len(values)}")
+    return tuple(map(_decode, annotations, values))
+
+
+@cache
+def _get_field_types(record_type: object) -> tuple[object, ...]:
+    return tuple(get_type_hints(record_type).values())
+
+
+def _check_request(request: Request, size: GeneratorSize) -> None:
+    """Raises ValueError for values that have the right type, but cannot be executed."""
+    match request:
+        case Begin():
+            if request.loader_length < 0 or not 0 <= request.weight < math.inf:
+                raise ValueError(f"a loader of length {request.loader_length} and weight {request.weight}")
+        case Call():
+            _check_modes(request.modes, size)
+        case Gradients():
+            _check_indices(request.parameters_with_grad, size.parameters)
+            if list(map(len, request.outputs)) != list(map(len, request.feedback)):
+                raise ValueError("expected one gradient per output")
+        case Change():
+            for index, method, _ in request.operations:
+                _check_indices([index], size.parameters)
+                if method not in CHANGES:
+                    raise ValueError(f"an unknown change of a gradient, {method!r}")
+        case Step():
+            _check_indices(request.parameters_with_grad, size.parameters)
+
+
+def _check_modes(modes: CallModes, size: GeneratorSize) -> None:
+    if len(modes.training) != size.modules or len(modes.requires_grad) != size.parameters:
+        raise ValueError(f"expected a generator of {size.modules} modules and {size.parameters} parameters")
+    _check_indices([index for index, _, _ in modes.attributes], size.modules)
+    if modes.autocast_dtype is not None and modes.autocast_dtype not in DTYPES:
+        raise ValueError(f"an unknown dtype, {modes.autocast_dtype!r}")
+
+
+def _check_indices(indices: Iterable[int], length: int) -> None:
+    for index in indices:
+        if not 0 <= index < length:
+            raise ValueError(f"the index {index} is not between 0 and {length - 1}")
