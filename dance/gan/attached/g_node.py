@@ -191,7 +191,9 @@ class GNode(Role):
             epoch_length = max(request.loader_length for request in requests.values())
             self._until_step = self.progress.step + epoch_length
         max_weight = max(self._weights.get(site, 0.0) for site in self._queues)
-        return EpochPlan(self._until_step, max_weight)
+        weights = dict(self._weights)
+        self.sectors.set_weights(weights)
+        return EpochPlan(self._until_step, max_weight, weights)
 
     def _check_same_progress(self, epoch: int, requests: Mapping[int, Begin]) -> None:
         points = {site: (epoch, request.step) for site, request in requests.items()}

@@ -131,6 +131,7 @@ class EpochPlan:
 
     until_step: int  # the epoch lasts at least so long
     max_weight: float  # of the sites that take part
+    weights: dict[int, float]  # of all sites so far, so that the loss of one moves no sector of the noise
 
 
 @dataclass(frozen=True)

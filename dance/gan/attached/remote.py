@@ -23,6 +23,7 @@ from dance.gan.attached import stand_ins, trees
 from dance.gan.attached.modes import CallModes, Modes, read_hyperparameters
 from dance.gan.attached.protocol import Call, CallResult, Change, Gradients, Inputs, Norms, Request, Step
 from dance.gan.attached.role import LOG, OTHER_LAYOUT, random_state, set_random_state
+from dance.gan.attached.sectors import Sectors
 
 _T = TypeVar("_T")
 
@@ -98,7 +99,12 @@ class RemoteGenerator:
     """Turns ``generator`` and its ``optimizer`` into stubs. It implements `stand_ins.Gradients`."""
 
     def __init__(
-        self, generator: nn.Module, optimizer: Optimizer, requests: Requests, noise_only: bool
+        self,
+        generator: nn.Module,
+        optimizer: Optimizer,
+        requests: Requests,
+        sectors: Sectors,
+        noise_only: bool,
     ) -> None:
         self._requests = requests
         self._optimizer = optimizer
@@ -120,6 +126,7 @@ class RemoteGenerator:
         self._changes: list[tuple[int, str, list[float | None]]] = []
 
         self._noise_only = noise_only
+        self._sectors = sectors
         self._batch_specs: list[_NoiseSpec] = []  # of the calls in this batch
         self._last_batch_specs: list[_NoiseSpec] = []
         self._prefetched: list[tuple[_NoiseSpec, _Reply]] = []
@@ -206,11 +213,16 @@ class RemoteGenerator:
         calls = [(modes, inputs)]
         later_specs = self._last_batch_specs[1:] if len(self._batch_specs) == 1 else []
         for later_spec in later_specs:
-            later_noise = torch.randn(later_spec.shape, dtype=later_spec.dtype, device=noise.device)
+            later_noise = self._draw_noise(later_spec, noise.device)
             calls.append((later_spec.modes, ([later_noise], {})))
         reply, *later_replies = self._fetch(calls)
         self._prefetched.extend(zip(later_specs, later_replies, strict=True))
         return reply
+
+    def _draw_noise(self, spec: _NoiseSpec, device: torch.device) -> Tensor:
+        if self._sectors.is_used:
+            return self._sectors.randn(*spec.shape, dtype=spec.dtype, device=device)
+        return torch.randn(spec.shape, dtype=spec.dtype, device=device)
 
     def _fetch(self, calls: list[tuple[CallModes, Inputs]]) -> list[_Reply]:
         """Runs ``calls`` at the G-Node, in one round trip."""

@@ -49,15 +49,17 @@ class Site(Role):
         network: Network,
         links: Links,
         *,
-        every: int,
+        every: int | None,
         noise_only: bool,
     ) -> None:
         super().__init__(discriminator, progress)
         self._network = network
         self._links = links
         self._g_optimizer = generator.optimizers[0]
-        self._generator = RemoteGenerator(generator.modules[0], self._g_optimizer, self, noise_only)
-        self._gossip = Discriminators(discriminator, links, every)
+        self._generator = RemoteGenerator(
+            generator.modules[0], self._g_optimizer, self, self.sectors, noise_only
+        )
+        self._gossip = Discriminators(discriminator, links, every, self.sectors)
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
         self._has_asked = False  # in this batch
@@ -117,6 +119,7 @@ class Site(Role):
         if plan is None:
             return None
         self._gossip.factor = weight / plan.max_weight if plan.max_weight else 1.0
+        self.sectors.set_weights(plan.weights)
         _IN_EPOCH.add(self)
         return plan.until_step
 
