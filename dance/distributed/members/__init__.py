@@ -17,6 +17,7 @@ with needed_by(__name__):
     from dance.distributed.members.connection import Meeting as Meeting
     from dance.distributed.members.connection import Notes as Notes
     from dance.distributed.members.connection import listens as listens
+    from dance.distributed.members.interface import agree_on_interface as agree_on_interface
     from dance.distributed.members.members import Group, Members
     from dance.distributed.members.outliers import OutlierError, outliers, size_of
     from dance.distributed.members.spares import SpareStores as SpareStores

@@ -1,4 +1,4 @@
-"""Chooses the network interface on which the gloo groups of members listen."""
+"""Chooses the network interface on which gloo groups listen."""
 
 from __future__ import annotations
 
@@ -11,6 +11,7 @@ from contextlib import suppress
 
 from dance.base.launch import loopback_interface
 from dance.distributed.sockets import is_loopback
+from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 
 NO_ROUTE = (
     ", or a firewall or NAT lies between them: open all TCP ports (GLOO_SOCKET_IFNAME names the interface), "
@@ -41,6 +42,22 @@ def choose_interface(addresses: Iterable[str]) -> None:
         os.environ.pop(_VARIABLE, None)
     else:
         os.environ[_VARIABLE] = _chosen
+
+
+def agree_on_interface(store: Store, rank: int, world_size: int) -> None:
+    """Exchanges the addresses of all ranks in ``store``, and calls `choose_interface`. Every rank calls it.
+
+    A rank whose user has set the variable takes part too, because the others may need its address.
+    """
+    server = store
+    while isinstance(server, PrefixStore):
+        server = server.underlying_store
+    if not isinstance(server, TCPStore):  # a file shows no route
+        return
+    keys = [f"dance/address/{peer}" for peer in range(world_size)]
+    store.set(keys[rank], address_towards(server.host, server.port))
+    addresses = [store.get(key).decode() for key in keys]
+    choose_interface(addresses)
 
 
 def _interface_of(address: str) -> str | None:

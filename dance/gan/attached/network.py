@@ -7,9 +7,12 @@ from contextlib import suppress
 from typing import TypeVar
 
 import torch.distributed as dist
+from torch.distributed.rendezvous import rendezvous
 
-from dance.distributed.members import Group, Members
+from dance.base.site_names import is_invited
+from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
+from dance.distributed.torch_internals import PrefixStore, store_of
 from dance.errors import PeerError
 from dance.gan.attached.role import LOG, MAIN
 
@@ -37,7 +40,7 @@ class Network:
             self._recovery.attach(replica)
             return
         nodes = tuple(range(dist.get_world_size()))
-        self._group = dist.new_group(backend="gloo")
+        self._group = new_gloo_group()
         group = Group(generation=0, nodes=nodes, process_group=self._group)
         replica.rebuild(Roster(group=group, statuses={}, joined=nodes, settings={}))
 
@@ -62,6 +65,25 @@ class Network:
             self._recovery.members.close()
         release(self._group)
         self._group = None
+
+
+def init_default_group() -> None:
+    """Forms the default group from torchrun's variables, on the interface that leads to the other ranks."""
+    if is_invited():  # the tunnel of `dance join` gives gloo its address
+        dist.init_process_group("gloo")
+        return
+    store, rank, world_size = next(rendezvous("env://"))
+    agree_on_interface(store, rank, world_size)
+    group_store = PrefixStore("default_pg", store)  # as torch does with a store that it has opened itself
+    dist.init_process_group("gloo", store=group_store, rank=rank, world_size=world_size)
+
+
+def new_gloo_group() -> dist.ProcessGroup:
+    """Returns a gloo group of all ranks, on the interface that leads to the others. Every rank calls it."""
+    if not is_invited():
+        agree_on_interface(store_of(), dist.get_rank(), dist.get_world_size())
+    group: dist.ProcessGroup = dist.new_group(backend="gloo")
+    return group
 
 
 def release(group: dist.ProcessGroup | None) -> None:
