@@ -130,7 +130,7 @@ def _decode_columns(data: memoryview, form: Form, shape: torch.Size) -> Tensor:
     scales = _read(data[:scales_nbytes], torch.float32).view(-1, 1, column_count, 1)
     packet = Packet.from_bytes(data[scales_nbytes:], (None, (shape.numel(),), "float32"))
     buffer = torch.empty(shape.numel(), dtype=torch.float32, device="cpu")
-    normalized = decode(packet, out=buffer).view(before, column_count, after)
+    normalized: Tensor = decode(packet, out=buffer).view(before, column_count, after)
     if form == "scaled":
         return normalized.mul_(scales[0]).view(shape)
     # The ends of a range are exact, so that the output of a sigmoid stays a probability.
