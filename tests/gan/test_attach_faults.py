@@ -20,19 +20,23 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS, EPOCHS = 6, 5
 
 
-def script(layout, port, node, say, hear):
+def script(layout, uses_sectors, port, node, say, hear):
     """Each site stops in the middle of every epoch until the test lets it go on."""
     os.environ["WORLD_SIZE"] = "4"
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(4), timeout_s=30.0)
     torch.manual_seed(node + os.getpid())
     g, d = mlp(4, 8, 3), mlp(3, 8, 1)
     g_adam, d_adam = adams(g, d)
+    every = None if uses_sectors and layout == "model-parallel" else 2
     try:
-        gan = attach(g, d, g_adam, d_adam, layout=layout, every=2, members=members)
+        gan = attach(g, d, g_adam, d_adam, layout=layout, every=every, members=members)
         trained = []
         for epoch in range(EPOCHS):
             for step in gan.batches(range(STEPS) if node else None):
                 fake = g(torch.randn(BATCH, 4))
+                if uses_sectors:  # each site keeps its third of the line, whoever is lost
+                    thirds = 3 * torch.special.ndtr(gan.randn(BATCH, 1, dtype=torch.float64))
+                    assert node - 1.001 < thirds.min() < thirds.max() < node + 0.001
                 if step == 2 and node == 1:
                     say(epoch)
                     while hear() == "wait for a site" and not members.waiting():
@@ -58,8 +62,9 @@ def go_on(running, epoch, action=lambda: None, word="go on"):
 
 
 @pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])
-def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout):
-    with faults.nodes(partial(script, layout), 0, 1, 2, 3) as running:
+@pytest.mark.parametrize("uses_sectors", [False, True])
+def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout, uses_sectors):
+    with faults.nodes(partial(script, layout, uses_sectors), 0, 1, 2, 3) as running:
         go_on(running, 0, lambda: running.signal(signal.SIGKILL, 2))
         go_on(running, 1)
         go_on(running, 2, lambda: running.start(2), "wait for a site")
@@ -72,13 +77,15 @@ def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout)
     assert first["trained"] == third["trained"] == [epoch for epoch in range(EPOCHS) for _ in range(STEPS)]
     assert returned["trained"][-2 * STEPS :] == [3] * STEPS + [4] * STEPS
     assert min(returned["trained"]) >= 2
+    if uses_sectors and layout == "model-parallel":  # the discriminators do not gossip
+        return
     # Its own random weights would differ by 0.3; Adam's steps of 0.01 leave the sites a few steps apart.
     apart = torch.tensor(returned["weights"]) - torch.tensor(first["weights"])
     assert apart.abs().mean() < (0.04 if layout == "model-parallel" else 1e-9)
 
 
 def test_sites_say_that_the_g_node_is_lost():
-    with faults.nodes(partial(script, "model-parallel"), 0, 1, 2, 3) as running:
+    with faults.nodes(partial(script, "model-parallel", False), 0, 1, 2, 3) as running:
         go_on(running, 0, lambda: running.signal(signal.SIGKILL, 0))
         for message in running.next(1, 2, 3):
             assert "G-Node (rank 0) was lost" in message

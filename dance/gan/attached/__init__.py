@@ -4,19 +4,24 @@ gan             the object that scripts use: the loop over batches, state and st
 role            the interface of the three roles below
 site, g_node    the model parallel layout; `network` gives them their process groups
 remote, served  the generator as a site sees it, and as the G-Node executes it; also `stand_ins` and `modes`
+protocol        the requests of a site, and their decoder
+sectors         the noise of `AttachedGan.randn`
 discriminators  gossip between the sites
 links           messages, made of `trees` of `tensors` in `codecs`
 data_parallel   the data parallel layout; like gossip it keeps flat `weights`
 advice          the bytes of both layouts, and the skew of the data
+report          the progress lines of rank 0
+habits          warnings about code that goes wrong in silence over sites
 """
 
 from __future__ import annotations
 
-import hashlib
 import math
 import os
+import re
 import warnings
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, Literal
 
@@ -31,8 +36,9 @@ from dance.gan.attached.codecs import Codecs, Setting
 from dance.gan.attached.data_parallel import Worker
 from dance.gan.attached.g_node import GNode
 from dance.gan.attached.gan import AttachedGan
+from dance.gan.attached.habits import InputWatch
 from dance.gan.attached.links import Links
-from dance.gan.attached.network import Network
+from dance.gan.attached.network import Network, init_default_group
 from dance.gan.attached.role import AVERAGE_EVERY, MAIN, OTHER_LAYOUT, Progress, Role, Side
 from dance.gan.attached.site import Site
 
@@ -68,7 +74,8 @@ def attach(
         codec: "auto" chooses by the measured links. A codec such as "int8" is used for every kind of tensor
             that tolerates it, and the coarsest safe codec for the others. A mapping sets codecs for the kinds
             "input", "sample", "image", "feedback", "discriminator" and "model", without that limit.
-        every: The batches between two rounds of gossip (default 1) or of averaging (default 10).
+        every: The batches between two rounds of gossip (default 1) or of averaging (default 10). Sites
+            that use `AttachedGan.randn` gossip only if it is given.
         weight: This site's share in the result, relative to the others; "data" is its number of samples.
         noise_only: The generator's only argument is standard normal noise, which the losses do not use. The
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
@@ -90,59 +97,97 @@ def attach(
             if gan.is_main:
                 torch.save(generator.state_dict(), "generator.pt")
     """
-    g, d = _side("generator", generator, g_optimizer), _side("discriminator", discriminator, d_optimizer)
+    g = _make_side("generator", generator, g_optimizer)
+    d = _make_side("discriminator", discriminator, d_optimizer)
     _check_arguments(layout, every, weight)
-    codecs, progress, is_remote = Codecs(codec), Progress(), layout == "model-parallel"
-    every = every or (1 if is_remote else AVERAGE_EVERY)
+    codecs = Codecs(codec)
+    progress = Progress()
+    is_remote = layout == "model-parallel"
     if is_remote:
         _check_one_generator(g, d)
     if members is None and not dist.is_initialized() and int(os.environ.get("WORLD_SIZE", "1")) > 1:
         if dist.is_torchelastic_launched():  # torchrun ends all ranks when one fails
-            dist.init_process_group("gloo")
+            init_default_group()
         else:
             members = Members.from_env()
     if members is None and (not dist.is_initialized() or dist.get_world_size() == 1):
         return AttachedGan(Role(g + d, progress), MAIN, layout, weight)
-    shapes = hashlib.sha256(str([(each.shape, each.dtype) for each in (g + d).tensors()]).encode())
-    settings = {"layout": layout, "codec": str(codecs), "every": every, "networks": shapes.hexdigest()[:12]}
-    if members is None:
-        check_same("attach", settings, None, g.trained()[0].device)
+    interval = every or (1 if is_remote else AVERAGE_EVERY)
+    settings = {"layout": layout, "codec": str(codecs), "every": interval}
+    settings["number of tensors"] = len((g + d).tensors())
+    for index, tensor in enumerate((g + d).tensors()):
+        settings[f"tensor #{index}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
     rank = dist.get_rank() if members is None else members.node
     role: Role
-    if not is_remote:
-        role = Worker(g, d, progress, members, codecs=codecs, every=every)
-    elif rank == MAIN:
-        rival = partial(averaging_nbytes, g + d, codecs)
-        role = GNode(g, progress, Network(members, settings), Links(rank, codecs, progress), rival)
-        _warn_about_discriminators(d, sites=len(role.stats()["nodes"]) - 1)
-    else:
-        links = Links(rank, codecs, progress)
-        role = Site(g, d, progress, Network(members, settings), links, every=every, noise_only=noise_only)
+    input_watch = None
+    with _naming_tensors(g, d):
+        if members is None:
+            check_same("attach", settings, None, g.trained()[0].device)
+        if not is_remote:
+            role = Worker(g, d, progress, members, codecs=codecs, every=interval)
+        elif rank == MAIN:
+            rival = partial(averaging_nbytes, g + d, codecs)
+            role = GNode(g, progress, Network(members, settings), Links(rank, codecs, progress), rival)
+            for module in d.modules:
+                module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
+        else:
+            links = Links(rank, codecs, progress)
+            role = Site(g, d, progress, Network(members, settings), links, every=every, noise_only=noise_only)
+            input_watch = InputWatch(g.modules[0])
     if rank == MAIN:  # it takes no steps of its own, but the script's schedulers run there, too
         warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
-    return AttachedGan(role, rank, layout, weight)
+    return AttachedGan(role, rank, layout, weight, input_watch)
 
 
-def _side(name: str, modules: Any, optimizers: Any) -> Side:
-    side = Side(*([*each] if isinstance(each, (list, tuple)) else [each] for each in (modules, optimizers)))
+@contextmanager
+def _naming_tensors(g: Side, d: Side) -> Iterator[None]:
+    """Puts this rank's names of tensors into a refusal. Ranks compare by position, as names may differ."""
+    names = {}
+    for prefix, side in (("generator", g), ("discriminator", d)):
+        for module in side.modules:
+            for name, tensor in (*module.named_parameters(prefix), *module.named_buffers(prefix)):
+                names[id(tensor)] = name
+    labels = {f"tensor #{index}": names.get(id(tensor)) for index, tensor in enumerate((g + d).tensors())}
+    try:
+        yield
+    except ValueError as error:
+        if "tensor #" not in str(error):
+            raise
+        message = re.sub(r"tensor #\d+", lambda match: labels.get(match[0]) or match[0], str(error))
+        raise ValueError(f"{message}. If a shape follows from the data, agree on one encoding") from None
+
+
+def _to_list(value: Any) -> list[Any]:
+    return list(value) if isinstance(value, (list, tuple)) else [value]
+
+
+def _unwrap(optimizer: Optimizer) -> Optimizer:
+    """Returns the optimizer inside a wrapper of Accelerate or Lightning, which passes its steps on."""
+    if type(optimizer).__module__.startswith(("accelerate.", "lightning", "pytorch_lightning.")):
+        return getattr(optimizer, "optimizer", optimizer)
+    return optimizer
+
+
+def _make_side(name: str, modules: object, optimizers: object) -> Side:
+    side = Side(_to_list(modules), [_unwrap(optimizer) for optimizer in _to_list(optimizers)])
     for values, kind in ((side.modules, nn.Module), (side.optimizers, Optimizer)):
-        if not values or not all(isinstance(each, kind) for each in values):
-            got = ", ".join(type(each).__name__ for each in values) or "nothing"
+        if not values or not all(isinstance(value, kind) for value in values):
+            got = ", ".join(type(value).__name__ for value in values) or "nothing"
             raise ValueError(
                 f"attach: expected a torch {kind.__name__} for the {name}, got {got}; the order is "
                 "attach(generator, discriminator, g_optimizer, d_optimizer)"
             )
-    owned = {id(each) for module in side.modules for each in module.parameters()}
-    if not any(id(each) in owned for each in side.trained()):
+    parameter_ids = {id(parameter) for module in side.modules for parameter in module.parameters()}
+    if not any(id(parameter) in parameter_ids for parameter in side.trained()):
         raise ValueError(
             f"attach: the optimizer of the {name} has none of its parameters; the order is "
             "attach(generator, discriminator, g_optimizer, d_optimizer)"
         )
-    if any(nn.parameter.is_lazy(each) for each in side.tensors()):
+    if any(nn.parameter.is_lazy(tensor) for tensor in side.tensors()):
         raise ValueError(f"attach: the {name} has lazy layers; call it once before attach")
-    if any(isinstance(each, nn.parallel.DistributedDataParallel) for each in side.modules):
+    if any(isinstance(module, nn.parallel.DistributedDataParallel) for module in side.modules):
         raise ValueError(f"attach: the {name} is wrapped in DistributedDataParallel; leave the wrapper out")
-    if any(isinstance(each, nn.SyncBatchNorm) for module in side.modules for each in module.modules()):
+    if any(isinstance(layer, nn.SyncBatchNorm) for layer in side.layers()):
         raise ValueError(f"attach: the {name} has SyncBatchNorm, which waits for all ranks; keep BatchNorm")
     return side
 
@@ -157,27 +202,15 @@ def _check_arguments(layout: str, every: int | None, weight: float | str) -> Non
 
 
 def _check_one_generator(g: Side, d: Side) -> None:
-    owned = {id(each) for each in g.modules[0].parameters()}
-    if len(g.modules) > 1 or len(g.optimizers) > 1 or any(id(each) not in owned for each in g.trained()):
+    parameter_ids = {id(parameter) for parameter in g.modules[0].parameters()}
+    trains_others = any(id(parameter) not in parameter_ids for parameter in g.trained())
+    if len(g.modules) > 1 or len(g.optimizers) > 1 or trains_others:
         raise ValueError(
             "attach: the G-Node serves one generator with one optimizer, but this script trains a second "
             f"generator or an encoder with it; list them all as `generator`, and {OTHER_LAYOUT}"
         )
-    if any(id(each) in owned for each in d.tensors()):
+    if any(id(tensor) in parameter_ids for tensor in d.tensors()):
         raise ValueError(f"attach: the generator shares parameters with the discriminator; {OTHER_LAYOUT}")
-
-
-def _warn_about_discriminators(d: Side, *, sites: int) -> None:
-    layers = (each for module in d.modules for each in module.modules())
-    if sites > 1 and any(isinstance(each, nn.modules.batchnorm._BatchNorm) for each in layers):
-        warnings.warn(
-            "attach: the discriminator has BatchNorm, which normalizes by one site's data and can ruin the "
-            "samples if the sites' data differ; put torch.nn.GroupNorm in its place, or keep it and pass "
-            'layout="data-parallel"',
-            stacklevel=3,
-        )
-    for module in d.modules:
-        module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
 
 
 def _warn_untrained(*_: Any) -> None:

@@ -8,7 +8,6 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from itertools import pairwise
 from statistics import median
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -16,7 +15,7 @@ from torch import Tensor, nn
 from dance.gan import skew
 from dance.gan.attached import tensors, trees
 from dance.gan.attached.codecs import MODEL, Codecs
-from dance.gan.attached.role import AVERAGE_EVERY, LOG, MAIN, Side
+from dance.gan.attached.role import AVERAGE_EVERY, LOG, Side
 from dance.plan import plan
 
 _MOST_SKEW = 0.3  # benchmarks/results/skew.md has up to 0.2 for equal data, and from 0.8 for separate classes
@@ -41,8 +40,8 @@ def compare_noise(digests: Mapping[int, int]) -> None:
     values = [*digests.values()]
     if same := [str(site) for site in sorted(digests) if values.count(digests[site]) > 1]:
         warnings.warn(
-            f"attach: ranks {', '.join(same)} share a random seed, so they draw the same noise, and from "
-            "equal loaders the same batches; call torch.manual_seed(seed + gan.rank) after attach, and give "
+            f"attach: ranks {', '.join(same)} share a random seed, so torch.randn and dropout draw the "
+            "same values there; call torch.manual_seed(seed + gan.rank) after attach, and give "
             "each site its own data",
             stacklevel=4,
         )
@@ -50,7 +49,7 @@ def compare_noise(digests: Mapping[int, int]) -> None:
 
 def averaging_nbytes(both: Side, codecs: Codecs, sites: int) -> float:
     """Returns the bytes that a site of the data parallel layout would send and receive a step."""
-    numel = sum(each.numel() for each in both.trained())
+    numel = sum(parameter.numel() for parameter in both.trained())
     return 2 * plan("all_reduce", codecs.coarsest(MODEL), numel, sites + 1).bytes_sent / AVERAGE_EVERY
 
 
@@ -58,8 +57,11 @@ class RemoteBytes:
     """Adds up in ``nbytes`` what the calls of a local generator would send if it were at a G-Node."""
 
     def __init__(self, g: Side, d: Side, codecs: Codecs) -> None:
-        self.nbytes, self._generators, self._codecs = 0, g.modules, codecs
-        self._gossip_nbytes = self._packet("discriminator", sum(each.numel() for each in d.trained()))
+        self.nbytes = 0
+        self._generators = g.modules
+        self._codecs = codecs
+        numel = sum(parameter.numel() for parameter in d.trained())
+        self._gossip_nbytes = self._packet_nbytes("discriminator", numel)
         # A hook on the generator itself would be copied and pickled with it.
         self._hook = nn.modules.module.register_module_forward_hook(self._count)
 
@@ -68,15 +70,20 @@ class RemoteBytes:
         self._hook.remove()
         return 2 * min(2, max(0, sites - 1)) * self._gossip_nbytes
 
-    def _count(self, module: nn.Module, args: Any, output: Any) -> None:
-        if module in self._generators:
-            with suppress(ValueError):  # such a generator could not be remote
-                self.nbytes += sum(self._packet("input", each.numel()) for each in trees.split(args)[1])
-                for each in trees.split(output)[1]:
-                    self.nbytes += self._packet(tensors.kind_of(each, "sample"), each.numel())
-                    self.nbytes += each.requires_grad * self._packet("feedback", each.numel())
+    def _count(self, module: nn.Module, args: object, output: object) -> None:
+        if module not in self._generators:
+            return
+        with suppress(ValueError):  # such a generator could not be remote
+            _, inputs = trees.split(args)
+            for tensor in inputs:
+                self.nbytes += self._packet_nbytes("input", tensor.numel())
+            _, samples = trees.split(output)
+            for sample in samples:
+                self.nbytes += self._packet_nbytes(tensors.kind_of(sample, "sample"), sample.numel())
+                if sample.requires_grad:
+                    self.nbytes += self._packet_nbytes("feedback", sample.numel())
 
-    def _packet(self, kind: str, numel: int) -> int:
+    def _packet_nbytes(self, kind: str, numel: int) -> int:
         return self._codecs.coarsest(kind).packet_nbytes(numel)
 
 
@@ -92,7 +99,9 @@ class SkewMeter:
     def __init__(self, table: Tensor, node: int) -> None:
         self.rounds = 0
         self.value: float | None = None
-        self._table, self._node, self._sketches = table, node, list[Tensor]()
+        self._table = table
+        self._node = node
+        self._sketches: list[Tensor] = []
 
     def note(self, change: Tensor) -> None:
         if self.rounds in self.ROUNDS:
@@ -100,21 +109,31 @@ class SkewMeter:
                 sketch = skew.Sketcher(len(change), 0)(change)
             self._table.zero_()[self._node] = torch.cat([sketch.new_ones(1), sketch])
 
-    def measure(self, sites: Sequence[int]) -> None:
+    def measure(self, sites: Sequence[int]) -> float | None:
+        """Reads the sketches of a round. Returns the skew once, when the measurement is complete."""
         self.rounds += 1
         if self.rounds - 1 not in self.ROUNDS or len(sites) < 2:
-            return
-        rows = self._table[[*sites]]
-        self._sketches = [each for each in self._sketches if len(each) == len(sites)]
+            return None
+        rows = self._table[list(sites)]
+        self._sketches = [sketches for sketches in self._sketches if len(sketches) == len(sites)]
         self._sketches.append((rows[:, 1:] / rows[:, :1]).nan_to_num(0.0, 0.0, 0.0))
         if self.rounds < self.ROUNDS.stop or len(self._sketches) < 2:
-            return
+            return None
         self.value = median(skew.skew(*pair) for pair in pairwise(self._sketches))
-        if self.value > _MOST_SKEW and self._node == MAIN:
-            warnings.warn(
-                f"attach: the sites' data differ (skew {self.value:.2f}; it is near 0 for equal data), so "
-                "each site pulls the generator its own way, and their average may resemble none. Check the "
-                "samples; if they are poor, average more often with a smaller `every`, or pass "
-                'layout="model-parallel" with a discriminator that has no BatchNorm',
-                stacklevel=4,
-            )
+        return self.value
+
+
+def warn_about_skew(measured_skew: float, generators: Side) -> None:
+    if measured_skew <= _MOST_SKEW:
+        return
+    message = (
+        f"attach: the sites' data differ (skew {measured_skew:.2f}; it is near 0 for equal data), so each "
+        "site pulls the generator its own way, and their average may resemble none. If the generator takes "
+        'only noise, draw it with gan.randn in place of torch.randn, best with layout="model-parallel"'
+    )
+    if generators.has_batch_norm():
+        message += (
+            ". If it takes labels, the generator's BatchNorm sees only those of one site; leave BatchNorm "
+            "out, or use that layout"
+        )
+    warnings.warn(message, stacklevel=5)

@@ -21,10 +21,17 @@ from torch.optim import Optimizer
 import dance.distributed as dd
 from dance.distributed.members import Members
 from dance.gan.attached import weights
-from dance.gan.attached.advice import RemoteBytes, SkewMeter, compare_layouts, compare_noise, noise_digest
+from dance.gan.attached.advice import (
+    RemoteBytes,
+    SkewMeter,
+    compare_layouts,
+    compare_noise,
+    noise_digest,
+    warn_about_skew,
+)
 from dance.gan.attached.codecs import MODEL, Codecs
-from dance.gan.attached.network import release
-from dance.gan.attached.role import MAIN, Progress, Role, Side
+from dance.gan.attached.network import new_gloo_group, release
+from dance.gan.attached.role import LOG, MAIN, Progress, Role, Side
 from dance.local_sgd import LocalSGD
 
 _DIGIT = 4096  # a number is two float32 digits, which a mean over the ranks leaves recognizable
@@ -39,7 +46,50 @@ class Row(NamedTuple):
     done: int
     nbytes: int
     weight: float
-    noise: int = 0
+    note: int
+    """The `noise_digest` in an epoch's first round, and in the others the milliseconds waited so far."""
+
+
+class SharedState(nn.Module):
+    """The stand-in that `LocalSGD` averages."""
+
+    statistics: Tensor
+    rows: Tensor
+    """For each rank: its sector's weight as the sender knows it, a 1, and then the digits of its `Row`."""
+    sketches: Tensor
+
+    def __init__(
+        self, parameters: list[Tensor], statistics: list[Tensor], constants: list[Tensor], world_size: int
+    ) -> None:
+        super().__init__()
+        self.weights = nn.Parameter(weights.flattened(parameters))
+        self.register_buffer("statistics", weights.flattened(statistics))
+        self.register_buffer("rows", self.weights.new_zeros(world_size, 1 + len(Row._fields), 2))
+        self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH))
+        for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
+            self.register_buffer(f"constant_{index}", constant.detach().cpu(), persistent=False)
+
+    def write_row(self, rank: int, row: Row, sector_weights: Mapping[int, float]) -> None:
+        digits = [divmod(number, _DIGIT) for number in (1, *row)]
+        self.rows[rank] = torch.tensor(digits, dtype=self.rows.dtype, device="cpu")
+        for site, weight in sector_weights.items():
+            self.rows[site, 0, 0] = weight
+
+    def read_rows(self) -> dict[int, Row]:
+        """Returns the rows of all ranks that gave one in the last round."""
+        rows = {}
+        for rank, mean in enumerate(self.rows.double()):
+            scale = mean[0, 1]  # the mean has divided the 1, and all else, by the number of ranks
+            if scale:
+                digits = (mean[1:] / scale).tolist()
+                *counts, weight, note = [round(high) * _DIGIT + low for high, low in digits]
+                rows[rank] = Row._make([*map(round, counts), weight, round(note)])
+        return rows
+
+    def read_sector_weights(self) -> dict[int, float]:
+        """Returns the weights that the senders of the last round knew, including those of lost sites."""
+        sector_weights = self.rows[:, 0, 0] / self.rows[:, 0, 1].sum()
+        return dict(enumerate(sector_weights.tolist()))
 
 
 class Worker(Role):
@@ -49,85 +99,99 @@ class Worker(Role):
         self, g: Side, d: Side, progress: Progress, members: Members | None, *, codecs: Codecs, every: int
     ) -> None:
         super().__init__(g + d, progress)
-        self._g_optimizers, self._every = g.optimizers, every
+        self._generators = g
+        self._every = every
         self._node = dist.get_rank() if members is None else members.node
-        self._buffers = [
-            (module, name)
-            for module in dict.fromkeys(each for root in self.own.modules for each in root.modules())
-            for name, each in module.named_buffers(recurse=False)
-            if each.is_floating_point() and each.isfinite().all()
-        ]
-        averaged = {id(each) for each in (*self.own.trained(), *self._statistics())}
-        constants = [each for each in self.own.tensors() if id(each) not in averaged]
-        self._shared = self._stand_in(constants, dist.get_world_size() if members is None else _world_size())
-        self._group = dist.new_group(backend="gloo") if members is None else None
-        options: dict[str, Any] = {"group": self._group, "members": members, "hierarchical": False}
-        self._local = LocalSGD(self._shared, every=1, codec=codecs.fixed.get(MODEL, "auto"), **options)
+        self._buffers = _find_statistics(self.side)
+        averaged_ids = {id(tensor) for tensor in self.side.trained() + self._statistics()}
+        constants = [tensor for tensor in self.side.tensors() if id(tensor) not in averaged_ids]
+        world_size = dist.get_world_size() if members is None else _world_size()
+        self._shared = SharedState(self.side.trained(), self._statistics(), constants, world_size)
+        self._group = new_gloo_group() if members is None else None
+        codec = codecs.fixed.get(MODEL, "auto")
+        self._local = LocalSGD(
+            self._shared, every=1, codec=codec, group=self._group, members=members, hierarchical=False
+        )
+        if not self._local.round:
+            self._warn_if_resumed_weights_differ()
         self._assign()
-        for index, each in enumerate(constants):
-            each.data.copy_(self._shared.get_buffer(f"constant_{index}"))
+        for index, constant in enumerate(constants):
+            constant.data.copy_(self._shared.get_buffer(f"constant_{index}"))
         self._codec = str(self._local.codec)  # the last one in use
-        self._weight, self._factor, self._wait_s = 0.0, 1.0, 0.0
-        self._until = self._since = self._step = 0  # the last one is the sites' step at the last round
-        self._was_done = self._has_warned = False
-        self._lone: int | None = None  # the only rank with data, whose weights are then copied exactly
+        self._nodes = self._local.nodes  # as of the last round; `stats` outlasts the group
+        self._weight = 0.0
+        self._factor = 1.0  # turns the mean over the ranks into the weighted mean over the sites
+        self._wait_s = 0.0
+        self._until = 0
+        self._steps_since_round = 0
+        self._step_of_round = 0
+        self._was_done = False
+        self._has_warned = False
+        self._lone_site: int | None = None  # the only rank with data, whose weights are then copied exactly
         self._skew = SkewMeter(self._shared.sketches, self._node)
         self._remote: RemoteBytes | None = RemoteBytes(g, d, codecs)  # until the layouts are compared
         if self._local.round:
             self._join()
 
-    def _stand_in(self, constants: list[Tensor], world: int) -> Any:
-        shared = nn.Module()
-        shared.weights = vector = nn.Parameter(weights.flattened(self.own.trained()))
-        shared.register_buffer("statistics", weights.flattened(self._statistics()))
-        shared.register_buffer("rows", vector.new_zeros(world, 1 + len(Row._fields), 2))
-        shared.register_buffer("sketches", vector.new_zeros(world, SkewMeter.WIDTH))
-        for index, each in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
-            shared.register_buffer(f"constant_{index}", each.detach().cpu(), persistent=False)
-        return shared
+    def _warn_if_resumed_weights_differ(self) -> None:
+        has_trained = any(_has_stepped(optimizer) for optimizer in self.side.optimizers)
+        if has_trained and weights.learned(self.side.trained(), self._shared.weights.data).any():
+            warnings.warn(
+                f"attach: rank {self._node} has trained weights, but all ranks start from those of rank 0, "
+                "which differ. If rank 0 has not resumed too, stop now and load the same checkpoint there",
+                stacklevel=4,
+            )
 
     def _statistics(self) -> list[Tensor]:
         return [getattr(module, name) for module, name in self._buffers]
 
     def _assign(self) -> None:
-        weights.assign(self.own.trained(), self._shared.weights.data)
+        weights.assign(self.side.trained(), self._shared.weights.data)
         weights.assign(self._statistics(), self._shared.statistics)
 
     def _join(self) -> None:
         """Takes part in the round that the others wait in, and learns from it where they are."""
-        self.has_joined, self._skew.rounds = True, SkewMeter.ROUNDS.stop
+        self.has_joined = True
+        self._skew.rounds = SkewMeter.ROUNDS.stop
         self._shared.sketches.zero_()
         rows = self._average(None).values()
+        self.sectors.set_weights(self._shared.read_sector_weights())
         self._assign()
-        is_over = all(each.done for each in rows)
-        self.run_epoch = max(each.epoch for each in rows) + is_over
-        self._until = 0 if is_over else max(each.until for each in rows)
+        is_over = all(row.done for row in rows)
+        self.run_epoch = max(row.epoch for row in rows) + is_over
+        self._until = 0 if is_over else max(row.until for row in rows)
 
     def begin(self, length: int, weight: float) -> int | None:
-        progress, start = self.progress, self._shared.weights
+        progress = self.progress
         if progress.epoch < self.run_epoch:
             return None
-        self._weight, self._was_done = weight, False
-        self._since = -1  # `is_over` is called once before the first batch
+        self._weight = weight
+        self._was_done = False
+        self._steps_since_round = -1  # `is_over` is called once before the first batch
         if self._until > progress.step:  # it has joined a running epoch
             return self._until
-        if not self._local.round and weights.learned(self.own.trained(), start.data).any():
+        if not self._local.round and weights.learned(self.side.trained(), self._shared.weights.data).any():
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
-        start.requires_grad_(False)  # so that this round sends the rows alone
+        self._shared.weights.requires_grad_(False)  # so that this round sends the rows alone
         until = progress.step + length
         rows = self._average(Row(progress.epoch, progress.step, until, False, 0, weight, noise_digest()))
-        places = sorted({(each.epoch, each.step) for each in rows.values()})
+        places = sorted({(row.epoch, row.step) for row in rows.values()})
         if len(places) > 1 and self._group is not None:
             raise ValueError(
                 f"attach: the ranks are at different epochs and steps, {places}; call gan.batches at all "
                 "ranks, and resume all of them from states of the same epoch"
             )
-        sites = [node for node, each in rows.items() if each.weight]
+        sites = [rank for rank, row in rows.items() if row.weight]
         if self._node == MAIN and not progress.epoch:
-            compare_noise({node: rows[node].noise for node in sites})
-        self._lone = sites[0] if len(sites) == 1 and self._group is not None else None
-        start.requires_grad_(self._lone is None)
-        self._until = max(each.until for each in rows.values())
+            compare_noise({site: rows[site].note for site in sites})
+            if not weight:
+                LOG.warning(
+                    "dance.gan: rank 0 has no data, so a moving average that the loop updates stays "
+                    "untrained here; give rank 0 data, or update it in g_optimizer.register_step_post_hook"
+                )
+        self._lone_site = sites[0] if len(sites) == 1 and self._group is not None else None
+        self._shared.weights.requires_grad_(self._lone_site is None)
+        self._until = max(row.until for row in rows.values())
         return self._until
 
     def leave(self) -> bool:
@@ -135,68 +199,95 @@ class Worker(Role):
         return self.is_over(True)
 
     def is_over(self, done: bool) -> bool:
-        progress, before, sent = self.progress, self._step, self._local.bytes_sent
-        self._since += 1
-        if progress.epoch < self.run_epoch:
+        self._steps_since_round += 1
+        if self.progress.epoch < self.run_epoch:
             return True
-        if not (self._since >= self._every or not self._weight or (done and not self._was_done)):
+        has_just_finished = done and not self._was_done
+        if self._weight and self._steps_since_round < self._every and not has_just_finished:
             return False
-        if self._lone is None:
-            self._add_progress()
-        nbytes = 0 if self._remote is None else self._remote.nbytes // max(1, self._since)
-        rows = self._average(Row(progress.epoch, progress.step, self._until, done, nbytes, self._weight))
-        is_over, sites = all(each.done for each in rows.values()), [k for k in rows if rows[k].weight]
-        if self._lone is None:
-            self._assign()
-            self._skew.measure(sites)
-        elif is_over:
-            for each in self.own.tensors():
-                dist.broadcast(copy := each.detach().cpu().contiguous(), self._lone, self._group)
-                each.data.copy_(copy)
-        for _ in range(0 if self._weight else self._step - before):
-            for optimizer in self._g_optimizers:
-                optimizer.step()  # without gradients only its hooks run, such as a moving average
-        if self._remote is not None and self._step > before:
-            other = self._remote.close(len(sites)) + max(each.nbytes for each in rows.values())
-            if self._node == MAIN and self._lone is None:
-                used = 2 * (self._local.bytes_sent - sent) / (self._step - before)
-                compare_layouts("data-parallel", used, other)
-            self._remote = None
-        self._was_done, self._since, self._until = done, 0, 0 if is_over else self._until
+        is_over = self._run_round(done)
+        self._was_done = done
+        self._steps_since_round = 0
+        if is_over:
+            self._until = 0
         return is_over
 
+    def _run_round(self, done: bool) -> bool:
+        """Averages the networks; returns whether all ranks are done with the epoch."""
+        progress = self.progress
+        step_before = self._step_of_round
+        bytes_before = self._local.bytes_sent
+        if self._lone_site is None:
+            self._add_progress()
+        nbytes = 0 if self._remote is None else self._remote.nbytes // max(1, self._steps_since_round)
+        wait_ms = round(1000 * self._wait_s)
+        rows = self._average(
+            Row(progress.epoch, progress.step, self._until, done, nbytes, self._weight, wait_ms)
+        )
+        is_over = all(row.done for row in rows.values())
+        sites = [rank for rank, row in rows.items() if row.weight]
+        self.site_waits = {site: rows[site].note / 1000 for site in sites}
+        if self._lone_site is None:
+            self._assign()
+            skew = self._skew.measure(sites)
+            if skew is not None and self._node == min(sites) and not self.sectors.is_used:
+                warn_about_skew(skew, self._generators)
+        elif is_over:
+            self._copy_networks(self._lone_site)
+        steps = self._step_of_round - step_before
+        if not self._weight:
+            self._run_step_hooks(steps)
+        if self._remote is not None and steps > 0:
+            remote_nbytes = self._remote.close(len(sites)) + max(row.nbytes for row in rows.values())
+            self._remote = None
+            if self._node == MAIN and self._lone_site is None:
+                step_nbytes = 2 * (self._local.bytes_sent - bytes_before) / steps
+                compare_layouts("data-parallel", step_nbytes, remote_nbytes)
+        return is_over
+
+    def _copy_networks(self, source: int) -> None:
+        for tensor in self.side.tensors():
+            host_tensor = tensor.detach().cpu().contiguous()
+            dist.broadcast(host_tensor, source, self._group)
+            tensor.data.copy_(host_tensor)
+
+    def _run_step_hooks(self, steps: int) -> None:
+        for _ in range(steps):
+            for optimizer in self._generators.optimizers:
+                optimizer.step()  # without gradients only its hooks run, such as a moving average
+
     def _add_progress(self) -> None:
-        vectors = self._shared.weights.data, self._shared.statistics
-        changes = [*map(weights.learned, (self.own.trained(), self._statistics()), vectors)]
-        if not weights.is_sound(self.own, self._node, *changes):
-            changes = [*map(torch.zeros_like, changes)]
-        for vector, change in zip(vectors, changes, strict=True):
-            vector.add_(change, alpha=self._factor)
-        self._skew.note(changes[0])
+        weight_change = weights.learned(self.side.trained(), self._shared.weights.data)
+        statistics_change = weights.learned(self._statistics(), self._shared.statistics)
+        if not weights.is_sound(self.side, self._node, weight_change, statistics_change):
+            weight_change.zero_()
+            statistics_change.zero_()
+        self._shared.weights.data.add_(weight_change, alpha=self._factor)
+        self._shared.statistics.add_(statistics_change, alpha=self._factor)
+        self._skew.note(weight_change)
 
     def _average(self, row: Row | None) -> dict[int, Row]:
         """Runs a round with this rank's ``row``, and returns the rows of all ranks that gave one."""
-        table = self._shared.rows.zero_()
+        self._shared.rows.zero_()
         if row is not None:
-            digits = [divmod(each, _DIGIT) for each in (1, *row)]
-            table[self._node] = torch.tensor(digits, dtype=table.dtype, device="cpu")
+            self._shared.write_row(self._node, row, self.sectors.weights)
         start_s = time.monotonic()
         with warnings.catch_warnings():
             warnings.filterwarnings("ignore", "local_sgd: after sync")  # residuals follow in the next round
             self._local.sync()
         self._wait_s += time.monotonic() - start_s
-        if self._local.codec == "auto" and (log := dd.policy(self._group, feedback=True).log):
-            self._codec = log[-1].codec
-        rows = {}
-        for node, mean in enumerate(table.double()):
-            if mean[0, 1]:  # the mean has divided the 1, and all else, by the number of ranks
-                *counts, weight, noise = (
-                    round(high) * _DIGIT + low for high, low in (mean / mean[0, 1])[1:].tolist()
-                )
-                rows[node] = Row._make([*map(round, counts), weight, round(noise)])
-        if total := sum(each.weight for each in rows.values()):
-            self._factor = len(self._local.nodes) * self._weight / total
-            self.progress.step = self._step = max(each.step for each in rows.values() if each.weight)
+        if self._local.codec == "auto":
+            decisions = dd.policy(self._group, feedback=True).log
+            if decisions:
+                self._codec = decisions[-1].codec
+        self._nodes = self._local.nodes
+        rows = self._shared.read_rows()
+        site_weights = {rank: rows[rank].weight for rank in rows if rows[rank].weight}
+        if site_weights:
+            self.sectors.set_weights(site_weights)
+            self._factor = len(self._nodes) * self._weight / sum(site_weights.values())
+            self._step_of_round = max(rows[site].step for site in site_weights)
+            self.progress.step = self._step_of_round
         return rows
 
     def notice(self, optimizer: Optimizer) -> None:
@@ -222,13 +313,28 @@ class Worker(Role):
     def stats(self) -> dict[str, Any]:
         local = self._local
         stats = {"bytes_sent": local.bytes_sent, "raw_bytes": local.raw_bytes, "wait_s": self._wait_s}
-        return {**stats, "codecs": {MODEL: self._codec}, "nodes": local.nodes, "skew": self._skew.value}
+        return {**stats, "codecs": {MODEL: self._codec}, "nodes": self._nodes, "skew": self._skew.value}
 
     def close(self, *, failed: bool) -> None:
         if self._remote is not None:
             self._remote.close(0)
         self._local.close()
         release(self._group)
+
+
+def _find_statistics(side: Side) -> list[tuple[nn.Module, str]]:
+    """Returns the layers and names of the buffers that can be averaged."""
+    statistics = []
+    for layer in side.layers():
+        for name, buffer in layer.named_buffers(recurse=False):
+            if buffer.is_floating_point() and buffer.isfinite().all():
+                statistics.append((layer, name))
+    return statistics
+
+
+def _has_stepped(optimizer: Optimizer) -> bool:
+    # Adagrad has a state before its first step, and SGD's state has no count.
+    return any(state.get("step", 1) > 0 for state in optimizer.state.values() if state)
 
 
 def _world_size() -> int:

@@ -13,6 +13,7 @@ from dance.errors import FrameError, PeerError
 from dance.gan.attached import weights
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.role import Side
+from dance.gan.attached.sectors import Sectors
 from dance.gossip import GossipNode, GossipOptions, default_step_size
 from dance.topology import ring
 
@@ -21,70 +22,118 @@ _STEP_SIZE = 0.5  # with one bit a weight, larger steps bring a ring together mo
 
 
 class Discriminators:
-    """The gossip of one site, every ``every`` steps. Buffers, such as batch statistics, stay local."""
+    """The gossip of one site, every ``every`` steps. Buffers, such as batch statistics, stay local.
 
-    def __init__(self, side: Side, links: Links, every: int) -> None:
-        self._side, self._links, self._every = side, links, every
+    Without ``every`` the sites gossip in each step until one of them draws from its sector. That site then
+    sends None in place of a packet, and its neighbours pass the None on in the next round.
+    """
+
+    def __init__(self, side: Side, links: Links, every: int | None, sectors: Sectors) -> None:
         self.factor = 1.0
         """This site's weight, relative to the largest one; it scales what the site learns."""
+        self._side = side
+        self._links = links
+        self._every = every
+        self._sectors = sectors
         self._node: GossipNode | None = None
-        self._first, self._is_sent, self._knows_copies = 0, False, True
+        self._first_step = 0
+        self._listeners: list[int] = []  # the neighbours that expect a message in the next round
+        self._senders: list[int] = []  # the neighbours whose messages are on their way
+        self._has_stopped = False
+        self._knows_copies = True
 
     def restart(self, roster: Roster, first: int) -> Sequence[int]:
         """Begins anew at step ``first``, after sites that joined took a peer's weights; returns the peers."""
-        sites, own = roster.nodes[1:], self._links.node
-        donor = next((each for each in sites if each not in roster.joined), sites[0])
-        donors = {each: donor for each in sites if each in roster.joined and each != donor}
-        tensors = {str(k): each.data for k, each in enumerate(self._side.tensors())}
-        route = roster.group.process_group, roster.nodes, donors
-        sent = lacking(*route, tensors)
-        arrived = transfer(*route, lambda: sent, sum(each.nbytes + 4096 for each in tensors.values()))
-        if arrived is not None:
-            take_finite(tensors, arrived)
-        theta, before = weights.flattened(self._side.trained()), self._node
-        if before is not None and not theta.isfinite().all():
-            theta = before.theta
-        self._node, self._first, self._is_sent = None, first, False
+        sites = roster.nodes[1:]
+        self._transfer_weights(roster)
+        theta = weights.flattened(self._side.trained())
+        if self._node is not None and not theta.isfinite().all():
+            theta = self._node.theta
+        self._node = None
+        self._first_step = first
+        self._senders = []
         if len(sites) == 1:
             return ()
-        graph, self._knows_copies = ring(len(sites)), not roster.statuses
+        graph = ring(len(sites))
+        self._knows_copies = not roster.statuses
         # All sites need one step size, and each may choose the coarsest codec.
-        size = min(_STEP_SIZE, default_step_size(self._links.codecs.coarsest(_KIND), graph))
-        options = GossipOptions(step_size=size, guard=False, memory="copies")
+        step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.coarsest(_KIND), graph))
+        options = GossipOptions(step_size=step_size, guard=False, memory="copies")
         reference = theta if self._knows_copies else torch.zeros_like(theta)
-        self._node = GossipNode(theta, graph, sites.index(own), options, reference=reference, ids=sites)
+        position = sites.index(self._links.node)
+        self._node = GossipNode(theta, graph, position, options, reference=reference, ids=sites)
+        self._listeners = list(self._node.peers)
         return self._node.peers
+
+    def _transfer_weights(self, roster: Roster) -> None:
+        sites = roster.nodes[1:]
+        donor = next((site for site in sites if site not in roster.joined), sites[0])
+        donors = {site: donor for site in sites if site in roster.joined and site != donor}
+        tensors = {str(index): tensor.data for index, tensor in enumerate(self._side.tensors())}
+        group = roster.group.process_group
+        missing = lacking(group, roster.nodes, donors, tensors)
+        max_nbytes = sum(tensor.nbytes + 4096 for tensor in tensors.values())
+        received = transfer(group, roster.nodes, donors, lambda: missing, max_nbytes)
+        if received is not None:
+            take_finite(tensors, received)
 
     def step(self, step: int) -> None:
         """Is called before each batch: mixes the packets of the last round, and sends the next ones."""
-        node = self._node
-        if node is None or step < self._first or step % self._every:
+        if self._node is None or step < self._first_step or step % (self._every or 1):
             return
+        if self._every is None and self._sectors.is_used:
+            self._has_stopped = True
         self.finish()
+        self._senders = list(self._listeners)
+        if self._has_stopped:
+            self._links.send({peer: [Part(None)] for peer in self._listeners})
+            self._listeners = []
+        else:
+            self._send_packet(self._node)
+
+    def _send_packet(self, node: GossipNode) -> None:
         node.codec = self._links.choose(_KIND, len(node.theta), node.peers) if self._knows_copies else "none"
         packet = next(iter(node.encode().values()))
         data = torch.frombuffer(bytearray(packet.to_bytes()), dtype=torch.uint8)
-        self._is_sent = self._knows_copies = True
-        self._links.send(
-            {peer: [Part(data)] for peer in node.peers}, raw_nbytes=node.theta.nbytes - len(data)
-        )
+        self._knows_copies = True
+        messages = {peer: [Part(data)] for peer in node.peers}
+        self._links.send(messages, raw_nbytes=node.theta.nbytes - len(data))
 
     def finish(self) -> None:
         """Mixes the packets that are on their way, and adds what this site has learned meanwhile."""
-        if (node := self._node) is None:
+        node = self._node
+        if node is None:
             return
-        trained = self._side.trained()
-        change = weights.learned(trained, node.theta)
-        if self._is_sent:
-            node.receive({peer: self._packet(peer, len(change)) for peer in node.peers})
-            self._is_sent = False
+        parameters = self._side.trained()
+        change = weights.learned(parameters, node.theta)
+        packets = self._receive_packets(len(change))
+        if packets and not self._has_stopped:
+            node.receive(packets)
         if weights.is_sound(self._side, self._links.node, change):
+            if self._has_stopped:
+                node.theta.copy_(weights.flattened(parameters))  # to return to after a NaN
+                return
             node.theta.add_(change, alpha=self.factor)
-        weights.assign(trained, node.theta)
+        weights.assign(parameters, node.theta)
 
-    def _packet(self, peer: int, numel: int) -> Packet:
+    def _receive_packets(self, numel: int) -> dict[int, Packet]:
+        packets = {}
+        for peer in self._senders:
+            packet = self._receive_packet(peer, numel)
+            if packet is None:
+                self._has_stopped = True
+            else:
+                packets[peer] = packet
+        if self._senders:
+            self._listeners = [peer for peer in self._listeners if peer in packets]
+        self._senders = []
+        return packets
+
+    def _receive_packet(self, peer: int, numel: int) -> Packet | None:
         try:
             (data,) = self._links.receive(peer)
+            if data is None:
+                return None
             packet = Packet.from_bytes(data.numpy(), (None, (numel,), "float32"))
             packet.check_finite()
         except (FrameError, ValueError, AttributeError, TypeError) as error:
@@ -92,15 +141,21 @@ class Discriminators:
         return packet
 
     def state_dict(self) -> dict[str, Any] | None:
-        if (node := self._node) is None:
+        node = self._node
+        if node is None or self._has_stopped:
             return None
-        state = {"theta": node.theta.clone(), "sites": [*node.ids], "knows_copies": self._knows_copies}
-        return {**state, "node": node.state_dict()}
+        return {
+            "theta": node.theta.clone(),
+            "sites": list(node.ids),
+            "knows_copies": self._knows_copies,
+            "node": node.state_dict(),
+        }
 
     def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
-        if (node := self._node) is None:
+        node = self._node
+        if node is None:
             return
-        if state is not None and state["sites"] == [*node.ids]:
+        if state is not None and state["sites"] == list(node.ids):
             node.theta.copy_(state["theta"])
             node.load_state_dict(state["node"])
             self._knows_copies = state["knows_copies"]

@@ -6,17 +6,20 @@ import logging
 import random
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import numpy as np
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from dance.gan.attached.sectors import Sectors
+
 LOG = logging.getLogger("dance.gan")
 MAIN = 0
 OTHER_LAYOUT = 'pass layout="data-parallel" to attach, which keeps a whole GAN at every site'
 AVERAGE_EVERY = 10  # batches between two rounds of the data parallel layout, by default
+_T = TypeVar("_T")
 
 
 @dataclass(frozen=True)
@@ -31,27 +34,48 @@ class Side:
 
     def trained(self) -> list[Tensor]:
         """Returns the parameters of the optimizers, each once."""
-        groups = (group for optimizer in self.optimizers for group in optimizer.param_groups)
-        return [*{id(each): each for group in groups for each in group["params"]}.values()]
+        parameters: list[Tensor] = []
+        for optimizer in self.optimizers:
+            for group in optimizer.param_groups:
+                parameters.extend(group["params"])
+        return _drop_repeats(parameters)
 
     def tensors(self) -> list[Tensor]:
         """Returns all parameters and buffers, each once."""
-        others = (each for module in self.modules for each in (*module.parameters(), *module.buffers()))
-        return [*{id(each): each for each in (*self.trained(), *others)}.values()]
+        tensors = self.trained()
+        for module in self.modules:
+            tensors.extend(module.parameters())
+            tensors.extend(module.buffers())
+        return _drop_repeats(tensors)
+
+    def layers(self) -> list[nn.Module]:
+        """Returns the networks and all their submodules, each once."""
+        layers: list[nn.Module] = []
+        for module in self.modules:
+            layers.extend(module.modules())
+        return _drop_repeats(layers)
+
+    def has_batch_norm(self) -> bool:
+        return any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in self.layers())
 
     def state_dict(self) -> dict[str, Any]:
         return {
-            "tensors": [each.detach().clone() for each in self.tensors()],
-            "optimizers": [each.state_dict() for each in self.optimizers],
+            "tensors": [tensor.detach().clone() for tensor in self.tensors()],
+            "optimizers": [optimizer.state_dict() for optimizer in self.optimizers],
         }
 
     def load_state_dict(self, state: Mapping[str, Any], *, weights: bool = True) -> None:
-        if [each.shape for each in state["tensors"]] != [each.shape for each in self.tensors()]:
+        if [tensor.shape for tensor in state["tensors"]] != [tensor.shape for tensor in self.tensors()]:
             raise ValueError("attach: the state is of other networks; build those that it was saved with")
-        for own, saved in zip(self.tensors(), state["tensors"], strict=True) if weights else ():
-            own.data.copy_(saved)
+        if weights:
+            for tensor, saved in zip(self.tensors(), state["tensors"], strict=True):
+                tensor.data.copy_(saved)
         for optimizer, saved in zip(self.optimizers, state["optimizers"], strict=True):
             optimizer.load_state_dict(saved)
+
+
+def _drop_repeats(values: list[_T]) -> list[_T]:
+    return list({id(value): value for value in values}.values())
 
 
 @dataclass
@@ -65,8 +89,12 @@ class Progress:
 class Role:
     """The part that a rank plays in a layout. This base class trains alone, in a single process."""
 
-    def __init__(self, own: Side, progress: Progress) -> None:
-        self.own, self.progress = own, progress
+    def __init__(self, side: Side, progress: Progress) -> None:
+        self.side = side
+        self.progress = progress
+        self.sectors = Sectors()
+        self.site_waits: dict[int, float] = {}
+        """At rank 0, the seconds that each site has waited for others; the slowest one waits least."""
         self.run_epoch = 0
         """The epoch of the other ranks when this one last joined them; it skips the earlier ones."""
         self.has_joined = False
@@ -91,10 +119,10 @@ class Role:
         """Is called when an optimizer that `attach` was not given changes other parameters in the loop."""
 
     def state_dict(self) -> dict[str, Any]:
-        return self.own.state_dict()
+        return self.side.state_dict()
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self.own.load_state_dict(state, weights=not self.has_joined)
+        self.side.load_state_dict(state, weights=not self.has_joined)
 
     def stats(self) -> dict[str, Any]:
         return {"bytes_sent": 0, "raw_bytes": 0, "wait_s": 0.0, "codecs": {}, "nodes": (MAIN,)}
@@ -118,7 +146,8 @@ def random_state(device: torch.device) -> dict[str, Any]:
 
 
 def set_random_state(state: Mapping[str, Any], device: torch.device) -> None:
-    (version, words, gauss), (name, keys, *rest) = state["python"], state["numpy"]
+    version, words, gauss = state["python"]
+    name, keys, *rest = state["numpy"]
     random.setstate((version, tuple(words.tolist()), gauss))
     np.random.set_state((name, keys.tolist(), *rest))  # noqa: NPY002
     torch.set_rng_state(state["cpu"].cpu())

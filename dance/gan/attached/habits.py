@@ -1,0 +1,98 @@
+"""Warnings about habits of training scripts that would go wrong in silence over sites."""
+
+from __future__ import annotations
+
+import warnings
+from collections.abc import Iterator, Mapping
+from dataclasses import fields, is_dataclass
+
+import torch
+from torch import Tensor, nn
+
+from dance.gan.attached.role import OTHER_LAYOUT
+
+_WATCHED_BATCHES = 10
+_MAX_DEPTH = 8
+
+
+class InputWatch:
+    """Warns before a site sends a part of its batch to the G-Node, as an input of the remote ``generator``.
+
+    It recognizes views and copies of the batch's floating-point tensors, but nothing computed from them.
+    """
+
+    def __init__(self, generator: nn.Module) -> None:
+        self._batch: list[Tensor] = []
+        self._num_batches = 0
+        self._hook = generator.register_forward_pre_hook(self._check, with_kwargs=True)
+
+    def set_batch(self, batch: object) -> None:
+        self._num_batches += 1
+        if self._num_batches <= _WATCHED_BATCHES:
+            self._batch = list(_find_tensors(batch))
+        else:
+            self._batch = []
+            self._hook.remove()
+
+    def _check(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        for argument in _find_tensors((args, kwargs)):
+            if any(_is_taken_from(argument, data) for data in self._batch):
+                self._hook.remove()
+                warnings.warn(
+                    f"attach: the generator's input of shape {tuple(argument.shape)} is this site's data, "
+                    f"and is about to travel to rank 0. To keep it here, {OTHER_LAYOUT}",
+                    stacklevel=5,
+                )
+                return
+
+
+def _find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
+    """Yields the dense floating-point tensors in a batch, which may also hold objects of any other type."""
+    children: list[object] = []
+    if isinstance(value, Tensor):
+        if value.is_floating_point() and value.layout == torch.strided and not value.is_nested:
+            yield value.detach()
+    elif isinstance(value, Mapping):
+        children = list(value.values())
+    elif isinstance(value, (list, tuple)):
+        children = list(value)
+    elif is_dataclass(value):
+        children = [getattr(value, field.name, None) for field in fields(value)]
+    if depth < _MAX_DEPTH:
+        for child in children:
+            yield from _find_tensors(child, depth + 1)
+
+
+def _is_taken_from(argument: Tensor, data: Tensor) -> bool:
+    if argument.numel() == 0:
+        return False
+    if argument.untyped_storage().data_ptr() == data.untyped_storage().data_ptr():
+        return True
+    return argument.numel() == data.numel() and torch.equal(argument.flatten(), data.flatten().to(argument))
+
+
+def warn_main_skips_loop() -> None:
+    warnings.warn(
+        "attach: this loop reads gan.is_main, but rank 0 has no data and never runs the loop's body, so code "
+        "under `if gan.is_main:` runs nowhere. Move it after the loop over gan.batches, or pass "
+        'layout="data-parallel" and give rank 0 data',
+        stacklevel=3,
+    )
+
+
+def warn_about_batch_norm() -> None:
+    warnings.warn(
+        "attach: the discriminator has BatchNorm, which normalizes by one site's data and can ruin the "
+        "samples if the sites' data differ. If the generator takes only noise, draw it with gan.randn in "
+        "place of torch.randn; otherwise put torch.nn.GroupNorm in place of BatchNorm",
+        stacklevel=5,
+    )
+
+
+def warn_trains_alone() -> None:
+    warnings.warn(
+        "attach: this rank trains alone, because its optimizers step outside of a loop over gan.batches. "
+        "Loop over gan.batches(loader); if Lightning or Accelerate owns the loop, use "
+        "dance.integrations.attach(..., every=10) instead",
+        stacklevel=4,
+    )

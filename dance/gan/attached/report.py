@@ -1,0 +1,56 @@
+"""The progress lines of rank 0: one at intervals, and a total at the end."""
+
+from __future__ import annotations
+
+import time
+
+from dance.gan.attached.role import LOG, Role
+
+INTERVAL_S = 30.0
+
+
+class Report:
+    """Logs the progress of ``role`` from now on."""
+
+    def __init__(self, role: Role) -> None:
+        self._role = role
+        self._start_s = time.monotonic()
+        self._first_step = role.progress.step
+        self._line_s = self._start_s
+        self._line_step = self._first_step
+        self._line_waits: dict[int, float] = {}
+
+    def log_if_due(self) -> None:
+        now_s = time.monotonic()
+        step = self._role.progress.step
+        if now_s < self._line_s + INTERVAL_S or step <= self._line_step:
+            return
+        stats = self._role.stats()
+        rate = (step - self._line_step) / (now_s - self._line_s)
+        parts = [f"step {step}", f"{rate:.2f} steps per second", f"{_format_bytes(stats['bytes_sent'])} sent"]
+        parts += [f"{kind} in {codec}" for kind, codec in stats["codecs"].items()]
+        waits = {}
+        for site, wait_s in self._role.site_waits.items():
+            earlier_s = self._line_waits.get(site, 0.0)
+            if site in stats["nodes"] and wait_s >= earlier_s:  # a restarted site counts from 0 again
+                waits[site] = wait_s - earlier_s
+        if len(waits) > 1:
+            parts.append(f"slowest site: {min(waits, key=lambda site: waits[site])}")
+        LOG.warning("dance.gan: %s", ", ".join(parts))
+        self._line_s = now_s
+        self._line_step = step
+        self._line_waits = dict(self._role.site_waits)
+
+    def log_total(self) -> None:
+        stats = self._role.stats()
+        LOG.warning(
+            "dance.gan: in total %d steps in %.0f s; rank 0 sent %s (%s without compression)",
+            self._role.progress.step - self._first_step,
+            time.monotonic() - self._start_s,
+            _format_bytes(stats["bytes_sent"]),
+            _format_bytes(stats["raw_bytes"]),
+        )
+
+
+def _format_bytes(nbytes: int) -> str:
+    return f"{nbytes / 1e6:,.2f} MB"
