@@ -18,8 +18,9 @@ from dance.gan.attached.role import OTHER_LAYOUT
 _HARMLESS = {
     *("__hash__", "__len__", "dim", "size", "numel", "nelement", "ndimension", "element_size", "get_device"),
     *("is_floating_point", "is_complex", "requires_grad", "requires_grad_", "zeros_like", "empty_like"),
-    *("new_zeros", "new_ones", "new_empty", "new_full", "new_tensor"),
+    *("new_zeros", "new_ones", "new_empty", "new_full", "new_tensor", "_has_compatible_shallow_copy_type"),
 }
+_CONVERSIONS = {"to", "type_as", "cpu", "cuda", "float", "double", "half", "bfloat16"}
 _NORMS = {"norm", "linalg_vector_norm", "linalg_norm"}
 CHANGES = ("mul_", "div_", "clamp_")
 
@@ -95,10 +96,11 @@ class _Gradient(_StandIn):
 
 def refuse(what: str) -> NoReturn:
     raise RuntimeError(
-        f"attach: this site uses {what}, but only the G-Node has the generator's weights. Load, initialize "
-        "and copy the generator before attach, and save or evaluate it under `if gan.is_main:`. Update a "
-        "moving average in g_optimizer.register_step_post_hook, which runs at the G-Node. For anything else, "
-        + OTHER_LAYOUT
+        f"attach: this site uses {what}, but only the G-Node has the generator's weights. Load, initialize, "
+        "move and copy the generator before attach. Save or evaluate it under `if gan.is_main:` after the "
+        "loop over gan.batches, because rank 0 never runs the body of that loop. Update a moving average in "
+        "g_optimizer.register_step_post_hook, which runs at the G-Node. With Lightning or Accelerate, use "
+        f"dance.integrations.attach instead. For anything else, {OTHER_LAYOUT}"
     )
 
 
@@ -128,7 +130,9 @@ def _get_property(stand_in: _StandIn, name: str, call: _Call) -> object:
 
 def _set_property(stand_in: _StandIn, name: str, call: _Call) -> None:
     remote = stand_in._remote
-    value = call.args[1]
+    target, value = call.args
+    if name == "data" and value is target:  # Module.to assigns even what it has not changed
+        return
     if name == "grad" and value is None:
         remote.gradients.clear(remote.index)
     elif name in _HARMLESS:
@@ -152,6 +156,8 @@ def _call_function(stand_in: _StandIn, name: str, call: _Call) -> object:
     is_template = name in ("to", "type_as") and call.args[0] is not stand_in
     if name in _HARMLESS or is_template:
         return call.run_locally()
+    if name in _CONVERSIONS and call.run_locally() is stand_in:  # it changes nothing
+        return stand_in
     refuse(f"{label} ({name})")
 
 
