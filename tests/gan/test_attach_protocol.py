@@ -5,12 +5,16 @@ from __future__ import annotations
 import json
 import math
 from dataclasses import replace
+from unittest.mock import patch
 
 import pytest
 import torch
+from processes import run_once
+from torch import nn
 
 from dance.errors import PeerError
-from dance.gan.attached import protocol, trees
+from dance.gan import attach
+from dance.gan.attached import g_node, protocol, trees
 from dance.gan.attached.modes import CallModes
 from dance.gan.attached.protocol import Begin, Call, Change, Close, Done, Envelope, Gradients, Norms, Step
 
@@ -85,3 +89,98 @@ def test_a_malformed_message_is_refused(message):
 def test_an_answer_of_another_type_is_refused():
     with pytest.raises(PeerError, match="node 0 sent an invalid message"):
         protocol.decode_answer(protocol.CallResult, True)
+
+
+def attach_identity(rank):
+    """Returns a GAN whose generator returns its input, that generator, and its optimizer."""
+    generator = nn.PReLU(init=1.0)
+    discriminator = nn.Linear(1, 1)
+    g_optimizer = torch.optim.SGD(generator.parameters(), 0.0)
+    d_optimizer = torch.optim.SGD(discriminator.parameters(), 0.0)
+    gan = attach(generator, discriminator, g_optimizer, d_optimizer, layout="model-parallel", codec="int4")
+    torch.manual_seed(rank)
+    return gan, generator, g_optimizer
+
+
+def find_exact_calls(rank):
+    gan, generator, _ = attach_identity(rank)
+    images = torch.rand(4, 1, 32, 32)
+    exact_calls = set()
+
+    def call_in_all_modes(place):
+        for mode in ("train", "eval"):
+            generator.train(mode == "train")
+            for grad_mode in (torch.enable_grad, torch.no_grad):
+                with grad_mode():
+                    if torch.equal(generator(images), images):
+                        exact_calls.add(f"{place} {mode} {grad_mode.__name__}")
+
+    for _ in gan.batches(range(1) if rank else None):
+        call_in_all_modes("inside")
+    call_in_all_modes("outside")
+    gan.close()
+    return sorted(exact_calls)
+
+
+def step_with_rank_as_rate(rank):
+    gan, _, optimizer = attach_identity(rank)
+    optimizer.param_groups[0]["lr"] = float(rank)
+    for _ in gan.batches(range(rank) if rank else None):
+        optimizer.step()
+    gan.close()
+    return optimizer.param_groups[0]["lr"]
+
+
+def outlast_sites(rank):
+    gan, _, _ = attach_identity(rank)
+    try:
+        for _ in range(1 if rank else 2000):
+            list(gan.batches(range(3) if rank else None))
+    except RuntimeError as error:
+        return str(error)
+    finally:
+        gan.close()
+    return None
+
+
+def count_with_stats(rank):
+    gan, _, _ = attach_identity(rank)
+    while gan.stats()["steps"] < 7:
+        list(gan.batches(range(rank + 1) if rank else None))
+    gan.close()
+    return gan.stats()["steps"]
+
+
+def run_scripts(rank, _):
+    results = {
+        "exact calls": find_exact_calls(rank),
+        "rate": step_with_rank_as_rate(rank),
+        "steps": count_with_stats(rank),
+        "early stop": outlast_sites(rank),
+    }
+    with patch.object(g_node, "_MAX_IDLE_S", 0.0):
+        results["endless loop"] = outlast_sites(rank)
+    return results
+
+
+@pytest.mark.processes
+def test_only_evaluation_travels_exactly():
+    exact_calls = run_once(run_scripts, 3)[1]["exact calls"]
+    assert exact_calls == ["inside eval no_grad", "outside eval no_grad", "outside train no_grad"]
+
+
+@pytest.mark.processes
+def test_the_site_with_the_longest_loader_sets_the_learning_rate():
+    assert run_once(run_scripts, 3)[0]["rate"] == 2.0
+
+
+@pytest.mark.processes
+def test_an_endless_loop_at_rank_0_is_refused_with_a_remedy_that_works():
+    results = run_once(run_scripts, 3)
+    assert 'gan.stats()["steps"]' in results[0]["endless loop"]
+    assert [result["steps"] for result in results] == [9, 9, 9]
+
+
+@pytest.mark.processes
+def test_rank_0_finishes_its_epochs_after_the_sites_have_stopped_early():
+    assert run_once(run_scripts, 3)[0]["early stop"] is None

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping
@@ -34,6 +35,10 @@ from dance.gan.attached.role import MAIN, Progress, Role, Side
 from dance.gan.attached.served import ServedGenerator
 
 _COMPARED_STEPS = 10  # the bytes of so many steps are logged
+# After the sites have stopped early, rank 0 passes through its remaining epochs, and then saves. Its loop
+# counts as endless only beyond both of these limits.
+_MAX_IDLE_EPOCHS = 1000
+_MAX_IDLE_S = 10.0
 _R = TypeVar("_R", bound=Request)
 
 
@@ -56,8 +61,11 @@ class GNode(Role):
         self._queues: dict[int, deque[Envelope]] = {}
         self._replies: dict[int, list[Part]] = {}
         self._weights: dict[int, float] = {}  # of all sites so far, lost ones too
+        self._loader_lengths: dict[int, int] = {}
         self._until_step: int | None = None  # the running epoch lasts at least so long
         self._ended_epochs = 0  # that the sites have been told are over
+        self._idle_epochs = 0  # since the scripts of all sites have ended
+        self._idle_since_s = 0.0
         self._is_closing = False
         self._first_traffic: tuple[int, int] | None = None  # step and bytes of the first site, for the log
         self._has_logged_traffic = False
@@ -74,6 +82,23 @@ class GNode(Role):
         self._ended_epochs = self.progress.epoch
         while self._network.run(self._serve_in_epoch):
             pass
+        if self._ended_epochs == self.progress.epoch:
+            self._count_idle_epoch()
+        else:
+            self._idle_epochs = 0
+
+    def _count_idle_epoch(self) -> None:
+        """Raises RuntimeError if rank 0 keeps looping although the scripts of all sites have ended."""
+        if self._idle_epochs == 0:
+            self._idle_since_s = time.monotonic()
+        self._idle_epochs += 1
+        idle_s = time.monotonic() - self._idle_since_s
+        if self._idle_epochs > _MAX_IDLE_EPOCHS and idle_s >= _MAX_IDLE_S:
+            raise RuntimeError(
+                f"attach: the scripts of all sites have ended after {self.progress.step} steps, but rank 0 "
+                "keeps calling gan.batches. It never runs the body of that loop, so a counter there does "
+                'not advance; count with gan.stats()["steps"], which advances at every rank'
+            )
 
     def close(self, *, failed: bool) -> None:
         self._is_closing = True
@@ -131,7 +156,7 @@ class GNode(Role):
             case Change():
                 self._generator.change_gradients(_select(requests, Change))
             case Step():
-                self._generator.step(_select(requests, Step))
+                self._generator.step(_select(requests, Step), self._loader_lengths)
             case Begin():
                 answer = self._plan_epoch(earliest.epoch, _select(requests, Begin))
             case Done():
@@ -142,8 +167,8 @@ class GNode(Role):
         """Sends a site its answers once all requests of its message have one."""
         messages = {}
         for site, answer in answers.items():
-            self._queues[site].popleft()
-            self._replies[site].append(encode_answer(answer))
+            envelope = self._queues[site].popleft()
+            self._replies[site].append(encode_answer(envelope, answer))
             if not self._queues[site]:
                 messages[site] = self._replies.pop(site)
         self._links.send(messages)
@@ -183,6 +208,7 @@ class GNode(Role):
             return None
         for site, request in requests.items():
             self._weights[site] = request.weight
+            self._loader_lengths[site] = request.loader_length
         if self._until_step is None:  # otherwise these sites join a running epoch
             self._check_same_progress(epoch, requests)
             if self.progress.epoch == 0:

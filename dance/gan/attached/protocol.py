@@ -116,6 +116,14 @@ class Envelope:
         """The key by which the G-Node orders the requests of all sites."""
         return self.epoch, self.step, _ORDER.index(type(self.request))
 
+    @property
+    def is_evaluation(self) -> bool:
+        """Whether this is a call that measures the generator, so that no codec may round its tensors."""
+        if not isinstance(self.request, Call) or self.request.modes.is_grad_enabled:
+            return False
+        is_training = self.request.modes.training[0]  # of the generator's outermost module
+        return self.step == OUTSIDE_LOOP or not is_training
+
 
 @dataclass(frozen=True)
 class Header:
@@ -160,6 +168,8 @@ def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]
     for envelope in envelopes:
         values = _list_fields(envelope.request)
         match envelope.request:
+            case Call() if envelope.is_evaluation:
+                payload = Part(values.pop())
             case Call():
                 payload = Part(values.pop(), "input")
             case Gradients():
@@ -188,11 +198,11 @@ def decode_requests(
         return header, envelopes
 
 
-def encode_answer(answer: Answer) -> Part:
+def encode_answer(envelope: Envelope, answer: Answer) -> Part:
     match answer:
-        case CallResult():
+        case CallResult() if not envelope.is_evaluation:
             return Part(_list_fields(answer), "sample")
-        case EpochPlan():
+        case CallResult() | EpochPlan():
             return Part(_list_fields(answer))
         case _:
             return Part(answer)

@@ -177,9 +177,12 @@ class ServedGenerator:
             if grad is not None:
                 getattr(grad, method)(*arguments)  # the decoder admits only `stand_ins.CHANGES`
 
-    def step(self, requests: Mapping[int, Step]) -> None:
-        """Steps with the learning rates of the site whose schedulers have run longest."""
-        leader = max(requests, key=lambda site: requests[site].steps_taken)
+    def step(self, requests: Mapping[int, Step], loader_lengths: Mapping[int, int]) -> None:
+        """Steps with the learning rates of the site with the longest loader, whose length is an epoch's.
+
+        Among equals, the site whose schedulers have run longest decides.
+        """
+        leader = max(requests, key=lambda site: (loader_lengths.get(site, 0), requests[site].steps_taken))
         site_groups = requests[leader].param_groups
         for group, site_group in zip(self._optimizer.param_groups, site_groups, strict=True):
             group.update({name: value for name, value in site_group.items() if name != "params"})
