@@ -17,7 +17,7 @@ import numpy as np
 import pytest
 import torch
 from processes import HANGS_S, run_ranks
-from released import attached, generators, invitations, patches, states, surface, trainers
+from released import attached, attached_gans, generators, invitations, patches, states, surface, trainers
 
 import dance
 from dance import cli
@@ -30,6 +30,7 @@ RELEASED = [path.parent for path in sorted((Path(__file__).parents[1] / "release
 RUNS = [path.parent for release in RELEASED for path in sorted(release.glob("runs/*/config.json"))]
 SINCE_0_2 = [release for release in RELEASED if release.name != "0.1.0"]
 SINCE_0_3 = [release for release in SINCE_0_2 if release.name != "0.2.0"]
+SINCE_0_4 = [release for release in SINCE_0_3 if release.name != "0.3.0"]
 
 
 @pytest.fixture(scope="module")
@@ -222,6 +223,17 @@ def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
         for now in run_ranks(attached.go_on, 2, release / "attached", tmp_path):
             for way in attached.WAYS:
                 np.testing.assert_allclose(now[way], then[way], rtol=0, atol=1e-4, err_msg=way)
+
+
+@pytest.mark.parametrize("layout", attached_gans.LAYOUTS)
+@pytest.mark.parametrize("release", SINCE_0_4, ids=lambda path: path.name)
+def test_states_of_an_attached_gan_go_on(release: Path, layout: str) -> None:
+    """The last epoch moves a weight by about 0.01; the bound allows for other roundings to int8."""
+    folder = release / "attached_gans"
+    resumed = run_ranks(attached_gans.go_on, attached_gans.RANKS, folder, layout)
+    for rank, weights in enumerate(resumed):
+        with np.load(folder / f"ends-{rank}.npz") as ends:
+            np.testing.assert_allclose(weights, ends[layout], rtol=0, atol=2e-3, err_msg=f"rank {rank}")
 
 
 @pytest.mark.slow

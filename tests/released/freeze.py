@@ -1,7 +1,8 @@
 """`make freeze`, at a release: writes what the installed dance offers and saves, for all later ones to keep.
 
 tests/released/VERSION gets the documented names, arguments and flags, snapshots, pickles and checkpoints of
-two ranks, short runs, the files that nodes exchange offline, patches, and invitations without their keys.
+two ranks, states of `dance.gan.attach`, short runs, the files that nodes exchange offline, patches, and
+invitations without their keys.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[1] / "support"))
 
 from processes import run_ranks
-from released import attached, generators, invitations, patches, states, surface, trainers
+from released import attached, attached_gans, generators, invitations, patches, states, surface, trainers
 
 import dance
 from dance.cli import main
@@ -42,6 +43,7 @@ def freeze() -> None:
     run_ranks(states.begin, 2, str(folder))
     run_ranks(trainers.begin, 2, str(folder))
     run_ranks(attached.begin, 2, folder / "attached")
+    run_ranks(attached_gans.begin, attached_gans.RANKS, folder / "attached_gans")
     patches.write(folder / "patches")
     invitations.write(folder / "invitations")
     links = ["--mbps", "10", "100", "--deviation", "0"]

@@ -23,6 +23,7 @@ MODULES = (
 COMMANDS = (
     *("info", "bench", "codecs", "train", "compare", "calibrate", "calibrate gan", "data list", "data fetch"),
     *("data spent", "sample", "race", "completion", "evaluate", "diff", "patch", "invite"),
+    *("run", "join"),
     *(f"by-hand {step}" for step in ("summary", "plan", "train", "private", "join", "show")),
 )
 
