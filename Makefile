@@ -102,7 +102,7 @@ check-compilers: .venv/installed  ## builds by g++-11 and clang++-14, the oldest
 lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/ruff check . && $(BIN)/ruff format --check .
 	$(BIN)/mypy && $(BIN)/mypy tests/typed_use.py
-	$(BIN)/lint-imports && $(BIN)/python tests/house/counts.py
+	$(BIN)/lint-imports
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
 	$(if $(filter native,$(UNCHANGED)),true,git ls-files 'csrc/*.cpp') | xargs -r -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())')

@@ -1,0 +1,37 @@
+"""Design rules of ARCHITECTURE.md that the import contracts in pyproject.toml cannot express."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+PACKAGE = Path(__file__).parents[2] / "dance"
+APPLICATIONS = ("gan/", "data/", "race/", "cli/", "sites/", "patches/")
+TORCH_INTERNALS = "distributed/torch_internals.py"
+
+
+def files_with(pattern: str) -> set[str]:
+    paths = [path for path in PACKAGE.rglob("*.py") if re.search(pattern, path.read_text(encoding="utf-8"))]
+    return {path.relative_to(PACKAGE).as_posix() for path in paths}
+
+
+def library_files_with(pattern: str) -> set[str]:
+    return {name for name in files_with(pattern) if not name.startswith(APPLICATIONS)}
+
+
+def test_only_torch_internals_uses_private_parts_of_c10d() -> None:
+    """A release of torch that changes them then needs a fix in one file."""
+    private_parts = r"c10d\._|_distributed_c10d|\._get_backend\(|_set_default_timeout"
+    assert files_with(private_parts) == {TORCH_INTERNALS}
+
+
+def test_only_torch_internals_searches_the_garbage_collector() -> None:
+    assert files_with(r"gc\.get_(objects|referrers)") <= {TORCH_INTERNALS}
+
+
+def test_the_library_does_not_ask_whether_it_runs_under_an_invitation() -> None:
+    assert library_files_with(r"(?<!def )is_invited\(\)") == set()
+
+
+def test_replicas_use_no_private_members_of_their_owners() -> None:
+    assert library_files_with(r"\b_?(local|node|fresh)\._[a-z]") == set()
