@@ -143,10 +143,9 @@ def test_corrupt_newest_round_is_an_error_not_a_silent_step_back(tmp_path: Path)
         checkpoint.load(checkpoint.find(tmp_path), 0)
 
 
-def test_meta_must_be_finite_json(tmp_path: Path) -> None:
-    for bad in ({"x": float("nan")}, {"x": {1, 2}}):
-        with pytest.raises(ValueError, match="finite JSON"):
-            checkpoint.save(tmp_path, 0, {}, bad, round=1)
+def test_meta_must_be_json(tmp_path: Path) -> None:
+    with pytest.raises(ValueError, match="must be JSON"):
+        checkpoint.save(tmp_path, 0, {}, {"x": {1, 2}}, round=1)
     with pytest.raises(ValueError, match="at least 1"):
         checkpoint.save(tmp_path, 0, {}, {}, round=1, keep=0)
 

@@ -54,7 +54,8 @@ def save(
     Removes this node's files of later rounds, and rounds before the `keep` newest complete ones. A round is
     complete if it has the parts of all nodes that write to `folder`: machines may have their own disks.
     common: the newest round that all nodes have saved, which is always kept. together: one process writes all
-    parts, so a round that lacks some was interrupted. meta: JSON values, finite numbers only.
+    parts, so a round that lacks some was interrupted. meta: JSON values; infinity and NaN are kept, as Python
+    writes them, so that no statistic can prevent a save.
     """
     from safetensors.torch import save as to_bytes
 
@@ -67,9 +68,9 @@ def save(
     head |= {"together": True} if together else {}
     head |= {"num_bytes": len(payload), "sha256": digest_of(payload)}
     try:
-        text = json.dumps(head, sort_keys=True, allow_nan=False)
+        text = json.dumps(head, sort_keys=True)
     except (TypeError, ValueError) as error:
-        raise ValueError(f"checkpoint: meta must be finite JSON values ({error})") from error
+        raise ValueError(f"checkpoint: meta must be JSON values ({error})") from error
     text = json.dumps({**head, "check": digest_of(text.encode())}, sort_keys=True, indent=1)
     STORE.write(target, node_id, {_tensor_file(target, node_id).name: payload}, text)
     _prune(folder, node_id, round, keep, round if common is None else common)
@@ -180,7 +181,7 @@ def _read_head(file: Path, node_id: int) -> dict[str, Any]:
     try:
         head: dict[str, Any] = json.loads(file.read_bytes())
         check = head.pop("check")
-        text = json.dumps(head, sort_keys=True, allow_nan=False)
+        text = json.dumps(head, sort_keys=True)
     except (ValueError, KeyError, AttributeError, TypeError) as error:
         raise _corrupt(file, "is no complete JSON file") from error
     if digest_of(text.encode()) != check:
