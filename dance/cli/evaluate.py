@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Literal
 
 from dance.base.write_text import print_rows, visible
 from dance.cli.parsing import parse
@@ -28,6 +28,12 @@ class EvaluateConfig:
     """Seed of the generators' noise."""
     image_size: int | None = None
     """Resize and crop generated images in files to this many pixels per side; real ones are matched."""
+    image_fit: Literal["crop", "pad"] | None = None
+    """Crop or pad images in files that are resized to a square; None: crop, real ones as the first run."""
+    image_range: tuple[float, float] | None = None
+    """Values of black and white in all files of generated images, such as -1 1; others are clipped."""
+    data_range: tuple[float, float] | None = None
+    """Values of black and white in the real images; None: as in the first run, or inferred."""
     network: str = "facebook/dinov2-small"
     """The DINOv2 model: its name on huggingface.co, downloaded once, or its folder."""
     device: str = "cpu"
@@ -54,7 +60,17 @@ examples:
     from dance.gan.output import judging
     from dance.gan.output.report import write_file
 
-    options = "count", "side", "seed", "image_size", "network", "device"
+    options = (
+        "count",
+        "side",
+        "seed",
+        "image_size",
+        "image_fit",
+        "image_range",
+        "data_range",
+        "network",
+        "device",
+    )
     judged = judging.evaluate(config.runs, config.data, **{name: getattr(config, name) for name in options})
     if config.json:
         print(json.dumps(judged.to_json(), indent=2))

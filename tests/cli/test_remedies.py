@@ -253,6 +253,15 @@ def help_of(command: str) -> str:
     return printed.getvalue()
 
 
+@pytest.mark.parametrize("command", ["train", "compare", "evaluate", "by-hand summary", "by-hand private"])
+def test_commands_that_read_images_have_the_flags_that_the_readers_advise(command: str) -> None:
+    readers = ("pixels.py:", "picture.py:", "reading.py:", "value_range.py:")
+    advice = " ".join(text for place, text in messages() if place.startswith(readers))
+    flags = set(re.findall(_FLAG, advice))
+    assert "--image-range" in flags
+    assert flags <= set(re.findall(_FLAG, help_of(command)))
+
+
 def test_messages_name_only_commands_and_flags_that_exist() -> None:
     groups = {"by-hand": "summary plan train join private show", "data": "fetch spent", "calibrate": "gan"}
     commands = [*COMMANDS, *(f"{group} {word}" for group, words in groups.items() for word in words.split())]

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -147,6 +148,53 @@ def test_files_of_mixed_sizes_and_channels_need_a_size(tmp_path: Path) -> None:
         evaluate(tmp_path / "generated", tmp_path / "real")
     judged = evaluate({"files": tmp_path / "generated"}, tmp_path / "real", image_size=16)
     assert judged.images["files"].shape == (12, 3, 16, 16)
+
+
+def test_the_advised_flags_give_samples_and_real_images_separate_ranges(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
+) -> None:
+    monkeypatch.chdir(tmp_path)
+    real, samples = photos(24, 0), 1.2 * photos(20, 1)
+    np.save("real.npy", real.numpy())
+    np.save("deep.npy", 2048 * (real.numpy() + 1))
+    np.save("samples.npy", samples.numpy())
+    command = ["evaluate", "samples.npy", "--data", "deep.npy", "--json"]
+    for flag, black, white in (("--image-range", "-1", "1"), ("--data-range", "0", "4096")):
+        assert main(command) != 0
+        assert f"add {flag} LOW HIGH" in capsys.readouterr().err
+        assert main([*command, flag, white, black]) != 0
+        assert "black below white" in capsys.readouterr().err
+        command += [flag, black, white]
+    assert main(command) == 0
+    scores = json.loads(capsys.readouterr().out)["rows"]["samples.npy"]
+    expected = evaluate({"clipped": samples.clamp(-1, 1)}, "real.npy")
+    assert scores["kid"] == pytest.approx(expected.rows["clipped"].kid)
+
+
+def test_samples_and_real_images_are_padded_alike(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    save(photos(24, 0, (3, 16, 48)), tmp_path / "wide")
+    folder = str(tmp_path / "wide")
+    scores = {}
+    for fit in ("crop", "pad"):
+        assert (
+            main(["evaluate", folder, "--data", folder, "--image-size", "16", "--image-fit", fit, "--json"])
+            == 0
+        )
+        scores[fit] = json.loads(capsys.readouterr().out)["rows"][folder]
+        assert scores[fit]["coverage"] == 1
+    assert scores["crop"]["kid"] != scores["pad"]["kid"]
+
+
+@pytest.mark.parametrize("damaged", ["config.json", "model.safetensors"])
+def test_the_remedy_for_a_damaged_network_names_the_targets_of_links(damaged: str, tmp_path: Path) -> None:
+    tiny_dino.write(tmp_path)
+    blobs, snapshot = tmp_path / "dinov2-small", tmp_path / "snapshot"
+    snapshot.mkdir()
+    for blob in blobs.iterdir():
+        (snapshot / blob.name).symlink_to(blob)
+    (blobs / damaged).write_text("cut short")
+    with pytest.raises(UnavailableError, match=f"; delete .*{re.escape(str(blobs / damaged))}"):
+        Judge(photos(20, 0), network=snapshot).evaluate(photos(20, 1))
 
 
 def test_refusals(tmp_path: Path) -> None:

@@ -32,6 +32,7 @@ FEWEST = 10  # the minimum size of a set: two images for each part
 _PARTS = 5  # of the images, over which KID's standard error is taken
 _ENOUGH = 100  # real images, below which a note calls the scores rough
 _PATCH, _BATCH = 14, 50
+_FILES = ("config.json", WEIGHTS)
 _TESTED = 500  # images that are tested for copies in pixels
 _TESTED_BY_FEATURES, _MOST_BY_FEATURES = 200, 2500  # the least generated ones, and the most training images
 
@@ -71,7 +72,7 @@ def check_judge(network: str | Path = DINOV2) -> Path:
     """Returns the folder of the network, downloaded if need be. Raises UnavailableError with the remedy."""
     if find_spec("transformers") is None:
         raise UnavailableError(remedy("evaluating with DINOv2", ImportError(name="transformers")))
-    return locate(network, ("config.json", WEIGHTS))
+    return locate(network, _FILES)
 
 
 class Judge:
@@ -261,8 +262,10 @@ class Judge:
                 raise ValueError(f"{len(loading['missing_keys'])} of its weights are missing")
         except Exception as error:  # transformers raises whatever a damaged file makes its readers raise
             cause = str(error).strip().partition("\n")[0]
+            # A folder in Hugging Face's cache holds only links, and a download reuses their targets.
+            files = " and ".join(str((self._folder / name).resolve()) for name in _FILES)
             raise UnavailableError(
-                f"{self._folder} is damaged or no DINOv2 ({cause}); delete it and get {DINOV2} again"
+                f"{self._folder} is damaged or no DINOv2 ({cause}); delete {files} and get {DINOV2} again"
             ) from error
         finally:
             if shows:

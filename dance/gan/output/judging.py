@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import json
+import math
 import warnings
 from collections.abc import Mapping, Sequence
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
+from typing import Any, Literal
 
 import torch
 from torch import Tensor
@@ -17,6 +18,7 @@ from dance.data.folder_layout import test_folder
 from dance.data.images import shape_text
 from dance.data.reading import reading
 from dance.data.sources import BUILT_IN, names
+from dance.data.value_range import UnclearRangeError
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.process import check_device
@@ -71,6 +73,9 @@ def evaluate(
     side: int | None = None,
     seed: int = 0,
     image_size: int | None = None,
+    image_fit: Literal["crop", "pad"] | None = None,
+    image_range: tuple[float, float] | None = None,
+    data_range: tuple[float, float] | None = None,
     network: str | Path = DINOV2,
     device: str = "cpu",
 ) -> Judged:
@@ -86,6 +91,9 @@ def evaluate(
         side: DINOv2's input size in pixels, a multiple of 14; None: about the images' size.
         seed: The seed of the generators' noise.
         image_size: Resize and crop generated images in files to this many pixels a side.
+        image_fit: Crop or pad images in files that are resized; None: crop, real ones as the first run.
+        image_range: The (black, white) values in all files of generated images; others are clipped.
+        data_range: Those in the files of `data`; None: as in the first run, or inferred.
         network: The DINOv2 model, by its name on huggingface.co or as a folder.
         device: The model's device: cpu, cuda or auto.
 
@@ -102,12 +110,17 @@ def evaluate(
         print(judged.rows["runs/first"].kid, judged.real.kid)
     """
     check_device(device)
+    _check_range("--image-range", image_range)
+    _check_range("--data-range", data_range)
+    if image_fit not in (None, "crop", "pad"):
+        raise ValueError(f"--image-fit: expected crop or pad, got {image_fit!r}")
     if device == "auto":
         device = "cuda" if torch.cuda.is_available() else "cpu"
     if not isinstance(sources, Mapping):
         listed = [sources] if isinstance(sources, (str, Path, TrainedGenerator, Tensor)) else sources
         sources = {str(x) if isinstance(x, (str, Path)) else f"source {k}": x for k, x in enumerate(listed)}
-    opened = {name: _opened(source, Fit(size=image_size)) for name, source in sources.items()}
+    fit = Fit(size=image_size, value_range=image_range, pad=image_fit == "pad")
+    opened = {name: _opened(source, fit) for name, source in sources.items()}
     configs = [config for _, config in opened.values() if config is not None]
     first = _first_alike({name: source for name, (source, _) in opened.items()})
     if data is None:
@@ -116,7 +129,11 @@ def evaluate(
         data = configs[0].data
         if data not in names() and not Path(data).exists():
             raise ValueError(f"the run's images, {data}, are not here; name them with --data FOLDER")
-    train, held_out = _real(data, first, configs[0] if configs else RunConfig())
+    config = configs[0] if configs else RunConfig()
+    try:
+        train, held_out = _real(data, first, config, value_range=data_range, image_fit=image_fit)
+    except UnclearRangeError as error:
+        raise _with_option(error, "data_range") from None
     judge = Judge(train, held_out, count=count, side=side, network=network, device=device)
     rows, shown, notes = {}, {}, list(judge.notes)
     for name, (source, _) in opened.items():
@@ -141,6 +158,18 @@ def evaluate(
     )
 
 
+def _check_range(flag: str, span: tuple[float, float] | None) -> None:
+    if span is not None and not -math.inf < span[0] < span[1] < math.inf:
+        raise ValueError(f"{flag}: expected finite values, black below white, got {span[0]:g} {span[1]:g}")
+
+
+def _with_option(error: UnclearRangeError, option: str) -> UnclearRangeError:
+    """Returns a reader's error with a remedy that names this option of `evaluate`."""
+    flag = "--" + option.replace("_", "-")
+    message = str(error).replace("--image-range", flag)
+    return UnclearRangeError(message.replace("Fit(value_range=(low, high))", f"{option}=(low, high)"))
+
+
 def _opened(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunConfig | None]:
     """Returns a generator or images, and the settings of a run."""
     if isinstance(source, (TrainedGenerator, Tensor)):
@@ -155,7 +184,10 @@ def _opened(source: Source, fit: Fit) -> tuple[TrainedGenerator | Tensor, RunCon
         return _exported(program), None
     if (path / "config.json").exists() or (path / "checkpoints").exists():
         return load_generator(path), None  # which says why the run has no generator
-    return load(path, fit).images, None
+    try:
+        return load(path, fit).images, None
+    except UnclearRangeError as error:
+        raise _with_option(error, "image_range") from None
 
 
 def _exported(file: Path) -> TrainedGenerator:
@@ -190,7 +222,12 @@ def _first_alike(sources: Mapping[str, TrainedGenerator | Tensor]) -> TrainedGen
 
 
 def _real(
-    data: str | Path | ImageData, source: TrainedGenerator | Tensor, config: RunConfig
+    data: str | Path | ImageData,
+    source: TrainedGenerator | Tensor,
+    config: RunConfig,
+    *,
+    value_range: tuple[float, float] | None,
+    image_fit: str | None,
 ) -> tuple[Tensor | None, Tensor | None]:
     """Returns the training and the held-out images, converted as the run did; None: there are none here."""
     if isinstance(data, ImageData):
@@ -199,8 +236,8 @@ def _real(
     fit = Fit(
         size=height if height == width else None,
         channels=channels,
-        value_range=config.image_range or getattr(source, "value_range", None),
-        pad=config.image_fit == "pad",
+        value_range=value_range or config.image_range or getattr(source, "value_range", None),
+        pad=(image_fit or config.image_fit) == "pad",
     )
     if str(data) not in names() and root.is_dir():
         nodes, test = sorted(path for path in root.glob("node-*") if path.is_dir()), test_folder(root)
