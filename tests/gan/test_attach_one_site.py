@@ -97,6 +97,7 @@ def at_ranks(rank, _):
         for script in SCRIPTS:
             with warnings.catch_warnings():
                 warnings.simplefilter("error")
+                warnings.filterwarnings("ignore", "attach: the generator's input")
                 try:
                     networks = seeded(script, partial(attach, layout=layout, codec="none"))
                 except Exception:

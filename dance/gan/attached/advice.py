@@ -25,9 +25,17 @@ def compare_layouts(used: str, nbytes: float, other_nbytes: float) -> None:
     """Logs the bytes a step of the layout in use, and of the other one with its codecs for slow links."""
     other = "data-parallel" if used == "model-parallel" else "model-parallel"
     LOG.warning(
-        f"dance.gan: a site sends and receives {nbytes / 1e3:,.1f} kB a step in the {used} layout with its "
-        f"present codecs; layout={other!r} would need about {other_nbytes / 1e3:,.1f} kB with its coarsest"
+        f"dance.gan: a site sends and receives {nbytes / 1e3:,.1f} kB per step in the {used} layout with "
+        f"its present codecs; layout={other!r} would need about {other_nbytes / 1e3:,.1f} kB with "
+        "its coarsest"
     )
+
+
+def log_catch_up(points: Mapping[int, tuple[int, int]]) -> None:
+    """Logs that the ranks have resumed from these different epochs and steps."""
+    listing = ", ".join(f"rank {rank} from epoch {epoch}" for rank, (epoch, _) in sorted(points.items()))
+    epoch, step = max(points.values())
+    LOG.warning(f"dance.gan: resumed {listing}; all continue with epoch {epoch}, at step {step}")
 
 
 def noise_digest() -> int:

@@ -11,6 +11,7 @@ import os
 import time
 import warnings
 from collections.abc import Mapping
+from functools import partial
 from typing import Any, NamedTuple
 
 import torch
@@ -26,6 +27,7 @@ from dance.gan.attached.advice import (
     SkewMeter,
     compare_layouts,
     compare_noise,
+    log_catch_up,
     noise_digest,
     warn_about_skew,
 )
@@ -108,10 +110,17 @@ class Worker(Role):
         world_size = dist.get_world_size() if members is None else _world_size()
         self._shared = SharedState(self.side.trained(), self._statistics(), constants, world_size)
         self._group = new_gloo_group() if members is None else None
-        codec = codecs.fixed.get(MODEL, "auto")
-        self._local = LocalSGD(
-            self._shared, every=1, codec=codec, group=self._group, members=members, hierarchical=False
+        self._make_local = partial(
+            LocalSGD,
+            self._shared,
+            every=1,
+            codec=codecs.fixed.get(MODEL, "auto"),
+            group=self._group,
+            members=members,
+            hierarchical=False,
         )
+        self._local = self._make_local()
+        self._has_begun = False
         if not self._local.round:
             self._warn_if_resumed_weights_differ()
         self._assign()
@@ -172,15 +181,13 @@ class Worker(Role):
             return self._until
         if not self._local.round and weights.learned(self.side.trained(), self._shared.weights.data).any():
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
-        self._shared.weights.requires_grad_(False)  # so that this round sends the rows alone
-        until = progress.step + length
-        rows = self._average(Row(progress.epoch, progress.step, until, False, 0, weight, noise_digest()))
-        places = sorted({(row.epoch, row.step) for row in rows.values()})
-        if len(places) > 1 and self._group is not None:
-            raise ValueError(
-                f"attach: the ranks are at different epochs and steps, {places}; call gan.batches at all "
-                "ranks, and resume all of them from states of the same epoch"
-            )
+        if self._group is not None and not self._has_begun:
+            self._take_newest_networks()
+        self._has_begun = True
+        rows = self._exchange_rows(length)
+        points = {rank: (row.epoch, row.step) for rank, row in rows.items()}
+        if len(set(points.values())) > 1:
+            self._catch_up(points)
         sites = [rank for rank, row in rows.items() if row.weight]
         if self._node == MAIN and not progress.epoch:
             compare_noise({site: rows[site].note for site in sites})
@@ -191,8 +198,39 @@ class Worker(Role):
                 )
         self._lone_site = sites[0] if len(sites) == 1 and self._group is not None else None
         self._shared.weights.requires_grad_(self._lone_site is None)
-        self._until = max(row.until for row in rows.values())
-        return self._until
+        self._until = progress.step + max(row.until - row.step for row in rows.values())
+        return None if progress.epoch < self.run_epoch else self._until
+
+    def _take_newest_networks(self) -> None:
+        """Gives all ranks the newest networks that any has resumed. With members `LocalSGD` does that."""
+        steps = torch.zeros(len(self._nodes), dtype=torch.int64, device="cpu")
+        steps[self._node] = self.progress.step
+        dist.all_reduce(steps, group=self._group)
+        if steps.min() < steps.max():
+            self._copy_networks(int(steps.argmax()))
+            self._shared.weights.data.copy_(weights.flattened(self.side.trained()))
+            self._shared.statistics.copy_(weights.flattened(self._statistics()))
+            self._local = self._make_local()
+
+    def _exchange_rows(self, length: int) -> dict[int, Row]:
+        """Runs an epoch's first round, which sends the rows alone."""
+        self._shared.weights.requires_grad_(False)
+        step = self.progress.step
+        row = Row(self.progress.epoch, step, step + length, False, 0, self._weight, noise_digest())
+        rows = self._average(row)
+        senders = round(len(self._nodes) * float(self._shared.rows[:, 0, 1].sum()))
+        if len(rows) < senders:  # a rank has taken a peer's newer model, and that peer's row with it
+            rows = self._average(row)
+        return rows
+
+    def _catch_up(self, points: Mapping[int, tuple[int, int]]) -> None:
+        """Continues from the latest of the ranks' epochs and steps."""
+        self.run_epoch, self.progress.step = max(points.values())
+        self._step_of_round = self.progress.step
+        self._skew.rounds = SkewMeter.ROUNDS.stop
+        self._assign()
+        if self._node == MAIN:
+            log_catch_up(points)
 
     def leave(self) -> bool:
         self._was_done = False

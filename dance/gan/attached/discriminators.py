@@ -54,8 +54,17 @@ class Discriminators:
         self._senders = []
         if len(sites) == 1:
             return ()
-        graph = ring(len(sites))
         self._knows_copies = not roster.statuses
+        return self._make_node(theta, sites)
+
+    def forget_copies(self) -> None:
+        """Forgets the neighbours' weights. All sites call it together, between two epochs."""
+        if self._node is not None:
+            self._knows_copies = False
+            self._make_node(weights.flattened(self._side.trained()), self._node.ids)
+
+    def _make_node(self, theta: torch.Tensor, sites: Sequence[int]) -> Sequence[int]:
+        graph = ring(len(sites))
         # All sites need one step size, and each may choose the coarsest codec.
         step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.coarsest(_KIND), graph))
         options = GossipOptions(step_size=step_size, guard=False, memory="copies")

@@ -11,7 +11,7 @@ from typing import TypeVar
 
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
-from dance.gan.attached.advice import compare_layouts, compare_noise
+from dance.gan.attached.advice import compare_layouts, compare_noise, log_catch_up
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.network import Network, check_main
 from dance.gan.attached.protocol import (
@@ -79,6 +79,8 @@ class GNode(Role):
                 "that data to a site",
                 stacklevel=3,
             )
+        if self.progress.epoch < self.run_epoch:
+            return
         self._ended_epochs = self.progress.epoch
         while self._network.run(self._serve_in_epoch):
             pass
@@ -139,6 +141,8 @@ class GNode(Role):
         if earliest.step != OUTSIDE_LOOP:
             self.progress.step = earliest.step
         requests = {site: head.request for site, head in heads.items() if head.position == earliest.position}
+        if not self._weights and isinstance(earliest.request, Begin):  # they may resume from different epochs
+            requests = {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
         answers = self._execute(earliest, requests)
         self._reply(answers)
         return True
@@ -158,7 +162,7 @@ class GNode(Role):
             case Step():
                 self._generator.step(_select(requests, Step), self._loader_lengths)
             case Begin():
-                answer = self._plan_epoch(earliest.epoch, _select(requests, Begin))
+                answer = self._plan_epoch(_select(requests, Begin))
             case Done():
                 answer = self._end_epoch_if_done(_select(requests, Done))
         return dict.fromkeys(requests, answer)
@@ -189,6 +193,7 @@ class GNode(Role):
         self._generator.free_graphs(site, header.live_calls)
         self._queues[site].extend(envelopes)
         self._replies[site] = []
+        self.site_waits[site] = header.wait_ms / 1000
         if site == min(self._queues):
             self._log_traffic(envelopes[-1].step, header.traffic_nbytes)
 
@@ -203,14 +208,15 @@ class GNode(Role):
             compare_layouts("model-parallel", nbytes_per_step, self._averaging_nbytes(len(self._queues)))
             self._has_logged_traffic = True
 
-    def _plan_epoch(self, epoch: int, requests: Mapping[int, Begin]) -> EpochPlan | None:
+    def _plan_epoch(self, requests: Mapping[int, Begin]) -> EpochPlan | None:
         if self._is_closing:
             return None
         for site, request in requests.items():
             self._weights[site] = request.weight
             self._loader_lengths[site] = request.loader_length
+        resume_at = None
         if self._until_step is None:  # otherwise these sites join a running epoch
-            self._check_same_progress(epoch, requests)
+            resume_at = self._align_progress(requests)
             if self.progress.epoch == 0:
                 digests = {site: request.noise_digest for site, request in requests.items() if request.weight}
                 compare_noise(digests)
@@ -219,19 +225,26 @@ class GNode(Role):
         max_weight = max(self._weights.get(site, 0.0) for site in self._queues)
         weights = dict(self._weights)
         self.sectors.set_weights(weights)
-        return EpochPlan(self._until_step, max_weight, weights)
+        return EpochPlan(self._until_step, max_weight, weights, resume_at)
 
-    def _check_same_progress(self, epoch: int, requests: Mapping[int, Begin]) -> None:
-        points = {site: (epoch, request.step) for site, request in requests.items()}
+    def _align_progress(self, requests: Mapping[int, Begin]) -> tuple[int, int] | None:
+        """If the ranks differ in epoch and step, moves to the latest ones and returns them."""
+        points = {site: (self._queues[site][0].epoch, request.step) for site, request in requests.items()}
         points[MAIN] = (self.progress.epoch, self.progress.step)
-        if len(set(points.values())) == 1 and len(requests) == len(self._queues):
-            return
+        if len(requests) == len(self._queues):
+            if len(set(points.values())) == 1:
+                return None
+            if self.progress.step > 0:  # an untrained generator must not take the place of a trained one
+                log_catch_up(points)
+                self.run_epoch, self.progress.step = max(points.values())
+                self._ended_epochs = self.run_epoch
+                return self.run_epoch, self.progress.step
         listing = ", ".join(
             f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
         )
         raise ValueError(
             f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
-            "ranks, and resume all of them from states of the same epoch"
+            "ranks, and load the newest state of each one, that of rank 0 too"
         )
 
     def _end_epoch_if_done(self, requests: Mapping[int, Done]) -> bool:

@@ -111,7 +111,7 @@ class AttachedGan:
 
         Raises:
             PeerError: A rank was lost, and the run cannot continue without it.
-            ValueError: The ranks were resumed from different epochs, or the only process has no loader.
+            ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
         self._finish()
         if self._is_closed:
@@ -251,7 +251,9 @@ class AttachedGan:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resumes from this rank's `state_dict`; bit for bit, unless the codec is "auto".
 
-        A site that returns to a run in progress keeps the newer weights that it has got from its peers.
+        Ranks that have loaded states of different epochs continue from the latest one.
+        A site that returns to a run in progress keeps the newer weights that it has got from its peers,
+        except for the discriminator of a model parallel site that uses `randn`.
 
         Raises:
             ValueError: The state is of another rank, layout or network.
@@ -264,9 +266,9 @@ class AttachedGan:
                     "gan.state_dict() returned at this rank, with the same layout"
                 )
         role = self._role
-        role.load_state_dict(deepcopy(state["role"]))
         if "sectors" in state:
             role.sectors.load_state_dict(state["sectors"])
+        role.load_state_dict(deepcopy(state["role"]))
         set_random_state(state["random"], role.side.trained()[0].device)
         if role.has_joined:
             self._progress.epoch = min(state["epoch"], role.run_epoch)

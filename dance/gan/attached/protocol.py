@@ -131,6 +131,7 @@ class Header:
 
     live_calls: list[int]  # the numbers of the calls that it can still send feedback for
     traffic_nbytes: int  # sent and received so far
+    wait_ms: int  # for the G-Node and for neighbours, so far
 
 
 @dataclass(frozen=True)
@@ -140,6 +141,7 @@ class EpochPlan:
     until_step: int  # the epoch lasts at least so long
     max_weight: float  # of the sites that take part
     weights: dict[int, float]  # of all sites so far, so that the loss of one moves no sector of the noise
+    resume_at: tuple[int, int] | None = None  # epoch and step, if the ranks have resumed from different ones
 
 
 @dataclass(frozen=True)

@@ -146,7 +146,10 @@ class RemoteGenerator:
     def _stub_optimizer(self, optimizer: Optimizer) -> None:
         def step(_: Optimizer, closure: Callable[[], float] | None = None) -> None:
             if closure is not None:
-                raise RuntimeError(f"attach: the G-Node cannot call a closure of the step; {OTHER_LAYOUT}")
+                raise RuntimeError(
+                    "attach: the G-Node cannot call a closure of the step. Under Lightning use "
+                    f"dance.integrations.attach(trainer, every=10) instead; otherwise {OTHER_LAYOUT}"
+                )
             vars(optimizer)["_opt_called"] = True
             self._step()
 

@@ -112,12 +112,18 @@ class Site(Role):
                 for outputs in envelope.request.outputs:
                     live_calls.update(number for number, _ in outputs)
         traffic = self._links.counts.of()
-        return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes)
+        wait_ms = round(1000 * self._links.wait_s)
+        return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms)
 
     def begin(self, length: int, weight: float) -> int | None:
         plan = self._network.run(partial(self._ask_for_plan, length, weight))
         if plan is None:
             return None
+        if plan.resume_at is not None:
+            self.run_epoch, self.progress.step = plan.resume_at
+            self._gossip.forget_copies()
+            if self.progress.epoch < self.run_epoch:
+                return None
         self._gossip.factor = weight / plan.max_weight if plan.max_weight else 1.0
         self.sectors.set_weights(plan.weights)
         _IN_EPOCH.add(self)
@@ -198,7 +204,8 @@ class Site(Role):
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        super().load_state_dict(state)
+        # With sectors a returning site's discriminator suits its data, and that of a peer does not.
+        self.side.load_state_dict(state, weights=self.sectors.is_used or not self.has_joined)
         saved_groups = state["generator"]["groups"]
         for group, saved_group in zip(self._g_optimizer.param_groups, saved_groups, strict=True):
             group.update(saved_group)
