@@ -43,7 +43,7 @@ help:  ## list the commands
 	$(PIP) --no-build-isolation -e '.[gan]' --config-settings cmake.define.DANCE_CUDA=OFF
 	@touch $@
 
-demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a DCGAN at three sites over a link that slows down; a picture in runs/demo/
+demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN at three sites over a link that slows down; a picture in runs/demo/
 	$(BIN)/python examples/demo.py
 
 # The workers fill all cores, so more threads would only spin; and the many processes of tests share compiled modules.
