@@ -395,9 +395,12 @@ def on_a_gpu(rank):
         g, d = mlp(4, 8, 3), mlp(3, 1)
         g_sgd, d_sgd = sgd(g, d)
         gan = attach(g, d, g_sgd, d_sgd, layout=layout, codec="int8", every=1)
-        for _ in gan.batches(range(12) if rank else None):
+        for _ in gan.batches([torch.zeros(128, 4)] * 12 if rank else None):
             fake = g(torch.ones(128, 4) * rank)
             assert fake.is_cuda
+            noise = gan.randn(8, 1)
+            assert noise.is_cuda
+            assert (noise.cpu() > 0).tolist() == [[rank == 2]] * 8
             descend(d_sgd, d(fake.detach()).sum())
             descend(g_sgd, (fake - 1).square().mean())
         gan.load_state_dict(gan.state_dict())
