@@ -20,7 +20,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS, EPOCHS = 6, 5
 
 
-def script(layout, uses_sectors, port, node, say, hear):
+def script(layout, uses_sectors, port, node, say, hear, ends_early=None):
     """Each site stops in the middle of every epoch until the test lets it go on."""
     os.environ["WORLD_SIZE"] = "4"
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(4), timeout_s=30.0)
@@ -31,7 +31,7 @@ def script(layout, uses_sectors, port, node, say, hear):
     try:
         gan = attach(g, d, g_adam, d_adam, layout=layout, every=every, members=members)
         trained = []
-        for epoch in range(EPOCHS):
+        for epoch in range(1 if ends_early and ends_early.exists() else EPOCHS):
             for step in gan.batches(range(STEPS) if node else None):
                 fake = g(torch.randn(BATCH, 4))
                 if uses_sectors:  # each site keeps its third of the line, whoever is lost
@@ -82,6 +82,19 @@ def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout,
     # Its own random weights would differ by 0.3; Adam's steps of 0.01 leave the sites a few steps apart.
     apart = torch.tensor(returned["weights"]) - torch.tensor(first["weights"])
     assert apart.abs().mean() < (0.04 if layout == "model-parallel" else 1e-9)
+
+
+def test_a_returning_site_that_skips_all_its_epochs_holds_nobody_up(tmp_path):
+    flag = tmp_path / "ends early"
+    with faults.nodes(partial(script, "model-parallel", False, ends_early=flag), 0, 1, 2, 3) as running:
+        go_on(running, 0, lambda: running.signal(signal.SIGKILL, 2))
+        go_on(running, 1, flag.touch)
+        go_on(running, 2, lambda: running.start(2), "wait for a site")
+        go_on(running, 3)
+        go_on(running, 4)
+        main, _, returned, _ = running.next(0, 1, 2, 3)
+    assert returned["trained"] == []
+    assert (main["steps"], main["nodes"]) == (STEPS * EPOCHS, (0, 1, 3))
 
 
 def test_sites_say_that_the_g_node_is_lost():

@@ -62,6 +62,7 @@ class Site(Role):
         self._gossip = Discriminators(discriminator, links, every, self.sectors)
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
+        self._has_begun = False  # an epoch
         self._has_asked = False  # in this batch
         self._is_waiting = False  # for a reply
         network.start(self)
@@ -126,6 +127,7 @@ class Site(Role):
                 return None
         self._gossip.factor = weight / plan.max_weight if plan.max_weight else 1.0
         self.sectors.set_weights(plan.weights)
+        self._has_begun = True
         _IN_EPOCH.add(self)
         return plan.until_step
 
@@ -218,7 +220,9 @@ class Site(Role):
 
     def close(self, *, failed: bool) -> None:
         _IN_EPOCH.discard(self)
-        if not failed and not self._is_waiting:
+        # The neighbours of a site that has joined wait for its gossip, until it trains or hangs up.
+        is_awaited = self.has_joined and not self._has_begun
+        if not failed and not self._is_waiting and not is_awaited:
             with suppress(PeerError):
                 self._exchange(Close())
         self._links.close()
