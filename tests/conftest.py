@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import sys
 from collections import Counter, defaultdict
@@ -14,6 +15,9 @@ from hypothesis import HealthCheck, settings
 sys.path[:0] = [str(Path(__file__).parent), str(Path(__file__).parent / "support")]
 # Tests that run others again, on simulated GPUs or between sites, import them from these folders.
 sys.path += [str(Path(__file__).parent / name) for name in ("ddp", "distributed", "fsdp", "local_sgd")]
+
+# TRL reports its use from a background thread, which tests that count TCP bytes would see.
+os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
 
 import processes  # noqa: E402
 
