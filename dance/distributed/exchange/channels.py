@@ -71,6 +71,10 @@ class Channels:
                 self._post(peer, body[room:], _REST)
                 self._rooms[peer] = _room_after(len(data))
 
+    def has_arrived(self, peer: int) -> bool:
+        """Returns whether `receive` would return or raise without waiting."""
+        return not self._inboxes[peer].empty() or self._closed or lifetime.is_gone(self._group)
+
     def receive(self, peer: int) -> memoryview:
         """Returns the next message of ``peer``. Raises PeerError if it is lost, or silent for too long."""
         until_s = time.monotonic() + self._timeout_s
