@@ -14,7 +14,7 @@ from torch import nn
 
 from dance.errors import PeerError
 from dance.gan import attach
-from dance.gan.attached import g_node, protocol, trees
+from dance.gan.attached import habits, protocol, trees
 from dance.gan.attached.modes import CallModes
 from dance.gan.attached.protocol import Begin, Call, Change, Close, Done, Envelope, Gradients, Norms, Step
 
@@ -158,7 +158,7 @@ def run_scripts(rank, _):
         "steps": count_with_stats(rank),
         "early stop": outlast_sites(rank),
     }
-    with patch.object(g_node, "_MAX_IDLE_S", 0.0):
+    with patch.object(habits, "_MAX_IDLE_S", 0.0):
         results["endless loop"] = outlast_sites(rank)
     return results
 

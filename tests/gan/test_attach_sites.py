@@ -73,6 +73,7 @@ def results(*key):
 
 def said(*key):
     lines = [line for each in run_once(at_ranks, 4) for line in each[key][1]]
+    lines = [line for line in lines if key[0] == "seeds" or "plain noise" not in line]
     lines = [line for line in lines if "steps per second" not in line and "in total" not in line]
     return [line for line in lines if key[0] == "seeds" or "share a random seed" not in line]
 
@@ -321,6 +322,10 @@ def test_sites_with_one_seed_get_one_warning(layout):
     assert not [line for line in said("seeds", layout, (0, 0, 1, 2)) if "seed" in line]
     (warning,) = (line for line in said("seeds", layout, (5, 7, 6, 7)) if "seed" in line)
     assert "ranks 1, 3 share" in warning
+
+
+def test_a_script_with_plain_noise_is_told_about_sectors_once():
+    assert sum("gan.randn" in line for line in said("seeds", "model-parallel", (0, 0, 1, 2))) == 1
 
 
 # ---- faults and resuming

@@ -26,16 +26,16 @@ def test_a_conversion_that_changes_nothing_keeps_the_stand_ins(generator):
     generator.to("cpu").to(torch.device("cpu"), torch.float32).cpu().float()
     for name, tensor in generator.state_dict(keep_vars=True).items():
         assert tensor is before[name]
-        with pytest.raises(RuntimeError, match="only the G-Node"):
+        with pytest.raises(RuntimeError, match="only at rank 0"):
             tensor.cpu().sum()
 
 
 @pytest.mark.parametrize("target", [torch.float64, "meta"], ids=str)
 def test_a_real_conversion_is_refused_with_advice(generator, target):
-    with pytest.raises(RuntimeError, match=r"after the loop over gan\.batches.*dance\.integrations\.attach"):
+    with pytest.raises(RuntimeError, match=r"before attach.*main_has_data"):
         generator.to(target)
 
 
 def test_other_data_is_refused(generator):
-    with pytest.raises(RuntimeError, match="only the G-Node"):
+    with pytest.raises(RuntimeError, match="only at rank 0"):
         generator[0].bias.data = generator[1].bias

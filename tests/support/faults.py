@@ -54,6 +54,14 @@ class Nodes:
         for node in nodes:
             self._pipes[node].send(value)
 
+    def join(self) -> None:
+        """Waits until all processes have ended."""
+        for node, process in self._processes.items():
+            process.join(HANGS_S)
+            if process.is_alive():
+                dump_stacks([*self._processes.values()])
+                raise AssertionError(f"node {node} has not ended; the stacks of all nodes are in stderr")
+
     def close(self) -> None:
         for process in self._processes.values():
             process.kill()

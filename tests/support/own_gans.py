@@ -248,7 +248,9 @@ def two_discriminators(attach, dtype=torch.float64):
     g_adam, *d_adams = adams(g, *d)
     gan = attach(g, [*d], g_adam, d_adams)
     endless = (torch.randn(BATCH, 6, dtype=dtype) for _ in iter(int, 1))
-    for number, real in enumerate(gan.batches(None if gan.is_main and attach is not Plain else endless)):
+    for number, real in enumerate(
+        gan.batches(None if gan.is_main and not isinstance(gan, Plain) else endless)
+    ):
         fake = g(torch.randn(BATCH, 4, dtype=dtype))
         for each, adam in zip(d, d_adams, strict=True):
             descend(adam, d_loss(each(real), each(fake.detach())))

@@ -1,8 +1,12 @@
 """`attach`: trains the GAN of an ordinary PyTorch script over sites that keep their data.
 
-gan             the object that scripts use: the loop over batches, state and statistics
-role            the interface of the three roles below
+gan             the object that scripts use, around the `loop` over `batches`
+role            the interface of the roles below
+start           the meeting before a run, in which trained networks replace untrained ones
+checkpoints     what a rank saves by itself, into its `checkpoint_files`
 site, g_node    the model parallel layout; `network` gives them their process groups
+main_site       a rank 0 that is both, with its `hosted` generator
+standby         the thread that answers validation while rank 0 is elsewhere
 remote, served  the generator as a site sees it, and as the G-Node executes it; also `stand_ins` and `modes`
 protocol        the requests of a site, and their decoder
 sectors         the noise of `AttachedGan.randn`
@@ -11,7 +15,7 @@ links           messages, made of `trees` of `tensors` in `codecs`
 data_parallel   the data parallel layout; like gossip it keeps flat `weights`
 advice          the bytes of both layouts, and the skew of the data
 report          the progress lines of rank 0
-habits          warnings about code that goes wrong in silence over sites
+watch           names the `habits` and `stalls` of scripts that go wrong in silence over sites
 """
 
 from __future__ import annotations
@@ -30,17 +34,22 @@ from torch import nn
 from torch.optim import Optimizer
 
 from dance.distributed.members import Members
-from dance.distributed.toolkit import check_same
 from dance.gan.attached.advice import averaging_nbytes
+from dance.gan.attached.batches import LoaderLengths
+from dance.gan.attached.checkpoint_files import CheckpointFiles
+from dance.gan.attached.checkpoints import Checkpoints
 from dance.gan.attached.codecs import Codecs, Setting
 from dance.gan.attached.data_parallel import Worker
 from dance.gan.attached.g_node import GNode
 from dance.gan.attached.gan import AttachedGan
 from dance.gan.attached.habits import InputWatch
 from dance.gan.attached.links import Links
+from dance.gan.attached.main_site import MainSite
 from dance.gan.attached.network import Network, init_default_group
-from dance.gan.attached.role import AVERAGE_EVERY, MAIN, OTHER_LAYOUT, Progress, Role, Side
-from dance.gan.attached.site import Site
+from dance.gan.attached.role import AVERAGE_EVERY, MAIN, OTHER_LAYOUT, Position, Progress, Role, Side
+from dance.gan.attached.site import Site, SiteOptions
+from dance.gan.attached.start import Start, Status, meet
+from dance.gan.attached.watch import ScriptWatch
 
 __all__ = ["AttachedGan", "attach"]
 
@@ -57,6 +66,8 @@ def attach(
     weight: float | Literal["data"] = 1.0,
     noise_only: bool = False,
     members: Members | None = None,
+    main_has_data: bool = False,
+    checkpoints: str | os.PathLike[str] | None = None,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -81,6 +92,10 @@ def attach(
             first call of a batch then also fetches the later ones, with other noise, which saves round trips.
         members: The nodes of a run that drops lost sites and takes them back. By default they come from the
             environment, unless there is a process group already or torchrun has started the script.
+        main_has_data: Rank 0 is a site too, and runs the body of the loop, as under DDP. In the data parallel
+            layout it always is if it has a loader.
+        checkpoints: A folder, shared or local, in which this rank saves after every epoch, every five
+            minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -90,7 +105,7 @@ def attach(
 
     Example::
 
-        gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer)
+        gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, main_has_data=True)
         for epoch in range(epochs):
             for batch in gan.batches(loader):
                 ...
@@ -110,33 +125,124 @@ def attach(
             init_default_group()
         else:
             members = Members.from_env()
-    if members is None and (not dist.is_initialized() or dist.get_world_size() == 1):
-        return AttachedGan(Role(g + d, progress), MAIN, layout, weight)
+    is_alone = members is None and (not dist.is_initialized() or dist.get_world_size() == 1)
+    rank = MAIN
+    if not is_alone:
+        rank = dist.get_rank() if members is None else members.node
+    options = SiteOptions(
+        every=every, noise_only=noise_only, main_has_data=bool(main_has_data) or not is_remote or is_alone
+    )
     interval = every or (1 if is_remote else AVERAGE_EVERY)
-    settings = {"layout": layout, "codec": str(codecs), "every": interval}
-    settings["number of tensors"] = len((g + d).tensors())
-    for index, tensor in enumerate((g + d).tensors()):
-        settings[f"tensor #{index}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
-    rank = dist.get_rank() if members is None else members.node
+    settings: dict[str, object] = {
+        "layout": layout,
+        "main_has_data": options.main_has_data,
+        "codec": str(codecs),
+        "every": interval,
+    }
+    settings.update(_describe_tensors(g + d))
+
     role: Role
-    input_watch = None
     with _naming_tensors(g, d):
-        if members is None:
-            check_same("attach", settings, None, g.trained()[0].device)
-        if not is_remote:
-            role = Worker(g, d, progress, members, codecs=codecs, every=interval)
-        elif rank == MAIN:
-            rival = partial(averaging_nbytes, g + d, codecs)
-            role = GNode(g, progress, Network(members, settings), Links(rank, codecs, progress), rival)
-            for module in d.modules:
-                module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
+        saver = None
+        if checkpoints is not None:
+            side = _select_trained(g, d, rank, options) if is_remote else g + d
+            saver = Checkpoints(CheckpointFiles(checkpoints, rank), side, (g + d).optimizers, settings)
+        status = _make_status(g, d, saver)
+        lengths = None if is_alone else LoaderLengths(rank, members)
+        start = Start(status.position, is_exact=False) if is_alone else meet(status, g, d, settings, members)
+        resumed_discriminator = (
+            d.state_dict() if is_remote and (status.d_steps or status.position.step) else None
+        )
+        if is_alone:
+            role = Role(g + d, progress)
+        elif is_remote:
+            role = _start_model_parallel(g, d, progress, Network(members, settings), codecs, options=options)
         else:
-            links = Links(rank, codecs, progress)
-            role = Site(g, d, progress, Network(members, settings), links, every=every, noise_only=noise_only)
-            input_watch = InputWatch(g.modules[0])
-    if rank == MAIN:  # it takes no steps of its own, but the script's schedulers run there, too
+            role = Worker(g, d, progress, members, codecs=codecs, every=interval)
+    _resume(role, start, saver, resumed_discriminator, interval)
+
+    if rank == MAIN and not is_alone:  # it may take no steps of its own, but schedulers run there, too
         warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
-    return AttachedGan(role, rank, layout, weight, input_watch)
+    inputs = InputWatch(g.modules[0]) if is_remote and rank != MAIN else None
+    # With members, the messages of the model parallel layout travel in the default group.
+    watch = ScriptWatch(role, inputs, owns_default_group=rank != MAIN and (members is None or not is_remote))
+    resumed_batches = 0 if role.has_joined else start.position.batch
+    return AttachedGan(
+        role,
+        rank,
+        layout,
+        weight,
+        watch=watch,
+        lengths=lengths,
+        checkpoints=saver,
+        resumed_batches=resumed_batches,
+    )
+
+
+def _describe_tensors(side: Side) -> dict[str, object]:
+    settings: dict[str, object] = {"number of tensors": len(side.tensors())}
+    for index, tensor in enumerate(side.tensors()):
+        settings[f"tensor #{index}"] = f"{tuple(tensor.shape)} {tensor.dtype}"
+    return settings
+
+
+def _select_trained(g: Side, d: Side, rank: int, options: SiteOptions) -> Side:
+    """Returns the networks that ``rank`` trains in the model parallel layout."""
+    if rank != MAIN:
+        return d
+    return g + d if options.main_has_data else g
+
+
+def _make_status(g: Side, d: Side, saver: Checkpoints | None) -> Status:
+    if saver is None:
+        return Status(Position(), [], g.count_steps(), d.count_steps())
+    return Status(saver.position, saver.exact_nodes, g.count_steps(), d.count_steps())
+
+
+def _start_model_parallel(
+    g: Side, d: Side, progress: Progress, network: Network, codecs: Codecs, *, options: SiteOptions
+) -> Role:
+    links = Links(network.node, codecs, progress, next(g.modules[0].parameters()).device)
+    if network.node != MAIN:
+        site = Site(g, d, progress, network, links, options=options)
+        network.start(site)
+        return site
+    rival = partial(averaging_nbytes, g + d, codecs)
+    role: GNode | MainSite
+    if options.main_has_data:
+        g_node = GNode(g, Progress(), network, links, rival)
+        role = MainSite(g, d, progress, network, links, options=options, g_node=g_node)
+    else:
+        role = g_node = GNode(g, progress, network, links, rival)
+        for module in d.modules:
+            module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
+    with g_node.standby.pause():
+        network.start(role)
+    return role
+
+
+def _resume(
+    role: Role, start: Start, saver: Checkpoints | None, discriminator: dict[str, Any] | None, interval: int
+) -> None:
+    """Moves a new role to the ``start`` of the run, or to where the run is that it has joined."""
+    progress = role.progress
+    if not role.has_joined:
+        progress.epoch = start.position.epoch
+        progress.step = start.position.step
+    elif saver is not None:
+        if saver.position.step > progress.step + interval:
+            role.close(failed=True)
+            raise ValueError(
+                f"attach: this rank has a checkpoint of step {saver.position.step}, but the others "
+                f"began without it and are at step {progress.step}; stop them, and start all together"
+            )
+        progress.epoch = role.run_epoch
+    if saver is not None:
+        saver.load_role(role, is_exact=start.is_exact)
+    # A site that returns to gossiping peers is better off with their newer discriminator.
+    keeps_discriminator = not start.is_exact and (role.sectors.is_used or not role.has_joined)
+    if isinstance(role, Site) and discriminator is not None and keeps_discriminator:
+        role.restore_discriminator(discriminator)
 
 
 @contextmanager

@@ -42,10 +42,9 @@ class Discriminators:
         self._has_stopped = False
         self._knows_copies = True
 
-    def restart(self, roster: Roster, first: int) -> Sequence[int]:
+    def restart(self, roster: Roster, sites: Sequence[int], first: int) -> Sequence[int]:
         """Begins anew at step ``first``, after sites that joined took a peer's weights; returns the peers."""
-        sites = roster.nodes[1:]
-        self._transfer_weights(roster)
+        self._transfer_weights(roster, sites)
         theta = weights.flattened(self._side.trained())
         if self._node is not None and not theta.isfinite().all():
             theta = self._node.theta
@@ -74,8 +73,7 @@ class Discriminators:
         self._listeners = list(self._node.peers)
         return self._node.peers
 
-    def _transfer_weights(self, roster: Roster) -> None:
-        sites = roster.nodes[1:]
+    def _transfer_weights(self, roster: Roster, sites: Sequence[int]) -> None:
         donor = next((site for site in sites if site not in roster.joined), sites[0])
         donors = {site: donor for site in sites if site in roster.joined and site != donor}
         tensors = {str(index): tensor.data for index, tensor in enumerate(self._side.tensors())}
@@ -95,7 +93,7 @@ class Discriminators:
         self.finish()
         self._senders = list(self._listeners)
         if self._has_stopped:
-            self._links.send({peer: [Part(None)] for peer in self._listeners})
+            self._links.send({peer: [Part(None)] for peer in self._listeners}, is_gossip=True)
             self._listeners = []
         else:
             self._send_packet(self._node)
@@ -106,7 +104,7 @@ class Discriminators:
         data = torch.frombuffer(bytearray(packet.to_bytes()), dtype=torch.uint8)
         self._knows_copies = True
         messages = {peer: [Part(data)] for peer in node.peers}
-        self._links.send(messages, raw_nbytes=node.theta.nbytes - len(data))
+        self._links.send(messages, raw_nbytes=node.theta.nbytes - len(data), is_gossip=True)
 
     def finish(self) -> None:
         """Mixes the packets that are on their way, and adds what this site has learned meanwhile."""
@@ -140,7 +138,7 @@ class Discriminators:
 
     def _receive_packet(self, peer: int, numel: int) -> Packet | None:
         try:
-            (data,) = self._links.receive(peer)
+            (data,) = self._links.receive(peer, is_gossip=True)
             if data is None:
                 return None
             packet = Packet.from_bytes(data.numpy(), (None, (numel,), "float32"))

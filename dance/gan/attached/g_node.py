@@ -5,12 +5,16 @@ from __future__ import annotations
 import time
 import warnings
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import replace
 from typing import TypeVar
+
+from torch import Tensor
 
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
+from dance.gan.attached import trees
 from dance.gan.attached.advice import compare_layouts, compare_noise, log_catch_up
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.network import Network, check_main
@@ -25,6 +29,7 @@ from dance.gan.attached.protocol import (
     Envelope,
     EpochPlan,
     Gradients,
+    Header,
     Norms,
     Request,
     Step,
@@ -33,17 +38,17 @@ from dance.gan.attached.protocol import (
 )
 from dance.gan.attached.role import MAIN, Progress, Role, Side
 from dance.gan.attached.served import ServedGenerator
+from dance.gan.attached.standby import Standby
 
 _COMPARED_STEPS = 10  # the bytes of so many steps are logged
-# After the sites have stopped early, rank 0 passes through its remaining epochs, and then saves. Its loop
-# counts as endless only beyond both of these limits.
-_MAX_IDLE_EPOCHS = 1000
-_MAX_IDLE_S = 10.0
+_PATIENCE_S = 5.0  # beyond the usual wait, before rank 0 takes a call for one that only it makes
 _R = TypeVar("_R", bound=Request)
 
 
 class GNode(Role):
     """``averaging_nbytes`` is what the data parallel layout would send per step, for the line in the log."""
+
+    takes_data = False
 
     def __init__(
         self,
@@ -64,45 +69,83 @@ class GNode(Role):
         self._loader_lengths: dict[int, int] = {}
         self._until_step: int | None = None  # the running epoch lasts at least so long
         self._ended_epochs = 0  # that the sites have been told are over
-        self._idle_epochs = 0  # since the scripts of all sites have ended
-        self._idle_since_s = 0.0
+        self._main_step = OUTSIDE_LOOP  # the last batch in which rank 0 has stepped
+        self._main_waits_s: deque[float] = deque([0.0], maxlen=32)
+        self._failure: PeerError | None = None  # that the standby thread has met
         self._is_closing = False
         self._first_traffic: tuple[int, int] | None = None  # step and bytes of the first site, for the log
         self._has_logged_traffic = False
-        network.start(self)
+        self.busy_s = 0.0
+        """The time spent on executing requests."""
+        self.standby = Standby(self._serve_independent_calls)
 
     def begin(self, length: int, weight: float) -> None:
         """Serves the sites for a whole epoch."""
         if weight:
             warnings.warn(
-                "attach: rank 0 is the G-Node, and does not train on its loader; pass None there, and give "
-                "that data to a site",
+                "attach: rank 0 is the G-Node, and does not train on its loader; pass main_has_data=True to "
+                "attach, or pass None there",
                 stacklevel=3,
             )
         if self.progress.epoch < self.run_epoch:
             return
         self._ended_epochs = self.progress.epoch
-        while self._network.run(self._serve_in_epoch):
-            pass
-        if self._ended_epochs == self.progress.epoch:
-            self._count_idle_epoch()
-        else:
-            self._idle_epochs = 0
+        with self.standby.pause():
+            while self._network.run(self._serve_in_epoch):
+                pass
 
-    def _count_idle_epoch(self) -> None:
-        """Raises RuntimeError if rank 0 keeps looping although the scripts of all sites have ended."""
-        if self._idle_epochs == 0:
-            self._idle_since_s = time.monotonic()
-        self._idle_epochs += 1
-        idle_s = time.monotonic() - self._idle_since_s
-        if self._idle_epochs > _MAX_IDLE_EPOCHS and idle_s >= _MAX_IDLE_S:
-            raise RuntimeError(
-                f"attach: the scripts of all sites have ended after {self.progress.step} steps, but rank 0 "
-                "keeps calling gan.batches. It never runs the body of that loop, so a counter there does "
-                'not advance; count with gan.stats()["steps"], which advances at every rank'
-            )
+    def move_to(self, progress: Progress) -> None:
+        """Is called before an epoch in which rank 0 is a site."""
+        self.progress = replace(progress)
+        self._ended_epochs = progress.epoch
+
+    def serve_main(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
+        """Serves all sites until these requests of rank 0 are executed; returns the encoded answers."""
+        start_s = time.monotonic()
+        if MAIN not in self._queues:
+            self._queues = {MAIN: deque(), **self._queues}
+        self._enqueue(MAIN, header, [_detach_inputs(envelope) for envelope in envelopes])
+        queue = self._queues[MAIN]
+        while queue:
+            head = queue[0]
+            if self._may_be_preview(head) and not self._await_all_sites():
+                self._reply(self._execute(head, {MAIN: head.request}))
+                start_s = time.monotonic()
+            else:
+                self._serve_earliest()
+        if isinstance(envelopes[-1].request, Step):
+            self._main_step = envelopes[-1].step
+        self._main_waits_s.append(time.monotonic() - start_s)
+        return [trees.mapped(Tensor.detach, part.value) for part in self._replies.pop(MAIN)]
+
+    def _may_be_preview(self, envelope: Envelope) -> bool:
+        if not isinstance(envelope.request, Call):
+            return False
+        return not envelope.request.modes.is_grad_enabled or envelope.step == self._main_step
+
+    def _await_all_sites(self) -> bool:
+        """Returns False if a site stays silent: it may wait for rank 0 in a barrier of the script."""
+        deadline_s = time.monotonic() + _PATIENCE_S + 3 * max(self._main_waits_s)
+        return all(queue or self._links.poll(site, deadline_s) for site, queue in self._queues.items())
+
+    def _serve_independent_calls(self) -> None:
+        """Answers the calls that have arrived and need no other site. The standby thread runs this."""
+        try:
+            for site, queue in self._queues.items():
+                if site != MAIN and not queue and self._links.poll(site):
+                    self._receive(site)
+                if site == MAIN or not queue:
+                    continue
+                head = queue[0]
+                if isinstance(head.request, Call) and (head.step == OUTSIDE_LOOP or head.is_evaluation):
+                    self._reply({site: self._generator.forward_on_copy(site, head.request)})
+        except PeerError as error:
+            self._failure = error
+            raise
 
     def close(self, *, failed: bool) -> None:
+        self.standby.stop()
+        self._queues.pop(MAIN, None)
         self._is_closing = True
         if not failed:
             with suppress(PeerError):
@@ -143,8 +186,10 @@ class GNode(Role):
         requests = {site: head.request for site, head in heads.items() if head.position == earliest.position}
         if not self._weights and isinstance(earliest.request, Begin):  # they may resume from different epochs
             requests = {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
+        start_s = time.monotonic()
         answers = self._execute(earliest, requests)
         self._reply(answers)
+        self.busy_s += time.monotonic() - start_s
         return True
 
     def _execute(self, earliest: Envelope, requests: Mapping[int, Request]) -> Mapping[int, Answer]:
@@ -156,7 +201,7 @@ class GNode(Role):
             case Norms():
                 return self._generator.compute_norms(_select(requests, Norms))
             case Gradients():
-                answer = self._generator.backward(_select(requests, Gradients), self._weights)
+                answer = self._backward(_select(requests, Gradients))
             case Change():
                 self._generator.change_gradients(_select(requests, Change))
             case Step():
@@ -167,18 +212,26 @@ class GNode(Role):
                 answer = self._end_epoch_if_done(_select(requests, Done))
         return dict.fromkeys(requests, answer)
 
+    def _backward(self, requests: Mapping[int, Gradients]) -> bool:
+        is_finite = self._generator.backward(requests, self._weights)
+        if MAIN in requests:  # as under DDP, all ranks skip the step if one GradScaler has overflowed
+            return is_finite and all(request.outputs for request in requests.values())
+        return is_finite
+
     def _reply(self, answers: Mapping[int, Answer]) -> None:
         """Sends a site its answers once all requests of its message have one."""
         messages = {}
         for site, answer in answers.items():
             envelope = self._queues[site].popleft()
             self._replies[site].append(encode_answer(envelope, answer))
-            if not self._queues[site]:
+            if site != MAIN and not self._queues[site] and not isinstance(envelope.request, Step):
                 messages[site] = self._replies.pop(site)
         self._links.send(messages)
 
     def _fill_queues(self) -> None:
         """Waits until every site has a request."""
+        if self._failure is not None:
+            raise self._failure
         earlier_wait_s = self._links.wait_s
         for site, queue in self._queues.items():
             if not queue:
@@ -188,14 +241,16 @@ class GNode(Role):
             self._network.check()
 
     def _receive(self, site: int) -> None:
-        message = self._links.receive(site, self._generator.device)
-        header, envelopes = decode_requests(site, message, self._generator.size)
+        header, envelopes = decode_requests(site, self._links.receive(site), self._generator.size)
+        self._enqueue(site, header, envelopes)
+        if site == min(self._queues.keys() - {MAIN}):
+            self._log_traffic(envelopes[-1].step, header.traffic_nbytes)
+
+    def _enqueue(self, site: int, header: Header, envelopes: Sequence[Envelope]) -> None:
         self._generator.free_graphs(site, header.live_calls)
         self._queues[site].extend(envelopes)
         self._replies[site] = []
         self.site_waits[site] = header.wait_ms / 1000
-        if site == min(self._queues):
-            self._log_traffic(envelopes[-1].step, header.traffic_nbytes)
 
     def _log_traffic(self, step: int, nbytes: int) -> None:
         if self._has_logged_traffic or step == OUTSIDE_LOOP:
@@ -205,7 +260,8 @@ class GNode(Role):
         first_step, first_nbytes = self._first_traffic
         if step >= first_step + _COMPARED_STEPS:
             nbytes_per_step = (nbytes - first_nbytes) / (step - first_step)
-            compare_layouts("model-parallel", nbytes_per_step, self._averaging_nbytes(len(self._queues)))
+            peers = len(self._queues.keys() - {MAIN})
+            compare_layouts("model-parallel", nbytes_per_step, self._averaging_nbytes(peers))
             self._has_logged_traffic = True
 
     def _plan_epoch(self, requests: Mapping[int, Begin]) -> EpochPlan | None:
@@ -262,12 +318,20 @@ class GNode(Role):
         self._links.close()
         check_main(roster)
         self._queues = {site: deque() for site in roster.nodes[1:]}
-        for site in self._queues:
+        self._failure = None
+        for site in roster.nodes:
             self._generator.free_graphs(site, live_calls=[])
         self._links.connect(roster.group.process_group, roster.nodes, self._queues)
 
     def stats(self) -> dict[str, object]:
         return {**self._links.stats(), "nodes": (MAIN, *self._queues)}
+
+
+def _detach_inputs(envelope: Envelope) -> Envelope:
+    if not isinstance(envelope.request, Call):
+        return envelope
+    inputs = trees.mapped(lambda tensor: tensor.detach().clone(), envelope.request.inputs)
+    return replace(envelope, request=replace(envelope.request, inputs=inputs))
 
 
 def _select(requests: Mapping[int, Request], request_type: type[_R]) -> dict[int, _R]:

@@ -1,12 +1,13 @@
-"""`AttachedGan`: the loop over batches that keeps all ranks in step, and the state of a rank."""
+"""`AttachedGan`: what a script uses at one rank."""
 
 from __future__ import annotations
 
 import atexit
 import sys
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence
 from contextlib import suppress
 from copy import deepcopy
+from functools import partial
 from typing import Any, TypeVar
 
 from torch import Tensor
@@ -14,17 +15,15 @@ from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
 from dance.errors import PeerError
-from dance.gan.attached.habits import (
-    InputWatch,
-    warn_about_batch_norm,
-    warn_main_skips_loop,
-    warn_trains_alone,
-)
+from dance.gan.attached.batches import Batches, LoaderLengths
+from dance.gan.attached.checkpoints import Checkpoints, Stateful
+from dance.gan.attached.habits import warn_about_repeated_epochs, warn_main_skips_loop, warn_trains_alone
+from dance.gan.attached.loop import Loop
 from dance.gan.attached.report import Report
 from dance.gan.attached.role import LOG, MAIN, Role, random_state, set_random_state
+from dance.gan.attached.watch import ScriptWatch
 
 _VERSION = 1
-_NOTHING: Any = object()
 _T = TypeVar("_T")
 
 
@@ -33,25 +32,35 @@ class AttachedGan:
 
     Attributes:
         rank: This rank. Use it to choose the site's data and seed.
-        has_data: Whether the latest loop over `batches` has yielded a batch here; log its losses only then.
     """
 
     def __init__(
-        self, role: Role, rank: int, layout: str, weight: float | str, input_watch: InputWatch | None = None
+        self,
+        role: Role,
+        rank: int,
+        layout: str,
+        weight: float | str,
+        *,
+        watch: ScriptWatch | None = None,
+        lengths: LoaderLengths | None = None,
+        checkpoints: Checkpoints | None = None,
+        resumed_batches: int = 0,
     ) -> None:
         self.rank = rank
-        self.has_data = False
         role.sectors.rank = rank
         self._role = role
         self._progress = role.progress
         self._layout = layout
         self._weight = weight
-        self._input_watch = input_watch
+        self._watch = watch or ScriptWatch(role, None, owns_default_group=False)
+        self._loop = Loop(role, self._watch, checkpoints, resumed_batches)
+        self._lengths = lengths
+        self._epoch_lengths: dict[tuple[int, int | None], int] = {}  # by the epoch and the loader's length
+        self._checkpoints = checkpoints
+        self._must_read_epoch = role.progress.epoch > 0
         self._is_main = rank == MAIN
         self._is_alone = type(role) is Role
         self._report: Report | None = None
-        self._in_epoch = False
-        self._in_loop = False
         self._is_closed = False
         self._has_warned_about_main = False
         self._checks_for_loop = layout == "data-parallel" and not self._is_alone
@@ -62,7 +71,7 @@ class AttachedGan:
     def is_main(self) -> bool:
         """Whether this is rank 0, which has the generator in either layout."""
         main_has_data = self._is_alone or MAIN in self._role.sectors.weights
-        if self._in_loop and not main_has_data and not self._has_warned_about_main:
+        if self._loop.in_body and not main_has_data and not self._has_warned_about_main:
             self._has_warned_about_main = True
             warn_main_skips_loop()
         return self._is_main
@@ -72,9 +81,15 @@ class AttachedGan:
         self._is_main = value
 
     @property
+    def has_data(self) -> bool:
+        """Whether the latest loop over `batches` has yielded a batch here; log its losses only then."""
+        return self._loop.has_data
+
+    @property
     def epoch(self) -> int:
         """The number of loops over `batches` that have ended; a resumed script starts with this epoch."""
-        return self._progress.epoch
+        self._must_read_epoch = False
+        return self._loop.epoch
 
     def randn(self, *size: int | Sequence[int], **options: Any) -> Tensor:
         """Draws the generator's noise from this site's sector of the standard normal distribution.
@@ -99,12 +114,14 @@ class AttachedGan:
         """
         return self._role.sectors.randn(*size, **options)
 
-    def batches(self, loader: Iterable[_T] | None) -> Iterator[_T]:
+    def batches(self, loader: Iterable[_T] | None) -> Batches[_T]:
         """Yields the batches of one epoch. All ranks loop over it equally often.
 
         The epoch lasts as long as the longest loader of any site, and shorter loaders start again. An endless
         loader makes an endless epoch: leave it with ``break``, or pass ``itertools.islice(loader, steps)``.
-        It yields nothing at the G-Node and at ranks without data, which serve or follow the sites meanwhile.
+        It yields nothing at ranks without data, which serve or follow the sites meanwhile.
+
+        ``len(gan.batches(loader))`` is the length of a whole epoch, and does not begin one.
 
         Args:
             loader: This site's batches, with or without a length; None at a rank without data.
@@ -113,7 +130,23 @@ class AttachedGan:
             PeerError: A rank was lost, and the run cannot continue without it.
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
-        self._finish()
+        length = 0 if loader is None else _length(loader)
+        if self._lengths is not None and not self._is_closed:
+            self._lengths.publish(length if self._role.takes_data else 0)
+        return Batches(self._run_epoch(loader, length), partial(self._count_batches, length))
+
+    def _count_batches(self, length: int | None) -> int:
+        self._watch.knows_epoch_length = True
+        if length is None:
+            raise TypeError("attach: the epoch has no length, because the loader has none")
+        if self._lengths is None:
+            return length
+        key = (self._loop.epoch, length)
+        if key not in self._epoch_lengths:
+            self._epoch_lengths = {key: self._lengths.find_longest(self._role.stats()["nodes"])}
+        return self._epoch_lengths[key]
+
+    def _run_epoch(self, loader: Iterable[_T] | None, length: int | None) -> Generator[_T, None, None]:
         if self._is_closed:
             raise ValueError("attach: this GAN is closed; call gan.close() only after the last epoch")
         self._checks_for_loop = False
@@ -126,90 +159,9 @@ class AttachedGan:
             self._report = Report(self._role)
         if loader is None:
             loader = ()
-        self.has_data = False
-        length = _length(loader)
-        until = self._role.begin(length or 0, self._weight_of(loader, length))
-        if until is None:
-            self._explain_skipping()
-            self._progress.epoch += 1
-            return
-        self._in_epoch = True
-        yield from self._run_epoch(loader, length, until)
-
-    def _explain_skipping(self) -> None:
-        if self.epoch == 0 and self._role.run_epoch > 0:
-            LOG.warning(
-                f"dance.gan: rank {self.rank} has joined a run in epoch {self._role.run_epoch}, so as many "
-                "loops over gan.batches yield nothing. If the script skips finished epochs itself, they are "
-                "skipped twice; loop over range(gan.epoch, epochs) instead"
-            )
-
-    def _run_epoch(self, loader: Iterable[_T], length: int | None, until: int) -> Iterator[_T]:
-        progress = self._progress
-        epoch = progress.epoch
-        source = _repeat(loader)
-        is_read = length is not None  # a length tells when all has been read
-        while True:
-            batch = _NOTHING
-            if not is_read:
-                batch = next(source)
-                is_read = batch is _NOTHING
-            is_done = length == 0 or (is_read and progress.step >= until)
-            if self._role.is_over(is_done):
-                self._end_epoch()
-                return
-            if batch is _NOTHING:
-                batch = next(source)
-            if batch is _NOTHING:  # that was the end of a pass
-                batch = next(source)
-            if batch is not _NOTHING:
-                self._enter_loop(batch)
-                try:
-                    yield batch
-                except GeneratorExit:
-                    if self._in_loop and progress.epoch == epoch:
-                        self._leave_loop()
-                    raise
-                if progress.epoch != epoch:
-                    return
-                self._in_loop = False
-                if progress.step == 0:
-                    self._check_noise()
-            progress.step += 1
-
-    def _check_noise(self) -> None:
-        """Is called after the run's first batch, which shows whether the script uses `randn`."""
-        sectors = self._role.sectors
-        if self._layout != "model-parallel" or sectors.is_used or len(sectors.weights) < 2:
-            return
-        if self.rank == min(sectors.weights) and self._role.side.has_batch_norm():
-            warn_about_batch_norm()
-
-    def _enter_loop(self, batch: object) -> None:
-        self._in_loop = True
-        self.has_data = True
-        if self._input_watch is not None:
-            self._input_watch.set_batch(batch)
-
-    def _leave_loop(self) -> None:
-        """Follows a `break` or an exception. If the other sites go on, `_finish` follows them later."""
-        self._in_loop = False
-        self._progress.step += 1
-        with suppress(PeerError):
-            if self._role.leave():
-                self._end_epoch()
-
-    def _end_epoch(self) -> None:
-        self._in_epoch = False
-        self._progress.epoch += 1
-
-    def _finish(self) -> None:
-        """Follows the other sites to the end of an epoch that this one has left."""
-        self._in_loop = False
-        while self._in_epoch:
-            self._progress.step += 1
-            if self._role.is_over(True):
-                self._end_epoch()
+        if self._must_read_epoch:
+            warn_about_repeated_epochs(self.epoch)
+        yield from self._loop.run(loader, length, self._weight_of(loader, length))
 
     def _weight_of(self, loader: Iterable[Any], length: int | None) -> float:
         if length == 0:
@@ -225,14 +177,37 @@ class AttachedGan:
         if optimizer in side.optimizers:
             if self._report is not None:  # rank 0 steps its optimizer even if it has no data
                 self._report.log_if_due()
+            if not self._role.takes_data:
+                self._loop.save_if_due()
             if self._checks_for_loop:
                 self._checks_for_loop = False
                 warn_trains_alone()
-        elif self._in_loop:
+        elif self._loop.in_body:
             shared_ids = {id(parameter) for parameter in side.trained()}
             for group in optimizer.param_groups:
                 if any(id(parameter) not in shared_ids for parameter in group["params"]):
                     self._role.notice(optimizer)
+
+    def register_for_checkpointing(self, **objects: Stateful) -> None:
+        """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.
+
+        Call it before the first epoch. Without ``checkpoints`` it does nothing.
+
+        Args:
+            objects: Schedulers, a GradScaler, a moving average, or anything else with ``state_dict`` and
+                ``load_state_dict``, under names that stay the same from run to run.
+
+        Raises:
+            ValueError: An object lacks these methods, or training has begun.
+        """
+        for name, target in objects.items():
+            if not isinstance(target, Stateful):
+                raise ValueError(
+                    f"attach: expected {name} to have state_dict and load_state_dict, got a "
+                    f"{type(target).__name__}; pass each scheduler or module under a name of its own"
+                )
+        if self._checkpoints is not None:
+            self._checkpoints.register(objects)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns all that this rank needs to resume: networks, optimizers, random generators and residuals.
@@ -278,12 +253,12 @@ class AttachedGan:
             role.run_epoch = 0
 
     def _check_between_epochs(self, name: str) -> None:
-        if self._in_loop:
+        if self._loop.in_body:
             raise ValueError(
-                f"attach: call gan.{name}() at all ranks after the loop over gan.batches, which rank 0 may "
-                "not enter; for shorter epochs pass itertools.islice(batches, steps) to gan.batches"
+                f"attach: call gan.{name}() at all ranks after the loop over gan.batches, or pass "
+                "checkpoints=FOLDER to attach, which also saves within an epoch"
             )
-        self._finish()
+        self._loop.finish()
 
     def stats(self) -> dict[str, Any]:
         """Returns this rank's counters since `attach`.
@@ -295,11 +270,12 @@ class AttachedGan:
             ``links``: for each peer, the estimated ``mbps`` towards it and the ``codecs``. The data parallel
             layout adds ``skew``, once it is measured.
         """
+        self._must_read_epoch = False  # the script may count steps instead
         return {"steps": self._progress.step, **self._role.stats()}
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
-        self._close(failed=False)
+        self._close(failed=False, is_unwinding=sys.exc_info()[0] not in (None, SystemExit))
 
     def _leave(self) -> None:
         error = getattr(sys, "last_value", None)  # which an uncaught exception sets
@@ -315,17 +291,24 @@ class AttachedGan:
         with suppress(PeerError):
             self._close(failed=error is not None)
 
-    def _close(self, *, failed: bool) -> None:
+    def _close(self, *, failed: bool, is_unwinding: bool = False) -> None:
         if self._is_closed:
             return
         self._is_closed = True
         atexit.unregister(self._leave)
         self._hook.remove()
         try:
+            if failed or is_unwinding:
+                self._loop.save_networks()
             if not failed:
-                self._finish()
+                self._loop.finish()
+            if not failed and not is_unwinding:
+                self._loop.save_all()
         finally:
-            self._role.close(failed=failed or self._in_epoch)
+            self._watch.close()
+            if self._checkpoints is not None:
+                self._checkpoints.close()
+            self._role.close(failed=failed or self._loop.in_epoch)
         if self._report is not None:
             self._report.log_total()
 
@@ -335,10 +318,3 @@ def _length(loader: Any) -> int | None:
         return len(loader)
     except TypeError:  # also from a DataLoader of a stream
         return None
-
-
-def _repeat(loader: Iterable[_T]) -> Iterator[_T]:
-    """Yields the batches of ``loader`` again and again, with `_NOTHING` after each pass."""
-    while True:
-        yield from loader
-        yield _NOTHING

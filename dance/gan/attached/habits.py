@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import time
 import warnings
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
@@ -9,10 +11,18 @@ from dataclasses import fields, is_dataclass
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached.role import OTHER_LAYOUT
+from dance.gan.attached.role import GIVE_MAIN_DATA, OTHER_LAYOUT
 
 _WATCHED_BATCHES = 10
 _MAX_DEPTH = 8
+# After the sites have stopped early, a rank without data passes through its remaining epochs, and then saves.
+# Its loop counts as endless only beyond both of these limits.
+_MAX_IDLE_EPOCHS = 1000
+_MAX_IDLE_S = 10.0
+COUNT_STEPS = (
+    "A rank without data never runs the body of the loop over gan.batches, so a counter there does not "
+    f'advance; count with gan.stats()["steps"], or {GIVE_MAIN_DATA}'
+)
 
 
 class InputWatch:
@@ -22,6 +32,8 @@ class InputWatch:
     """
 
     def __init__(self, generator: nn.Module) -> None:
+        self.has_seen_noise = False
+        """Whether a call had no other tensor than standard normal noise."""
         self._batch: list[Tensor] = []
         self._num_batches = 0
         self._hook = generator.register_forward_pre_hook(self._check, with_kwargs=True)
@@ -35,6 +47,8 @@ class InputWatch:
             self._hook.remove()
 
     def _check(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        if len(args) == 1 and not kwargs and not self.has_seen_noise:
+            self.has_seen_noise = any(map(_looks_like_noise, _find_tensors(args)))
         for argument in _find_tensors((args, kwargs)):
             if any(_is_taken_from(argument, data) for data in self._batch):
                 self._hook.remove()
@@ -44,6 +58,36 @@ class InputWatch:
                     stacklevel=5,
                 )
                 return
+
+
+class IdleEpochs:
+    """Ends the loop of a rank without data that waits for a counter of steps."""
+
+    def __init__(self) -> None:
+        self._step = -1
+        self._count = 0
+        self._since_s = 0.0
+
+    def check(self, step: int) -> None:
+        """Is called before each epoch. Raises RuntimeError if the run has long stood still."""
+        if step != self._step:
+            self._step = step
+            self._count = 0
+            self._since_s = time.monotonic()
+        self._count += 1
+        if self._count > _MAX_IDLE_EPOCHS and time.monotonic() - self._since_s >= _MAX_IDLE_S:
+            raise RuntimeError(
+                f"attach: the scripts of all sites have ended after {step} steps, but this rank keeps "
+                f"calling gan.batches. {COUNT_STEPS}"
+            )
+
+
+def _looks_like_noise(tensor: Tensor) -> bool:
+    if tensor.numel() < 2:
+        return False
+    std, mean = torch.std_mean(tensor.float())
+    tolerance = 4 / math.sqrt(tensor.numel())  # standard errors
+    return bool(mean.abs() < tolerance and (std - 1).abs() < tolerance)
 
 
 def _find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
@@ -74,8 +118,8 @@ def _is_taken_from(argument: Tensor, data: Tensor) -> bool:
 def warn_main_skips_loop() -> None:
     warnings.warn(
         "attach: this loop reads gan.is_main, but rank 0 has no data and never runs the loop's body, so code "
-        "under `if gan.is_main:` runs nowhere. Move it after the loop over gan.batches, or pass "
-        'layout="data-parallel" and give rank 0 data',
+        "under `if gan.is_main:` runs nowhere. Move it after the loop over gan.batches, or "
+        f"{GIVE_MAIN_DATA}",
         stacklevel=3,
     )
 
@@ -92,7 +136,23 @@ def warn_about_batch_norm() -> None:
 def warn_trains_alone() -> None:
     warnings.warn(
         "attach: this rank trains alone, because its optimizers step outside of a loop over gan.batches. "
-        "Loop over gan.batches(loader); if Lightning or Accelerate owns the loop, use "
+        "Loop over gan.batches(loader), or return it from Lightning's train_dataloader; or use "
         "dance.integrations.attach(..., every=10) instead",
         stacklevel=4,
+    )
+
+
+def warn_about_schedule(loader_length: int, epoch_length: int) -> None:
+    warnings.warn(
+        f"attach: the learning rate changes within an epoch, which has {epoch_length} steps, while this "
+        f"site's loader has {loader_length}. If the schedule uses len(loader), use len(gan.batches(loader))",
+        stacklevel=6,
+    )
+
+
+def warn_about_repeated_epochs(epoch: int) -> None:
+    warnings.warn(
+        f"attach: the run has resumed in epoch {epoch}, but the script has not read gan.epoch; loop over "
+        "range(gan.epoch, epochs), or it trains all its epochs once more",
+        stacklevel=5,
     )

@@ -1,6 +1,7 @@
 """Messages between the G-Node and the sites, and between sites: tensors in the codec that suits each link.
 
 A message is the length of its description, the description as compressed JSON, and the bytes of its tensors.
+It has a fourth entry if it is gossip, which shares the link of a rank 0 that has data.
 The description also reports the estimate of the opposite direction, which only its receiver can measure.
 """
 
@@ -10,7 +11,7 @@ import json
 import math
 import time
 import zlib
-from collections import Counter, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import astuple, dataclass, fields
 from statistics import median
@@ -31,6 +32,8 @@ from dance.gan.attached.role import Progress
 
 MOST_DESCRIPTION_NBYTES = 1 << 20
 MOST_NUMEL = 1 << 28
+_MOST_UNREAD = 8
+_POLL_S = 0.001
 _LENGTH_NBYTES = 4
 _FIRST_DICTIONARY = b" "
 _INVALID = (ValueError, TypeError, LookupError, AttributeError, RuntimeError, StopIteration, OverflowError)
@@ -56,9 +59,15 @@ class _Entry(tensors.Header):
 
 
 class Links:
-    """The links of ``node`` to its peers, with their meters and counts, which outlast a process group."""
+    """The links of ``node`` to its peers, with their meters and counts, which outlast a process group.
 
-    def __init__(self, node: int, codecs: Codecs, progress: Progress) -> None:
+    Tensors that were on an accelerator arrive on ``device``.
+    """
+
+    def __init__(
+        self, node: int, codecs: Codecs, progress: Progress, device: torch.device | str = "cpu"
+    ) -> None:
+        self._device = device
         self.node = node
         self.codecs = codecs
         self.counts = Traffic()
@@ -74,11 +83,13 @@ class Links:
         # The last description in each direction is the dictionary that compresses the next one.
         self._last_sent: dict[int, bytes] = {}
         self._last_received: dict[int, bytes] = {}
+        self._unread: dict[tuple[int, bool], deque[list[Any]]] = defaultdict(deque)  # by peer and is_gossip
 
     def connect(self, group: ProcessGroup, nodes: Sequence[int], peers: Iterable[int]) -> None:
         self._channels = Channels(group, nodes, peers, self._meters)
         self._last_sent = {}
         self._last_received = {}
+        self._unread.clear()
 
     def close(self) -> None:
         if self._channels is not None:
@@ -111,17 +122,35 @@ class Links:
         self._step = step
         self._step_began_s = now_s
 
-    def send(self, messages: Mapping[int, Sequence[Part]], *, raw_nbytes: int = 0) -> None:
+    def send(
+        self, messages: Mapping[int, Sequence[Part]], *, raw_nbytes: int = 0, is_gossip: bool = False
+    ) -> None:
         """Starts to send a message to each peer; ``raw_nbytes`` is added to its uncompressed size."""
         channels = self._require_channels()
-        payloads = {peer: self._pack(peer, parts, raw_nbytes) for peer, parts in messages.items()}
+        payloads = {peer: self._pack(peer, parts, raw_nbytes, is_gossip) for peer, parts in messages.items()}
         channels.send(payloads)
 
-    def receive(self, peer: int, device: torch.device | str = "cpu") -> list[Any]:
-        """Returns the values of the next message of ``peer``. Raises PeerError if it is lost or invalid.
+    def receive(self, peer: int, *, is_gossip: bool = False) -> list[Any]:
+        """Returns the values of the next message of ``peer``. Raises PeerError if it is lost or invalid."""
+        unread = self._unread[peer, is_gossip]
+        while not unread:
+            self._read(peer)
+        return unread.popleft()
 
-        Tensors that were on an accelerator arrive on ``device``.
-        """
+    def poll(self, peer: int, deadline_s: float = 0.0) -> bool:
+        """Returns whether a message other than gossip has arrived from ``peer`` by ``deadline_s``."""
+        while not self._unread[peer, False]:
+            now_s = time.monotonic()
+            if self._require_channels().has_arrived(peer):
+                self._read(peer)
+            elif now_s >= deadline_s:
+                return False
+            else:
+                time.sleep(_POLL_S)
+                self.wait_s += time.monotonic() - now_s
+        return True
+
+    def _read(self, peer: int) -> None:
         start_s = time.monotonic()
         try:
             data = self._require_channels().receive(peer)
@@ -129,9 +158,13 @@ class Links:
             self.wait_s += time.monotonic() - start_s
         self.counts.received(self.node, "", len(data), len(data))
         try:
-            return self._unpack(peer, data, device)
+            values, is_gossip = self._unpack(peer, data)
         except (*_INVALID, zlib.error) as error:
             raise PeerError(f"node {peer} sent an invalid message: {error!r:.200}") from error
+        unread = self._unread[peer, is_gossip]
+        if len(unread) >= _MOST_UNREAD:
+            raise PeerError(f"node {peer} sent {_MOST_UNREAD} messages that were not expected")
+        unread.append(values)
 
     def stats(self) -> dict[str, Any]:
         total = self.counts.of()
@@ -153,7 +186,7 @@ class Links:
             "links": links,
         }
 
-    def _pack(self, peer: int, parts: Sequence[Part], raw_nbytes: int) -> bytearray:
+    def _pack(self, peer: int, parts: Sequence[Part], raw_nbytes: int, is_gossip: bool) -> bytearray:
         structures = []
         leaves = []
         for part in parts:
@@ -163,7 +196,10 @@ class Links:
                 leaves.append((tensor, tensors.kind_of(tensor, part.kind)))
                 raw_nbytes += tensor.numel() * tensor.element_size()
         entries, payloads = self._encode_tensors(peer, leaves)
-        description = json.dumps([structures, entries, self._make_report(peer)], separators=(",", ":"))
+        marks = ["gossip"] if is_gossip else []
+        description = json.dumps(
+            [structures, entries, self._make_report(peer), *marks], separators=(",", ":")
+        )
         head = self._compress_description(peer, description.encode())
         length = len(head).to_bytes(_LENGTH_NBYTES, "little")
         message = bytearray().join([length, head, *payloads])
@@ -171,14 +207,14 @@ class Links:
         self.counts.sent(self.node, "", len(message), raw_nbytes)
         return message
 
-    def _unpack(self, peer: int, message: memoryview, device: torch.device | str) -> list[Any]:
+    def _unpack(self, peer: int, message: memoryview) -> tuple[list[Any], bool]:
         head_end = _LENGTH_NBYTES + int.from_bytes(message[:_LENGTH_NBYTES], "little")
         description = self._decompress_description(peer, message[_LENGTH_NBYTES:head_end])
-        structures, entries, report = json.loads(description)
-        leaves = iter(_decode_tensors(entries, message[head_end:], device))
+        structures, entries, report, *marks = json.loads(description)
+        leaves = iter(_decode_tensors(entries, message[head_end:], self._device))
         if report is not None:
             self._read_report(peer, report)
-        return [trees.join(structure, leaves) for structure in structures]
+        return [trees.join(structure, leaves) for structure in structures], "gossip" in marks
 
     def _encode_tensors(
         self, peer: int, leaves: Sequence[tuple[Tensor, str]]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import NoReturn
 
 import torch
@@ -44,13 +44,17 @@ class Modes:
         parts = _list_parts(self._generator)
         if list(map(id, parts)) != list(map(id, self._initial_parts)):
             _refuse_replacement("a layer or a tensor")
+        return replace(self.read_flags(), attributes=attributes)
+
+    def read_flags(self) -> CallModes:
+        """Returns the modes without the attributes."""
         autocast_dtype = None
         if torch.is_autocast_enabled(self._device_type):
             autocast_dtype = str(torch.get_autocast_dtype(self._device_type)).removeprefix("torch.")
         return CallModes(
             training=[bool(module.training) for module in self._modules],
             requires_grad=[parameter.requires_grad for parameter in self._parameters],
-            attributes=attributes,
+            attributes=[],
             autocast_dtype=autocast_dtype,
             is_grad_enabled=torch.is_grad_enabled(),
         )
@@ -66,11 +70,23 @@ class Modes:
                 attributes.append((index, name, value))
         return attributes
 
-    @contextmanager
-    def apply(self, modes: CallModes) -> Iterator[None]:
-        """Gives the generator at the G-Node the modes of a site, within a block."""
+    def drop_current_attributes(self, modes: CallModes) -> CallModes:
+        """Returns ``modes`` without the attributes that the generator at the G-Node has already."""
+        attributes = []
+        for index, name, value in modes.attributes:
+            current_value = vars(self._modules[index]).get(name)
+            if type(current_value) in PLAIN and type(value) in PLAIN and value != current_value:
+                attributes.append((index, name, value))
+        return replace(modes, attributes=attributes)
+
+    def freeze(self, modes: CallModes) -> None:
+        """Freezes the parameters that a site has frozen, and no others."""
         for parameter, requires_grad in zip(self._parameters, modes.requires_grad, strict=True):
             parameter.requires_grad_(requires_grad)
+
+    @contextmanager
+    def apply(self, modes: CallModes) -> Iterator[None]:
+        """Gives the generator at the G-Node the other modes of a site, within a block."""
         with ExitStack() as stack:
             for module, training in zip(self._modules, modes.training, strict=True):
                 _override_attribute(module, "training", training, stack)

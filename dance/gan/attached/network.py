@@ -28,7 +28,8 @@ class Network:
         self._group: dist.ProcessGroup | None = None  # without members
         self._recovery = None
         if members is not None:
-            least = 2 if self.node == MAIN else 1  # a site that is left alone has lost the G-Node
+            # A G-Node without data needs a site. Any other site that is left alone has lost the G-Node.
+            least = 2 if self.node == MAIN and not settings["main_has_data"] else 1
             self._recovery = Recovery(
                 members, "attach", settings, least=least, wait_s=_WAIT_S, report=LOG.warning
             )
@@ -99,5 +100,5 @@ def check_main(roster: Roster) -> None:
     if MAIN not in roster.nodes or (has_begun and MAIN not in roster.statuses):
         raise AbortError(
             "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "
-            "resume with gan.load_state_dict"
+            "resume with checkpoints=FOLDER or gan.load_state_dict"
         )

@@ -83,7 +83,7 @@ class Change:
 
 @dataclass(frozen=True)
 class Step:
-    """Steps the generator's optimizer."""
+    """Steps the generator's optimizer. A message that ends with it gets no reply."""
 
     param_groups: list[dict[str, object]]
     steps_taken: int
@@ -112,9 +112,13 @@ class Envelope:
     request: Request
 
     @property
-    def position(self) -> tuple[int, int, int]:
+    def position(self) -> tuple[int, int, int, int]:
         """The key by which the G-Node orders the requests of all sites."""
-        return self.epoch, self.step, _ORDER.index(type(self.request))
+        # Previews and validation come first, so that they never take the place of a site's training call.
+        stage = 0
+        if isinstance(self.request, Call) and not self.is_evaluation:
+            stage = 1 + self.request.modes.is_grad_enabled
+        return self.epoch, self.step, _ORDER.index(type(self.request)), stage
 
     @property
     def is_evaluation(self) -> bool:

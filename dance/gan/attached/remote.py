@@ -38,6 +38,9 @@ class Requests(Protocol):
     def tell(self, request: Request) -> None:
         """Queues a request."""
 
+    def step(self, request: Step) -> None:
+        """Queues a step, and sends the queue if rank 0 waits for it."""
+
     def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
         """Sends the queue and ``requests``, and returns the answers to the latter."""
 
@@ -131,10 +134,9 @@ class RemoteGenerator:
         self._last_batch_specs: list[_NoiseSpec] = []
         self._prefetched: list[tuple[_NoiseSpec, _Reply]] = []
 
-        self._stub_generator(generator)
-        self._stub_optimizer(optimizer)
+        self._take_over(generator)
 
-    def _stub_generator(self, generator: nn.Module) -> None:
+    def _take_over(self, generator: nn.Module) -> None:
         named_tensors = [*generator.named_parameters(), *generator.named_buffers()]
         for index, (name, tensor) in enumerate(named_tensors):
             stand_ins.convert(tensor, self, index, name)
@@ -142,23 +144,25 @@ class RemoteGenerator:
         generator.register_state_dict_pre_hook(  # type: ignore[no-untyped-call]
             lambda *_: stand_ins.refuse("the generator's state_dict")
         )
+        self._optimizer.state.clear()
+        self._optimizer.register_state_dict_pre_hook(lambda _: stand_ins.refuse("the state of its optimizer"))
+        vars(self._optimizer).update(self._make_optimizer_stubs())
 
-    def _stub_optimizer(self, optimizer: Optimizer) -> None:
-        def step(_: Optimizer, closure: Callable[[], float] | None = None) -> None:
+    def _make_optimizer_stubs(self) -> dict[str, object]:
+        """Returns the attributes that turn the optimizer's steps into requests."""
+
+        def step(optimizer: Optimizer, closure: Callable[[], float] | None = None) -> None:
             if closure is not None:
                 raise RuntimeError(
-                    "attach: the G-Node cannot call a closure of the step. Under Lightning use "
-                    f"dance.integrations.attach(trainer, every=10) instead; otherwise {OTHER_LAYOUT}"
+                    f"attach: the G-Node cannot call a closure of the step, which Lightning passes; "
+                    f"{OTHER_LAYOUT}, or use dance.integrations.attach(trainer, every=10)"
                 )
             vars(optimizer)["_opt_called"] = True
             self._step()
 
-        optimizer.state.clear()
-        optimizer.register_state_dict_pre_hook(lambda _: stand_ins.refuse("the state of its optimizer"))
         # Schedulers look for these marks, and GradScaler would leave the unscaling to a fused optimizer.
         vars(step)["_wrapped_by_lr_sched"] = True
-        vars(optimizer)["step"] = MethodType(step, optimizer)
-        vars(optimizer)["_step_supports_amp_scaling"] = False
+        return {"step": MethodType(step, self._optimizer), "_step_supports_amp_scaling": False}
 
     def get_live_calls(self) -> set[int]:
         return set(self._graphs)
@@ -167,6 +171,14 @@ class RemoteGenerator:
         self._last_batch_specs = self._batch_specs
         self._batch_specs = []
         self._prefetched = []
+
+    def end_loop(self) -> None:
+        self._last_batch_specs = []
+        self._batch_specs = []
+        self._prefetched = []
+
+    def _read_modes(self) -> CallModes:
+        return self._modes.read()
 
     def _forward(self, *args: object, **kwargs: object) -> object:
         self._pass_has_ended = True
@@ -178,7 +190,7 @@ class RemoteGenerator:
                 f"attach: the generator got {error}, which cannot travel to the G-Node; pass tensors, "
                 f"numbers and strings in lists, tuples, dicts or dataclasses, or {OTHER_LAYOUT}"
             ) from None
-        modes = self._modes.read()
+        modes = self._read_modes()
         if self._noise_only and not self._requests.is_exact:
             reply = self._fetch_from_noise(modes, inputs)
         else:
@@ -291,7 +303,7 @@ class RemoteGenerator:
     def _step(self) -> None:
         self._flush()
         param_groups = read_hyperparameters(self._optimizer)
-        self._requests.tell(Step(param_groups, self.steps, sorted(self._parameters_with_grad)))
+        self._requests.step(Step(param_groups, self.steps, sorted(self._parameters_with_grad)))
         self.steps += 1
         self._prefetched = []
         self._is_unscaled = None

@@ -18,6 +18,7 @@ from dance.gan.attached.sectors import Sectors
 LOG = logging.getLogger("dance.gan")
 MAIN = 0
 OTHER_LAYOUT = 'pass layout="data-parallel" to attach, which keeps a whole GAN at every site'
+GIVE_MAIN_DATA = "pass main_has_data=True to attach, and give rank 0 a loader"
 AVERAGE_EVERY = 10  # batches between two rounds of the data parallel layout, by default
 _T = TypeVar("_T")
 
@@ -58,6 +59,15 @@ class Side:
     def has_batch_norm(self) -> bool:
         return any(isinstance(layer, nn.modules.batchnorm._BatchNorm) for layer in self.layers())
 
+    def count_steps(self) -> int:
+        """Returns the steps that the optimizers have taken; 1 if they have a state but do not count."""
+        steps = 0
+        for optimizer in self.optimizers:
+            for state in optimizer.state.values():
+                if isinstance(state, dict) and state:
+                    steps = max(steps, int(state.get("step", 1)))
+        return steps
+
     def state_dict(self) -> dict[str, Any]:
         return {
             "tensors": [tensor.detach().clone() for tensor in self.tensors()],
@@ -86,8 +96,25 @@ class Progress:
     step: int = 0
 
 
+@dataclass(frozen=True)
+class Position:
+    """Where a run continues after a resume."""
+
+    epoch: int = 0
+    step: int = 0
+    batch: int = 0  # how many batches of that epoch are done
+    is_interrupted: bool = False  # whether another batch had begun
+    has_data: bool = False
+
+    def sort_key(self) -> tuple[int, bool, int, int]:
+        """A rank without data takes an exception at all sites for the end of the epoch, so they win ties."""
+        return self.step + self.is_interrupted, self.has_data, self.epoch, self.batch
+
+
 class Role:
     """The part that a rank plays in a layout. This base class trains alone, in a single process."""
+
+    takes_data = True
 
     def __init__(self, side: Side, progress: Progress) -> None:
         self.side = side
@@ -111,8 +138,11 @@ class Role:
         """Is called before each batch; returns whether the epoch ends, as it does once all are ``done``."""
         return done
 
-    def leave(self) -> bool:
-        """Is `is_over` after the script has left its loop, perhaps by an exception; it is brief."""
+    def leave(self) -> bool | None:
+        """Is `is_over` after the script has left its loop, perhaps by an exception; it is brief.
+
+        Returns None if it has not told the other ranks yet, so that `is_over` must follow for this step.
+        """
         return self.is_over(True)
 
     def notice(self, optimizer: Optimizer) -> None:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
+from copy import deepcopy
 from typing import TypeAlias
 
 import torch
@@ -43,9 +44,15 @@ class ServedGenerator:
 
     def forward(self, calls: Mapping[int, Call]) -> dict[int, CallResult]:
         outputs: dict[int, object] = {}
-        for group in _group_joinable_calls(calls):
+        for group in _group_joinable_calls(calls, self._modes):
+            self._modes.freeze(next(iter(group.values())).modes)
             outputs.update(self._forward_group(group))
         return {site: self._record_output(site, call, outputs[site]) for site, call in calls.items()}
+
+    def forward_on_copy(self, site: int, call: Call) -> CallResult:
+        """Runs a call while the script of rank 0 may use the generator, or change its training mode."""
+        twin = ServedGenerator(_copy_modules(self._generator), self._optimizer)
+        return self._record_output(site, call, twin.forward_alone(call))
 
     def _forward_group(self, calls: Mapping[int, Call]) -> dict[int, object]:
         if self._joins_batches and len(calls) > 1:
@@ -53,7 +60,7 @@ class ServedGenerator:
                 return self._forward_jointly(calls)
             except (RuntimeError, AssertionError, ValueError):  # as from a generator with a fixed batch size
                 self._joins_batches = False
-        return {site: self._forward_alone(call) for site, call in calls.items()}
+        return {site: self.forward_alone(call) for site, call in calls.items()}
 
     def _forward_jointly(self, calls: Mapping[int, Call]) -> dict[int, object]:
         """Runs the calls as one batch."""
@@ -72,7 +79,7 @@ class ServedGenerator:
             outputs[site] = trees.join(output_structure, [chunks[index] for chunks in split_outputs])
         return outputs
 
-    def _forward_alone(self, call: Call) -> object:
+    def forward_alone(self, call: Call) -> object:
         if call.random_state is not None:
             set_random_state(call.random_state, self.device)
         if _are_finite(_list_tensors(call.inputs)):
@@ -194,14 +201,22 @@ class ServedGenerator:
         self._outputs.clear()
 
 
-def _group_joinable_calls(calls: Mapping[int, Call]) -> list[dict[int, Call]]:
+def _copy_modules(generator: nn.Module) -> nn.Module:
+    """Returns a copy that shares all tensors with ``generator``."""
+    tensors: list[Tensor] = [*generator.parameters(), *generator.buffers()]
+    for module in generator.modules():
+        tensors.extend(value for value in list(vars(module).values()) if isinstance(value, Tensor))
+    return deepcopy(generator, memo={id(tensor): tensor for tensor in tensors})
+
+
+def _group_joinable_calls(calls: Mapping[int, Call], modes: Modes) -> list[dict[int, Call]]:
     """Groups the calls that differ only in the rows of their inputs."""
     groups: dict[str, dict[int, Call]] = defaultdict(dict)
     for site, call in calls.items():
         structure, inputs = trees.split(call.inputs)
         if _is_batch(inputs) and _are_finite(inputs):
             row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs]
-            key = str((structure, row_types, call.modes))
+            key = str((structure, row_types, modes.drop_current_attributes(call.modes)))
         else:
             key = str(site)
         groups[key][site] = call

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 from weakref import WeakSet
@@ -28,6 +29,7 @@ from dance.gan.attached.protocol import (
     Gradients,
     Header,
     Request,
+    Step,
     decode_answer,
     encode_requests,
 )
@@ -38,8 +40,19 @@ _IN_EPOCH: WeakSet[Site] = WeakSet()  # rank 0 serves only the generator whose l
 _T = TypeVar("_T")
 
 
+@dataclass(frozen=True, kw_only=True)
+class SiteOptions:
+    """Arguments of `attach`."""
+
+    every: int | None
+    noise_only: bool
+    main_has_data: bool
+
+
 class Site(Role):
     """It implements `remote.Requests`, and is the replica that `Recovery` rebuilds."""
+
+    _generator_class = RemoteGenerator
 
     def __init__(
         self,
@@ -49,31 +62,39 @@ class Site(Role):
         network: Network,
         links: Links,
         *,
-        every: int | None,
-        noise_only: bool,
+        options: SiteOptions,
     ) -> None:
         super().__init__(discriminator, progress)
+        self._discriminator = discriminator
         self._network = network
         self._links = links
         self._g_optimizer = generator.optimizers[0]
-        self._generator = RemoteGenerator(
-            generator.modules[0], self._g_optimizer, self, self.sectors, noise_only
+        self._generator = self._generator_class(
+            generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
         )
-        self._gossip = Discriminators(discriminator, links, every, self.sectors)
+        self._gossip = Discriminators(discriminator, links, options.every, self.sectors)
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
         self._has_begun = False  # an epoch
         self._has_asked = False  # in this batch
         self._is_waiting = False  # for a reply
-        network.start(self)
+        self._main_has_data = options.main_has_data
 
     @property
     def is_exact(self) -> bool:
-        return len(self._nodes) == 2 and self._links.codecs.is_exact
+        return len(self._nodes) == 2 and not self._main_has_data and self._links.codecs.is_exact
 
     def tell(self, request: Request) -> None:
         step = self.progress.step if self in _IN_EPOCH else OUTSIDE_LOOP
         self._queue.append(Envelope(self.progress.epoch, step, request))
+
+    def step(self, request: Step) -> None:
+        self.tell(request)
+        if self._main_has_data:  # the script of rank 0 waits in its own step
+            self._run(self._exchange)
+
+    def _run(self, work: Callable[[], _T]) -> _T:
+        return self._network.run(work)
 
     def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
         if _IN_EPOCH and self not in _IN_EPOCH:
@@ -81,7 +102,7 @@ class Site(Role):
                 "attach: this loop calls the generator of another attach, but the G-Node serves one "
                 f"generator; list both in one call, and {OTHER_LAYOUT}"
             )
-        answers = self._network.run(partial(self._exchange, *requests))
+        answers = self._run(partial(self._exchange, *requests))
         return [decode_answer(answer_type, answer) for answer in answers]
 
     def _exchange(self, *requests: Request) -> list[object]:
@@ -89,22 +110,33 @@ class Site(Role):
 
         After a failure only ``requests`` are repeated: the G-Node may have executed the queued ones.
         """
-        if self._is_waiting:  # the script has caught Ctrl-C, and goes on
-            self._links.receive(MAIN)
         for request in requests:
             self.tell(request)
-        message = encode_requests(self._make_header(), self._queue)
+        if not self._queue:
+            return []
+        header = self._make_header()
+        envelopes = self._queue
         self._queue = []
-        earlier_wait_s = self._links.wait_s
-        self._links.send({MAIN: message})
-        self._is_waiting = True
-        answers = self._links.receive(MAIN, self._generator.device)
-        self._is_waiting = False
-        self._has_asked = True
-        self._network.allow(self._links.wait_s - earlier_wait_s)
+        answers = self._deliver(header, envelopes)
         if len(answers) < len(requests):
             raise PeerError(f"node {MAIN} sent an invalid message: it lacks an answer")
-        return answers[-len(requests) :]
+        if requests and not envelopes[-1].is_evaluation:
+            self._has_asked = True
+        return answers[len(answers) - len(requests) :]
+
+    def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
+        if self._is_waiting:  # the script has caught Ctrl-C, and goes on
+            self._links.receive(MAIN)
+            self._is_waiting = False
+        earlier_wait_s = self._links.wait_s
+        self._links.send({MAIN: encode_requests(header, envelopes)})
+        if isinstance(envelopes[-1].request, Step):
+            return []
+        self._is_waiting = True
+        answers = self._links.receive(MAIN)
+        self._is_waiting = False
+        self._network.allow(self._links.wait_s - earlier_wait_s)
+        return answers
 
     def _make_header(self) -> Header:
         live_calls = self._generator.get_live_calls()
@@ -117,7 +149,7 @@ class Site(Role):
         return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms)
 
     def begin(self, length: int, weight: float) -> int | None:
-        plan = self._network.run(partial(self._ask_for_plan, length, weight))
+        plan = self._run(partial(self._ask_for_plan, length, weight))
         if plan is None:
             return None
         if plan.resume_at is not None:
@@ -140,9 +172,13 @@ class Site(Role):
         return decode_answer(EpochPlan, answer)
 
     def is_over(self, done: bool) -> bool:
-        return self._network.run(partial(self._prepare_batch, done))
+        _IN_EPOCH.add(self)
+        return self._run(partial(self._prepare_batch, done))
 
-    def leave(self) -> bool:
+    def leave(self) -> bool | None:
+        if MAIN in self.sectors.weights:  # after an exception here, the others may be in a collective
+            self._end_loop()
+            return None
         if self._is_waiting:
             raise PeerError("attach: a request to the G-Node was interrupted")
         return self._prepare_batch(done=True)
@@ -152,12 +188,16 @@ class Site(Role):
         if self._ask_if_over(done):
             self.run_epoch = max(self.run_epoch, self.progress.epoch + 1)
             self._gossip.finish()
-            _IN_EPOCH.discard(self)
+            self._end_loop()
         else:
             self._gossip.step(self.progress.step)
-        self._generator.start_batch()
+            self._generator.start_batch()
         self._has_asked = False
         return self not in _IN_EPOCH
+
+    def _end_loop(self) -> None:
+        _IN_EPOCH.discard(self)
+        self._generator.end_loop()
 
     def _ask_if_over(self, done: bool) -> bool:
         if self.progress.epoch < self.run_epoch:
@@ -184,7 +224,8 @@ class Site(Role):
         check_main(roster)
         latest_step = max((status["round"] for status in roster.statuses.values()), default=0)
         first_gossip_step = latest_step + 1 if roster.statuses else 0
-        peers = self._gossip.restart(roster, first_gossip_step)
+        sites = roster.nodes if self._main_has_data else roster.nodes[1:]
+        neighbours = self._gossip.restart(roster, sites, first_gossip_step)
         if MAIN in roster.statuses:
             self.run_epoch = roster.statuses[MAIN]["epoch"]
         if self._links.node in roster.joined and latest_step:
@@ -193,7 +234,15 @@ class Site(Role):
         self._nodes = roster.nodes
         self._queue = []
         self._is_waiting = False
-        self._links.connect(roster.group.process_group, roster.nodes, [MAIN, *peers])
+        self._connect(roster, neighbours)
+
+    def _connect(self, roster: Roster, neighbours: Sequence[int]) -> None:
+        self._links.connect(roster.group.process_group, roster.nodes, {MAIN, *neighbours})
+
+    def restore_discriminator(self, state: Mapping[str, Any]) -> None:
+        """Takes back a trained discriminator, in place of the one that a peer has sent at the start."""
+        self._discriminator.load_state_dict(state)
+        self._gossip.load_state_dict(None)
 
     def state_dict(self) -> dict[str, Any]:
         groups = [

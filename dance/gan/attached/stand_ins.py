@@ -13,7 +13,7 @@ from typing import Any, NoReturn, Protocol
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached.role import OTHER_LAYOUT
+from dance.gan.attached.role import GIVE_MAIN_DATA, OTHER_LAYOUT
 
 _HARMLESS = {
     *("__hash__", "__len__", "dim", "size", "numel", "nelement", "ndimension", "element_size", "get_device"),
@@ -96,24 +96,32 @@ class _Gradient(_StandIn):
 
 def refuse(what: str) -> NoReturn:
     raise RuntimeError(
-        f"attach: this site uses {what}, but only the G-Node has the generator's weights. Load, initialize, "
-        "move and copy the generator before attach. Save or evaluate it under `if gan.is_main:` after the "
-        "loop over gan.batches, because rank 0 never runs the body of that loop. Update a moving average in "
-        "g_optimizer.register_step_post_hook, which runs at the G-Node. With Lightning or Accelerate, use "
-        f"dance.integrations.attach instead. For anything else, {OTHER_LAYOUT}"
+        f"attach: this site uses {what}, but the generator's weights are only at rank 0, and its gradients "
+        "can only be zeroed, clipped and measured. Load, initialize, move and copy the generator before "
+        "attach. Save it, or update a moving average, under `if gan.is_main:`; to do so inside the loop, "
+        f"{GIVE_MAIN_DATA}. For anything else, {OTHER_LAYOUT}"
     )
 
 
 def convert(tensor: Tensor, gradients: Gradients, index: int, name: str) -> None:
     """Turns a parameter or a buffer into a stand-in, and frees its memory."""
-    value = torch.nan if tensor.is_floating_point() else 0  # so that code that evades the checks fails, too
-    tensor.data = torch.full((), value, dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
+    gradient = make_gradient(tensor, gradients, index, name)
+    tensor.data = _make_placeholder(tensor)
     tensor.grad = None
-    label = f"the generator's {name!r}"
-    gradient = tensor.detach().as_subclass(_Gradient)
-    gradient._remote = _Remote(gradients, index, f"the gradient of {label}")
-    vars(tensor).update(_remote=_Remote(gradients, index, label), _gradient=gradient)
+    vars(tensor).update(_remote=_Remote(gradients, index, f"the generator's {name!r}"), _gradient=gradient)
     tensor.__class__ = _Weight if isinstance(tensor, nn.Parameter) else _StandIn
+
+
+def make_gradient(tensor: Tensor, gradients: Gradients, index: int, name: str) -> Tensor:
+    """Returns a stand-in for the gradient of ``tensor``."""
+    gradient = _make_placeholder(tensor).as_subclass(_Gradient)
+    gradient._remote = _Remote(gradients, index, f"the gradient of the generator's {name!r}")
+    return gradient
+
+
+def _make_placeholder(tensor: Tensor) -> Tensor:
+    value = torch.nan if tensor.is_floating_point() else 0  # so that code that evades the checks fails, too
+    return torch.full((), value, dtype=tensor.dtype, device=tensor.device).expand(tensor.shape)
 
 
 def _get_property(stand_in: _StandIn, name: str, call: _Call) -> object:
@@ -157,6 +165,8 @@ def _call_function(stand_in: _StandIn, name: str, call: _Call) -> object:
     if name in _HARMLESS or is_template:
         return call.run_locally()
     if name in _CONVERSIONS and call.run_locally() is stand_in:  # it changes nothing
+        return stand_in
+    if name in _CONVERSIONS and isinstance(stand_in, _Gradient):  # rank 0 moves the generator to save it
         return stand_in
     refuse(f"{label} ({name})")
 

@@ -1,0 +1,122 @@
+"""What `AttachedGan.batches` returns, and how a rank learns the length of an epoch before it begins."""
+
+from __future__ import annotations
+
+import time
+import warnings
+from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
+from typing import TypeVar
+
+import torch.distributed as dist
+
+from dance.distributed.members import Members
+from dance.distributed.torch_internals import PrefixStore, store_of
+from dance.errors import PeerError
+
+_UNSIZED = "unsized"
+_POLL_S = 0.05
+_WAIT_S = 600.0
+_T = TypeVar("_T")
+
+
+class Batches(Iterator[_T]):
+    """The batches of one epoch; its length is that of the longest loader of any site."""
+
+    def __init__(self, batches: Generator[_T, None, None], count_batches: Callable[[], int]) -> None:
+        self._batches = batches
+        self._count_batches = count_batches
+        self._length: int | None = None
+        self._num_yielded = 0
+        self._has_ended = False
+
+    def __iter__(self) -> Batches[_T]:
+        if self._has_ended or 0 < self._num_yielded == self._length:
+            warnings.warn(
+                "attach: the result of gan.batches lasts for one epoch, and is used up. Call gan.batches in "
+                "every epoch; under Lightning in train_dataloader, with reload_dataloaders_every_n_epochs=1",
+                stacklevel=2,
+            )
+        return self
+
+    def __next__(self) -> _T:
+        try:
+            batch = next(self._batches)
+        except StopIteration:
+            self._has_ended = True
+            raise
+        self._num_yielded += 1
+        return batch
+
+    def __len__(self) -> int:
+        if self._length is None:
+            self._length = self._count_batches()
+        return self._length
+
+    def __bool__(self) -> bool:
+        return True
+
+    def close(self) -> None:
+        """Leaves the epoch, as ``break`` does."""
+        self._batches.close()
+
+
+class LoaderLengths:
+    """The lengths of all loaders. They lie in the run's store, so one rank may ask without the others."""
+
+    def __init__(self, rank: int, members: Members | None) -> None:
+        self._rank = rank
+        self._members = members
+        self._notes = _GroupNotes(rank) if members is None else members.notes()
+        self._texts: dict[int, str] = {}  # they outlast a restart of the store
+        self._notes.set(f"loader/{rank}", "")  # an earlier run may have used this store
+
+    def publish(self, length: int | None) -> None:
+        text = _UNSIZED if length is None else str(length)
+        if self._texts.get(self._rank) != text:
+            with suppress(RuntimeError):  # training does not depend on the store
+                self._notes.set(f"loader/{self._rank}", text)
+                self._texts[self._rank] = text
+
+    def find_longest(self, ranks: tuple[int, ...]) -> int:
+        """Raises TypeError, as `len` does, if the loader of any of ``ranks`` has no length."""
+        lengths = []
+        for rank in ranks:
+            text = self._wait_for(rank)
+            if text == _UNSIZED:
+                raise TypeError(
+                    f"attach: the epoch has no length, because the loader of rank {rank} has none"
+                )
+            lengths.append(int(text))
+        return max(lengths)
+
+    def _wait_for(self, rank: int) -> str:
+        deadline_s = time.monotonic() + _WAIT_S
+        while time.monotonic() < deadline_s:
+            with suppress(RuntimeError):
+                if text := self._notes.get(f"loader/{rank}"):
+                    self._texts[rank] = text
+            if rank in self._texts:
+                return self._texts[rank]
+            if self._members is not None and rank not in self._members.alive():
+                return "0"
+            time.sleep(_POLL_S)
+        raise PeerError(
+            f"attach: len(gan.batches(loader)) has waited {_WAIT_S:g} s for the loader of rank {rank}; call "
+            "it at that rank too"
+        )
+
+
+class _GroupNotes:
+    """Strings in the store of the default group, apart from those of other calls of `attach`."""
+
+    def __init__(self, rank: int) -> None:
+        store = store_of(dist.group.WORLD)
+        attach_count = store.add(f"dance/gan/count/{rank}", 1)
+        self._store = PrefixStore(f"dance/gan/{attach_count}", store)
+
+    def set(self, key: str, text: str) -> None:
+        self._store.set(key, text)
+
+    def get(self, key: str) -> str | None:
+        return self._store.get(key).decode() if self._store.check([key]) else None

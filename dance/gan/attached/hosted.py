@@ -1,0 +1,136 @@
+"""The generator of a rank 0 that is also a site.
+
+Its weights are real, so the script can save, copy and average them. During an epoch its calls, gradients and
+steps are requests like those of any site. The stubs are taken off while the G-Node executes requests.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager
+from functools import cache
+from typing import Any
+from weakref import WeakValueDictionary
+
+import torch
+from torch import Tensor, nn
+
+from dance.gan.attached import stand_ins
+from dance.gan.attached.modes import CallModes
+from dance.gan.attached.remote import RemoteGenerator
+
+# By the id of a parameter. An attribute of the parameter would be pickled with it.
+_OWNERS: WeakValueDictionary[int, HostedGenerator] = WeakValueDictionary()
+
+
+class HostedGenerator(RemoteGenerator):
+    """It has stubs only between `start_batch` and `end_loop`."""
+
+    def _take_over(self, generator: nn.Module) -> None:
+        self._generator = generator
+        self._stubs: ExitStack | None = None
+        self._forward_stub = _Forward(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
+        self._local_forward = generator.forward
+        self._indices = {id(parameter): index for index, parameter in enumerate(self._parameters)}
+        self._grads = []
+        for index, (name, parameter) in enumerate(generator.named_parameters()):
+            self._grads.append(stand_ins.make_gradient(parameter, self, index, name))
+            _OWNERS[id(parameter)] = self
+
+    def start_batch(self) -> None:
+        super().start_batch()
+        self._install_stubs()
+
+    def end_loop(self) -> None:
+        super().end_loop()
+        self._remove_stubs()
+
+    @contextmanager
+    def lend(self) -> Iterator[None]:
+        """Gives the G-Node the plain generator within a block, free of the modes that the script is in."""
+        with ExitStack() as stack:
+            if self._stubs is not None:
+                stack.callback(self._install_stubs)
+                self._remove_stubs()
+            stack.enter_context(torch.inference_mode(False))
+            stack.enter_context(torch.autocast(self.device.type, enabled=False))
+            for parameter in self._parameters:
+                stack.callback(parameter.requires_grad_, parameter.requires_grad)
+            yield
+
+    def _install_stubs(self) -> None:
+        if self._stubs is not None:
+            return
+        self._stubs = ExitStack()
+        self._local_forward = self._generator.forward
+        _override(self._generator, "forward", self._forward_stub, self._stubs)
+        for name, value in self._make_optimizer_stubs().items():
+            _override(self._optimizer, name, value, self._stubs)
+        for parameter in self._parameters:
+            self._stubs.callback(setattr, parameter, "__class__", type(parameter))
+            parameter.__class__ = _make_hosted_class(type(parameter))
+
+    def _remove_stubs(self) -> None:
+        if self._stubs is not None:
+            self._stubs.close()
+            self._stubs = None
+
+    def _forward(self, *args: object, **kwargs: object) -> object:
+        if not self._generator.training and not torch.is_grad_enabled():  # validation involves no other site
+            return self._local_forward(*args, **kwargs)
+        return super()._forward(*args, **kwargs)
+
+    def _read_modes(self) -> CallModes:
+        return self._modes.read_flags()  # the attributes are those of the G-Node already
+
+    def get_grad(self, parameter: Tensor) -> Tensor | None:
+        index = self._indices[id(parameter)]
+        return self._grads[index] if self.exists(index) else None
+
+    def set_grad(self, parameter: Tensor, grad: Tensor | None) -> None:
+        if grad is None:
+            self.clear(self._indices[id(parameter)])
+        elif grad is not self.get_grad(parameter):
+            stand_ins.refuse("an assignment to the generator's gradients")
+
+
+class _Forward:
+    """The stub of ``generator.forward``. A copy or a pickle of the generator gets the plain method."""
+
+    def __init__(self, generator: nn.Module, function: Callable[..., object]) -> None:
+        self._generator = generator
+        self._function = function
+
+    def __call__(self, *args: object, **kwargs: object) -> object:
+        return self._function(*args, **kwargs)
+
+    def __reduce__(self) -> tuple[object, ...]:
+        return getattr, (self._generator, "forward")
+
+
+@cache
+def _make_hosted_class(base: Any) -> Any:
+    """Returns a subclass of a parameter's class whose ``grad`` stands for the mean over the sites."""
+
+    def get_grad(parameter: Tensor) -> Tensor | None:
+        return _OWNERS[id(parameter)].get_grad(parameter)
+
+    def set_grad(parameter: Tensor, grad: Tensor | None) -> None:
+        _OWNERS[id(parameter)].set_grad(parameter, grad)
+
+    def copy_as_base(parameter: Tensor, memo: dict[int, object]) -> object:
+        duplicate = base.__deepcopy__(parameter, memo)
+        duplicate.__class__ = base
+        return duplicate
+
+    return type(base.__name__, (base,), {"grad": property(get_grad, set_grad), "__deepcopy__": copy_as_base})
+
+
+def _override(owner: object, name: str, value: object, stack: ExitStack) -> None:
+    """Sets an attribute of an instance until ``stack`` closes."""
+    attributes = vars(owner)
+    if name in attributes:
+        stack.callback(attributes.__setitem__, name, attributes[name])
+    else:
+        stack.callback(attributes.pop, name, None)
+    attributes[name] = value
