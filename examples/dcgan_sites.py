@@ -1,6 +1,6 @@
-"""Trains a conditional DCGAN at three sites with different handwritten digits. Rank 0 is the G-Node.
+"""Trains a conditional DCGAN at three sites with different handwritten digits.
 
-    torchrun --standalone --nproc-per-node 4 examples/dcgan_sites.py
+    torchrun --standalone --nproc-per-node 3 examples/dcgan_sites.py
 
 With `python examples/dcgan_sites.py --site 2` one site trains alone.
 """
@@ -17,36 +17,51 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import dance
 
-SITE_DIGITS = [[], [0, 1, 2], [3, 4, 5, 6], [7, 8, 9]]
+SITE_DIGITS = [[0, 1, 2], [3, 4, 5, 6], [7, 8, 9]]
 NOISE_SIZE = 8
 DIGIT_CODES = 2 * torch.eye(10)
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
 parser.add_argument("--epochs", type=int, default=80)
-parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 1)), help="whose digits to use")
+parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose digits to use")
 parser.add_argument("--out", default="generator.pt")
+parser.add_argument("--checkpoints", help="a folder to save to and resume from")
 options = parser.parse_args()
 
 pixels, labels = map(torch.tensor, load_digits(return_X_y=True))
 images = pixels.view(-1, 1, 8, 8).float() / 8 - 1
 at_site = torch.isin(labels, torch.tensor(SITE_DIGITS[options.site]))
 dataset = TensorDataset(images[at_site], labels[at_site])
-loader = DataLoader(dataset, 64, shuffle=True, drop_last=True) if len(dataset) else None
+loader = DataLoader(dataset, 64, shuffle=True, drop_last=True)
 
 torch.manual_seed(options.site)
 generator = nn.Sequential(  # takes noise and the code of a digit
-    *(nn.Linear(NOISE_SIZE + 10, 512), nn.Unflatten(1, (32, 4, 4)), nn.BatchNorm2d(32), nn.ReLU()),
-    *(nn.ConvTranspose2d(32, 1, 4, 2, 1), nn.Tanh()),
+    nn.Linear(NOISE_SIZE + 10, 512),
+    nn.Unflatten(1, (32, 4, 4)),
+    nn.BatchNorm2d(32),
+    nn.ReLU(),
+    nn.ConvTranspose2d(32, 1, 4, 2, 1),
+    nn.Tanh(),
 )
 # One score per digit, so that a site does not learn to reject the digits of the others.
 discriminator = nn.Sequential(nn.Conv2d(1, 32, 4, 2, 1), nn.LeakyReLU(0.2), nn.Flatten(), nn.Linear(512, 10))
 g_optimizer = torch.optim.Adam(generator.parameters(), 2e-3, (0.5, 0.999))
 d_optimizer = torch.optim.Adam(discriminator.parameters(), 8e-3, (0.5, 0.999))
-schedules = [LinearLR(optimizer, 1, 0, options.epochs) for optimizer in (g_optimizer, d_optimizer)]
+g_scheduler = LinearLR(g_optimizer, 1, 0, options.epochs)
+d_scheduler = LinearLR(d_optimizer, 1, 0, options.epochs)
 
-gan = dance.gan.attach(generator, discriminator, g_optimizer, d_optimizer, layout=options.layout)
-for epoch in range(options.epochs):
+gan = dance.gan.attach(
+    generator,
+    discriminator,
+    g_optimizer,
+    d_optimizer,
+    layout=options.layout,
+    main_has_data=True,
+    checkpoints=options.checkpoints,
+)
+gan.register_for_checkpointing(g_scheduler=g_scheduler, d_scheduler=d_scheduler)
+for epoch in range(gan.epoch, options.epochs):
     for real, digits in gan.batches(loader):
         noise = torch.randn(len(real), NOISE_SIZE)
         fake = generator(torch.cat([noise, DIGIT_CODES[digits]], dim=1))
@@ -58,8 +73,8 @@ for epoch in range(options.epochs):
         g_losses = softplus(-discriminator(fake))
         g_losses.gather(1, digits[:, None]).mean().backward()
         g_optimizer.step()
-    for schedule in schedules:
-        schedule.step()
+    g_scheduler.step()
+    d_scheduler.step()
     if gan.is_main:
         torch.save(generator.state_dict(), options.out)
         print(f"epoch {epoch + 1}: {gan.stats()['bytes_sent'] / 1e6:.1f} MB sent, {gan.stats()['codecs']}")

@@ -27,7 +27,7 @@ import dance
 from dance.base.launch import launch
 
 EXAMPLE = Path(__file__).with_name("dcgan_sites.py")
-SITES = (1, 2, 3)
+SITES = (0, 1, 2)
 FAST_MBPS = 300.0
 SLOW_MBPS = 4.0
 STEPS_PER_EPOCH = 11
@@ -87,8 +87,7 @@ def at_rank(out: Path, epochs: int) -> None:
     (out / f"rank-{gan.rank}.json").write_text(json.dumps(history))
     torch.distributed.destroy_process_group()
     dance.gan.attach, os.environ["WORLD_SIZE"] = attach, "1"
-    if not gan.is_main:
-        example("--epochs", epochs, "--out", out / f"site-{gan.rank}.pt")
+    example("--epochs", epochs, "--out", out / f"site-{gan.rank}.pt")
 
 
 def main() -> None:
@@ -99,9 +98,9 @@ def main() -> None:
     if "RANK" in os.environ:
         return at_rank(options.out, options.epochs)
     options.out.mkdir(parents=True, exist_ok=True)
-    print("A G-Node and three sites with different digits train a DCGAN; then each site trains alone.")
+    print("Three sites with different digits train a DCGAN; then each site trains alone.")
     path = os.pathsep.join(filter(None, [str(EXAMPLE.parent), os.environ.get("PYTHONPATH")]))
-    if launch("demo", sys.argv[1:], num_processes=1 + len(SITES), environment={"PYTHONPATH": path}):
+    if launch("demo", sys.argv[1:], num_processes=len(SITES), environment={"PYTHONPATH": path}):
         sys.exit(130)
     from demo_results import show
 

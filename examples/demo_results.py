@@ -13,7 +13,7 @@ from torch.nn.functional import interpolate, pad
 
 import dance
 
-RUNS = {"site-1": "site 1 alone", "site-2": "site 2 alone", "site-3": "site 3 alone", "together": "together"}
+RUNS = {"site-0": "site 0 alone", "site-1": "site 1 alone", "site-2": "site 2 alone", "together": "together"}
 SAMPLES_PER_DIGIT = 80
 DIGITS = torch.arange(10).repeat(SAMPLES_PER_DIGIT)
 PASS_MARK = 0.8
@@ -105,7 +105,7 @@ def draw_link(figure: SubFigure, main: list[dict[str, Any]], site: list[dict[str
     rates, bits = figure.subplots(2, 1, sharex=True)
     steps = [stats["steps"] for stats in site]
     rates.plot(steps, [stats["true_mbps"] for stats in site], color="gray", label="true rate")
-    rates.plot(steps, [stats["links"]["0"]["mbps"] for stats in site], label="estimate, site 1 to the G-Node")
+    rates.plot(steps, [stats["links"]["0"]["mbps"] for stats in site], label="estimate, site 1 to site 0")
     rates.set(yscale="log", ylabel="Mbit/s")
     for label, history, peer, kind in (
         ("samples", main, "1", "image"),

@@ -1,6 +1,6 @@
 """Trains a GAN with a gradient penalty on a medical table whose rows lie at three sites, by tumour size.
 
-    torchrun --standalone --nproc-per-node 4 examples/table_sites.py
+    torchrun --standalone --nproc-per-node 3 examples/table_sites.py
     python examples/table_sites.py --site 2       # one site alone
 
 The score is the accuracy on held-out patients of a classifier that has seen only generated rows.
@@ -18,14 +18,15 @@ import dance
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
-parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 1)), help="whose rows to use")
+parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose rows to use")
 parser.add_argument("--seed", type=int, default=0)
 options = parser.parse_args()
 
-columns, benign = (torch.tensor(each).float() for each in load_breast_cancer(return_X_y=True))
+columns, benign = (torch.tensor(array).float() for array in load_breast_cancer(return_X_y=True))
 rows = torch.cat([(columns - columns.mean(0)) / columns.std(0), 4 * benign[:, None] - 2], 1)  # agreed units
-held_out, rows = rows[::4], rows[torch.arange(len(rows)) % 4 > 0]
-own = rows[rows[:, 0].argsort()].chunk(3)[options.site - 1] if options.site else None
+held_out = rows[::4]
+rows = rows[torch.arange(len(rows)) % 4 > 0]
+site_rows = rows[rows[:, 0].argsort()].chunk(3)[options.site]
 
 torch.manual_seed(10 * options.seed + options.site)
 generator = nn.Sequential(nn.Linear(16, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 31))
@@ -35,19 +36,22 @@ critic = nn.Sequential(
 g_optimizer = torch.optim.Adam(generator.parameters(), 2e-3, (0.5, 0.9))
 d_optimizer = torch.optim.Adam(critic.parameters(), 4e-3, (0.5, 0.9))
 
-gan = dance.gan.attach(generator, critic, g_optimizer, d_optimizer, layout=options.layout)
-for real in gan.batches(None if own is None else (own[torch.randint(len(own), (64,))] for _ in range(500))):
-    fake = generator(torch.randn(len(real), 16))
+gan = dance.gan.attach(generator, critic, g_optimizer, d_optimizer, layout=options.layout, main_has_data=True)
+loader = (site_rows[torch.randint(len(site_rows), (64,))] for _ in range(500))
+for real in gan.batches(loader):
+    fake = generator(gan.randn(len(real), 16))
     between = torch.lerp(real, fake.detach(), torch.rand(len(real), 1)).requires_grad_()
     (slope,) = torch.autograd.grad(critic(between).sum(), between, create_graph=True)
+    penalty = (slope.norm(dim=1) - 1).square().mean()
+    d_loss = critic(fake.detach()).mean() - critic(real).mean() + penalty
     d_optimizer.zero_grad()
-    (critic(fake.detach()).mean() - critic(real).mean() + (slope.norm(dim=1) - 1).square().mean()).backward()
+    d_loss.backward()
     d_optimizer.step()
     g_optimizer.zero_grad()
     (-critic(fake).mean()).backward()
     g_optimizer.step()
 
 if gan.is_main:
-    drawn = generator.eval()(torch.randn(2000, 16)).detach()
-    classifier = KNeighborsClassifier().fit(drawn[:, :-1], drawn[:, -1] > 0)
+    samples = generator.eval()(torch.randn(2000, 16)).detach()
+    classifier = KNeighborsClassifier().fit(samples[:, :-1], samples[:, -1] > 0)
     print(f"accuracy {classifier.score(held_out[:, :-1], held_out[:, -1] > 0):.3f}")

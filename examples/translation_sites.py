@@ -1,10 +1,10 @@
 """Learns to restore the lower half of a digit from its upper half, as pix2pix does, at three sites.
 
-    torchrun --standalone --nproc-per-node 4 examples/translation_sites.py
+    torchrun --standalone --nproc-per-node 3 examples/translation_sites.py
     python examples/translation_sites.py --site 2       # one site alone
 
-Each site has other digits. The G-Node sees the upper halves, which are the generator's input. The score is
-the mean absolute error on held-out images of all digits.
+Each site has other digits. The upper halves are the generator's input, so the model parallel layout would
+send them to rank 0. The score is the mean absolute error on held-out images of all digits.
 """
 
 import argparse
@@ -18,42 +18,49 @@ from torch.nn.functional import l1_loss, softplus
 import dance
 
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
-parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="model-parallel")
-parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 1)), help="whose digits to use")
+parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="data-parallel")
+parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose digits to use")
 parser.add_argument("--seed", type=int, default=0)
 options = parser.parse_args()
 
 digits, labels = map(torch.tensor, load_digits(return_X_y=True))
-images, held_out = digits.view(-1, 1, 8, 8).float() / 8 - 1, torch.arange(len(labels)) % 5 == 0
-classes = torch.tensor([[], [0, 6, 8], [1, 4, 7, 9], [2, 3, 5]][options.site])
-own = images[torch.isin(labels, classes) & ~held_out]
-loader = torch.utils.data.DataLoader(own, 32, shuffle=True, drop_last=True) if len(own) else None
+images = digits.view(-1, 1, 8, 8).float() / 8 - 1
+held_out = torch.arange(len(labels)) % 5 == 0
+classes = torch.tensor([[0, 6, 8], [1, 4, 7, 9], [2, 3, 5]][options.site])
+site_images = images[torch.isin(labels, classes) & ~held_out]
+loader = torch.utils.data.DataLoader(site_images, 32, shuffle=True, drop_last=True)
 
 torch.manual_seed(10 * options.seed + options.site)
 generator = nn.Sequential(
-    *(nn.Conv2d(1, 16, 4, 2, 1), nn.LeakyReLU(0.2), nn.Conv2d(16, 64, (2, 4)), nn.BatchNorm2d(64), nn.ReLU()),
-    *(
-        nn.Dropout(0.1),
-        nn.ConvTranspose2d(64, 16, (2, 4)),
-        nn.ReLU(),
-        nn.ConvTranspose2d(16, 1, 4, 2, 1),
-        nn.Tanh(),
-    ),
+    nn.Conv2d(1, 16, 4, 2, 1),
+    nn.LeakyReLU(0.2),
+    nn.Conv2d(16, 64, (2, 4)),
+    nn.BatchNorm2d(64),
+    nn.ReLU(),
+    nn.Dropout(0.1),
+    nn.ConvTranspose2d(64, 16, (2, 4)),
+    nn.ReLU(),
+    nn.ConvTranspose2d(16, 1, 4, 2, 1),
+    nn.Tanh(),
 )
-patches = nn.Sequential(nn.Conv2d(2, 16, 3), nn.LeakyReLU(0.2), nn.Conv2d(16, 1, 2))
+discriminator = nn.Sequential(nn.Conv2d(2, 16, 3), nn.LeakyReLU(0.2), nn.Conv2d(16, 1, 2))
 g_optimizer = torch.optim.Adam(generator.parameters(), 4e-3, (0.5, 0.999))
-d_optimizer = torch.optim.Adam(patches.parameters(), 4e-3, (0.5, 0.999))
+d_optimizer = torch.optim.Adam(discriminator.parameters(), 4e-3, (0.5, 0.999))
 
-gan = dance.gan.attach(generator, patches, g_optimizer, d_optimizer, layout=options.layout)
+gan = dance.gan.attach(
+    generator, discriminator, g_optimizer, d_optimizer, layout=options.layout, main_has_data=True
+)
 for _ in range(15):
     for batch in gan.batches(loader):
         upper, lower = batch.chunk(2, dim=2)
-        real, fake = torch.cat([upper, lower], 1), torch.cat([upper, restored := generator(upper)], 1)
+        restored = generator(upper)
+        real = torch.cat([upper, lower], 1)
+        fake = torch.cat([upper, restored], 1)
         d_optimizer.zero_grad()
-        (softplus(-patches(real)) + softplus(patches(fake.detach()))).mean().backward()
+        (softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))).mean().backward()
         d_optimizer.step()
         g_optimizer.zero_grad()
-        (softplus(-patches(fake)).mean() + 20 * l1_loss(restored, lower)).backward()
+        (softplus(-discriminator(fake)).mean() + 20 * l1_loss(restored, lower)).backward()
         g_optimizer.step()
 
 if gan.is_main:
