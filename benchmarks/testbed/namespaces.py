@@ -6,6 +6,7 @@ pipe closes: however this process ends, SIGKILL included, the kernel takes all o
 
 from __future__ import annotations
 
+import ctypes
 import json
 import math
 import os
@@ -13,9 +14,11 @@ import shutil
 import subprocess
 import sys
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from pathlib import Path
 from types import TracebackType
+
+from benchmarks.testbed.profiles import Profile
 
 DEVICE = "eth0"  # the name of its link inside each namespace
 LOWEST_MBPS = 0.01  # a rate of zero would stall TCP until its retransmission timer, minutes later
@@ -28,7 +31,6 @@ _LEAST_BUCKET_BYTES = 6144  # four packets
 # tbf cuts a segment only when it arrives, and one that outgrows a smaller bucket while it waits is never sent
 # and blocks all behind it. So TCP makes none that the least bucket could not hold.
 _SEGMENTS = "gso_max_segs 4"
-_QUEUE_S = 0.2
 _LEAST_QUEUE_BYTES = 262_144
 _MOST_NODES = 200
 _TOOLS = {"ip": "iproute2", "tc": "iproute2", "nsenter": "util-linux", "unshare": "util-linux"}
@@ -84,9 +86,23 @@ class Testbed:
             raise ValueError(f"testbed: expected a delay of 0 to 1 s, got {delay_s}")
         self.num_nodes = num_nodes
         self.rate_mbps = _checked(rate_mbps)
-        self.delay_s = delay_s
+        self.profile = Profile(up_mbps=rate_mbps, down_mbps=rate_mbps, round_trip_s=2 * delay_s)
         self._holders: list[subprocess.Popen[bytes]] = []  # of each node, and of the bridge last
         self._switch: subprocess.Popen[bytes] | None = None
+
+    @classmethod
+    def of(cls, num_nodes: int, profile: Profile) -> Testbed:
+        """Returns a testbed with such links. Later changes of the rate keep the ratio of their directions."""
+        bed = cls(num_nodes, rate_mbps=profile.up_mbps, delay_s=profile.round_trip_s / 2)
+        _checked(profile.down_mbps)
+        bed.profile = profile
+        return bed
+
+    def move_into(self, node: int) -> None:
+        """Moves the calling thread into the namespace of ``node``."""
+        with Path(f"/proc/{self._holders[node].pid}/ns/net").open("rb") as namespace:
+            if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+                raise OSError(ctypes.get_errno(), f"cannot enter the namespace of node {node}")
 
     def address(self, node: int) -> str:
         return f"10.77.0.{node + 1}"
@@ -115,9 +131,9 @@ class Testbed:
     def set_rate_of(self, node: int, rate_mbps: float) -> None:
         """Changes the rate at which ``node`` sends and receives."""
         *_, bridge = self._holders
-        shape = _shape_of(_checked(rate_mbps)).split()
-        _run(self._inside(self._holders[node], ["tc", "qdisc", "change", "dev", DEVICE, *shape]))
-        _run(self._inside(bridge, ["tc", "qdisc", "change", "dev", f"port{node}", *shape]))
+        up, down = self._shapes(_checked(rate_mbps))
+        _run(self._inside(self._holders[node], ["tc", "qdisc", "change", "dev", DEVICE, *up.split()]))
+        _run(self._inside(bridge, ["tc", "qdisc", "change", "dev", f"port{node}", *down.split()]))
 
     def plug(self, node: int, connected: bool) -> None:
         """Pulls the cable of ``node``, or puts it back."""
@@ -135,7 +151,7 @@ class Testbed:
             for node, holder in enumerate(self._holders[:-1]):
                 self._join(node, holder, bridge)
             self._shape("add")
-            if self.delay_s:
+            if self._needs_switch():
                 self._switch = self._start_switch(bridge)
         except BaseException:
             self._remove()
@@ -151,15 +167,16 @@ class Testbed:
         port = f"port{node}"
         peer = ["type", "veth", "peer", "name", DEVICE, "netns", str(holder.pid)]
         _run(self._inside(bridge, ["ip", "link", "add", port, *peer]))
-        master = [] if self.delay_s else ["master", "bridge"]
+        master = [] if self._needs_switch() else ["master", "bridge"]
         _run(self._inside(bridge, ["ip", "link", "set", port, *master, "addrgenmode", "none", "up"]))
         address, route = (
             f"{self.address(node)}/24",
             ["10.77.0.0/24", "dev", DEVICE, "src", self.address(node)],
         )
+        segments = "gso_max_segs 1" if self.profile.loss else _SEGMENTS  # the switch loses whole frames
         for command in (
             ["link", "set", "lo", "up"],
-            ["link", "set", DEVICE, *_SEGMENTS.split()],
+            ["link", "set", DEVICE, *segments.split()],
             ["address", "add", address, "dev", DEVICE, "noprefixroute"],
             # The hardware address is how a switch knows a node. No IPv6, and none of its chatter.
             ["link", "set", DEVICE, "address", f"02:00:00:00:00:{node:02x}", "addrgenmode", "none", "up"],
@@ -167,13 +184,21 @@ class Testbed:
         ):
             _run(self._inside(holder, ["ip", *command]))
 
+    def _needs_switch(self) -> bool:
+        return bool(self.profile.round_trip_s or self.profile.jitter_s or self.profile.loss)
+
+    def _shapes(self, up_mbps: float) -> tuple[str, str]:
+        """Returns the arguments of tc for sending and for receiving."""
+        down_mbps = up_mbps * self.profile.down_mbps / self.profile.up_mbps
+        return _shape_of(up_mbps, self.profile.queue_s), _shape_of(down_mbps, self.profile.queue_s)
+
     def _shape(self, verb: str) -> None:
         """Sets the rate where nodes send and, at the ports of the bridge, where they receive."""
-        tbf = _shape_of(self.rate_mbps)
+        up, down = self._shapes(self.rate_mbps)
         *nodes, bridge = self._holders
         for node in nodes:
-            _run(self._inside(node, ["tc", "qdisc", verb, "dev", DEVICE, *tbf.split()]))
-        lines = [f"qdisc {verb} dev port{node} {tbf}" for node in range(self.num_nodes)]
+            _run(self._inside(node, ["tc", "qdisc", verb, "dev", DEVICE, *up.split()]))
+        lines = [f"qdisc {verb} dev port{node} {down}" for node in range(self.num_nodes)]
         _run(self._inside(bridge, ["tc", "-batch", "-"]), "\n".join(lines) + "\n")
 
     def _start_switch(self, bridge: subprocess.Popen[bytes]) -> subprocess.Popen[bytes]:
@@ -186,7 +211,7 @@ class Testbed:
             sys.executable,
             "-m",
             "benchmarks.testbed.switch",
-            str(self.delay_s),
+            json.dumps(asdict(self.profile)),
             *ports,
         ]
         return _started(self._inside(bridge, switch), Path(__file__).parents[2])
@@ -245,11 +270,11 @@ class NatTestbed(Testbed):
         super()._remove()
 
 
-def _shape_of(rate_mbps: float) -> str:
+def _shape_of(rate_mbps: float, queue_s: float) -> str:
     """Returns the arguments of tc for a link of that rate."""
     bits_per_second = rate_mbps * 1e6
     bucket = max(_LEAST_BUCKET_BYTES, int(bits_per_second / 8 * _BUCKET_S))
-    queue = max(_LEAST_QUEUE_BYTES, int(bits_per_second / 8 * _QUEUE_S))
+    queue = max(_LEAST_QUEUE_BYTES, int(bits_per_second / 8 * queue_s))
     return f"root tbf rate {bits_per_second:.0f}bit burst {bucket} limit {queue}"
 
 

@@ -1,6 +1,6 @@
-"""A switch that holds every frame for a set time: the delay of the links, as many kernels have no netem.
+"""A switch that delays and loses frames, as many kernels have no netem.
 
-    python -m benchmarks.testbed.switch SECONDS PORT...
+    python -m benchmarks.testbed.switch PROFILE_AS_JSON PORT...
 
 Runs in the namespace of the ports, in place of the bridge, until its standard input closes. Port i leads to
 the node whose hardware address ends in i. Frames are read and written together with the kernel's notes on
@@ -11,12 +11,17 @@ from __future__ import annotations
 
 import contextlib
 import errno
+import json
+import math
+import random
 import socket
 import sys
 import time
 from collections import deque
 from collections.abc import Iterator
 from select import select
+
+from benchmarks.testbed.profiles import Profile
 
 _SOL_PACKET, _PACKET_VNET_HDR, _PACKET_IGNORE_OUTGOING = 263, 15, 23
 _SO_SNDBUFFORCE, _SO_RCVBUFFORCE = 32, 33
@@ -25,31 +30,75 @@ _VNET_HEADER_NBYTES = 10
 _FRAME_NBYTES = 1 << 17
 _BUFFER_NBYTES = 32 << 20  # a quarter of a second at 1 Gbit/s
 _BROADCAST = 0xFF
+_ETHER_TYPE = slice(_VNET_HEADER_NBYTES + 12, _VNET_HEADER_NBYTES + 14)
+_ARP = b"\x08\x06"  # is never lost, since it does not cross a wide-area link
+_TICKS = 200  # per round trip: waking for every frame would take most of a core
 
 
-def main(delay_s: float, ports: list[str]) -> None:
+class Line:
+    """The frames that one node has sent, until they are due."""
+
+    def __init__(self, profile: Profile, rng: random.Random) -> None:
+        self._profile = profile
+        self._rng = rng
+        self._frames: deque[tuple[float, bytes]] = deque()
+        self._last_frame_s = -math.inf
+        self._is_out = False
+
+    @property
+    def due_s(self) -> float:
+        return self._frames[0][0] if self._frames else math.inf
+
+    def put(self, frame: bytes, now_s: float) -> None:
+        profile = self._profile
+        if profile.loss and frame[_ETHER_TYPE] != _ARP and self._loses(now_s):
+            return
+        delay_s = profile.round_trip_s / 2 + profile.jitter_s * self._rng.random()
+        self._frames.append((now_s + delay_s, frame))
+
+    def take_due(self, now_s: float) -> Iterator[bytes]:
+        while self.due_s <= now_s:
+            yield self._frames.popleft()[1]
+
+    def _loses(self, now_s: float) -> bool:
+        """Draws from Gilbert's model of two states, in continuous time."""
+        loss = self._profile.loss
+        memory = 0.0
+        if self._profile.burst_s:
+            memory = math.exp((self._last_frame_s - now_s) / (self._profile.burst_s * (1.0 - loss)))
+        self._is_out = self._rng.random() < loss + memory * (self._is_out - loss)
+        self._last_frame_s = now_s
+        return self._is_out
+
+
+def main(profile: Profile, ports: list[str]) -> None:
     sockets = [_open(port) for port in ports]
-    numbers = {each: number for number, each in enumerate(sockets)}
-    held: deque[tuple[float, int, bytes]] = deque()  # due, port to leave by, frame: in order of arrival
+    lines = {source: Line(profile, random.Random()) for source in sockets}
     print("switching", flush=True)
     while True:
-        wait_s = max(0.0, held[0][0] - time.monotonic()) if held else None
-        readable = select([sys.stdin, *sockets], [], [], wait_s)[0]
+        wait_s = min(line.due_s for line in lines.values()) - time.monotonic()
+        readable = select([sys.stdin, *sockets], [], [], min(max(wait_s, 0.0), 1.0))[0]
         if sys.stdin in readable:
             return
-        due = time.monotonic() + delay_s
-        for each in readable:
-            for frame in _frames(each):
-                last = frame[_VNET_HEADER_NBYTES + 5]  # of the destination's address
-                others = [number for number in range(len(ports)) if number != numbers[each]]
-                held.extend((due, port, frame) for port in others if last in (port, _BROADCAST))
-        while held and held[0][0] <= time.monotonic():
-            _, port, frame = held.popleft()
-            try:
-                sockets[port].send(frame)
-            except OSError as error:  # the port's queue is full: a switch drops the frame
-                if error.errno not in (errno.ENOBUFS, errno.EAGAIN):
-                    raise
+        now_s = time.monotonic()
+        for source in readable:
+            for frame in _frames(source):
+                lines[source].put(frame, now_s)
+        for source, line in lines.items():
+            for frame in line.take_due(time.monotonic()):
+                node = frame[_VNET_HEADER_NBYTES + 5]  # the end of the destination's address
+                for target in sockets if node == _BROADCAST else sockets[node : node + 1]:
+                    if target is not source:
+                        _send(target, frame)
+        time.sleep(max(0.0, now_s + profile.round_trip_s / _TICKS - time.monotonic()))
+
+
+def _send(target: socket.socket, frame: bytes) -> None:
+    try:
+        target.send(frame)
+    except OSError as error:  # the port's queue is full: a switch drops the frame
+        if error.errno not in (errno.ENOBUFS, errno.EAGAIN):
+            raise
 
 
 def _open(port: str) -> socket.socket:
@@ -70,4 +119,4 @@ def _frames(raw: socket.socket) -> Iterator[bytes]:
 
 
 if __name__ == "__main__":
-    main(float(sys.argv[1]), sys.argv[2:])
+    main(Profile(**json.loads(sys.argv[1])), sys.argv[2:])

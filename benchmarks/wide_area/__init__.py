@@ -1,0 +1,1 @@
+"""Training over links with long round trips and packet loss."""
