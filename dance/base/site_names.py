@@ -15,6 +15,7 @@ from typing import Any
 FOLDER = "DANCE_SITES"  # environment variable: a private folder with the run's plan and the tunnel's socket
 INVITATION = "DANCE_INVITATION"  # environment variable: the invitation file of this site
 PLAN, SOCKET = "plan.json", "tunnel"
+PATH = "path.json"  # what the tunnel has measured of its connections
 FORMING: ContextVar[Sequence[int]] = ContextVar("forming")  # the ranks of the groups that this thread makes
 _NODES = re.compile(r"\b(?:[Nn]odes \[?\d+(?:, \d+)*\]?|[Nn]ode \d+\b)|(?<![/\w])node-\d+\b(?!/)")
 

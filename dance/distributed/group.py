@@ -15,6 +15,7 @@ import torch.distributed as dist
 from dance.codecs import Codec, Lossless, _native
 from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
+from dance.distributed.connections import watch_connections
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import gather_over, gather_settings, has_gloo, has_nccl
@@ -48,6 +49,7 @@ class GroupState:
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
         self.side = SideStream()
+        watch_connections(group)
         self._wire = Wire(group) if self.over_host else None
         keep_alive()
         self.worker = Worker("dance-collectives")

@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed import torch_internals
+from dance.distributed.connections import watch_connections
 from dance.distributed.torch_internals import PrefixStore, Store
 
 _UNUSED_TAG = (1 << 31) - 1  # no message ever has it
@@ -47,6 +48,7 @@ def make(
         ranks = _global_ranks(nodes, node, dist.get_rank())
         group = torch_internals.new_group(name, ranks, backend="gloo", store=own_store, timeout=connect)
     torch_internals.set_timeout(group, timeout)
+    watch_connections(group)
     _MADE[group] = math.inf
     return group
 

@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec
+from dance.distributed.connections import watch_connections
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 
 Gather = Callable[[torch.Tensor], torch.Tensor]
@@ -71,6 +72,7 @@ class GroupGather:
     """
 
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
+        watch_connections(group)  # methods compare their settings before they copy a model
         self._group = group
         self._device = "cpu" if has_gloo(group) else "cuda" if device.type == "cpu" else device
         self.bytes_sent = 0

@@ -5,8 +5,10 @@ A method describes a call as a `Request` and passes it to `submit`. One that mak
 """
 
 from dance.distributed.buffers import EXACT, EncodeBuffer, placeholder
+from dance.distributed.connections import path_of, watch_connections
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.execution import Execution, submit
+from dance.distributed.gloo.transport import Gloo
 from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.pieces import Pieces, blocks, shaped
@@ -25,7 +27,7 @@ from dance.distributed.settings_check import (
     has_gloo,
     has_nccl,
 )
-from dance.distributed.sockets import NETWORK, tcp_sockets
+from dance.distributed.sockets import NETWORK
 from dance.distributed.staging import in_turn, is_staged, lent_to_threads, working_device
 from dance.distributed.streams import Download, keep_pace, record_event, upload
 from dance.distributed.transport import Transport
@@ -44,6 +46,7 @@ __all__ = [
     "EncodeBuffer",
     "Execution",
     "Gather",
+    "Gloo",
     "GroupGather",
     "GroupState",
     "NonFiniteCalls",
@@ -72,13 +75,14 @@ __all__ = [
     "keep_pace",
     "lent_to_threads",
     "one_bundle",
+    "path_of",
     "placeholder",
     "record_event",
     "shaped",
     "submit",
-    "tcp_sockets",
     "torch_all_gather",
     "torch_reduce_scatter",
     "upload",
+    "watch_connections",
     "working_device",
 ]

@@ -6,6 +6,9 @@ torch has no public way to do these things. After an upgrade of torch, check thi
 from __future__ import annotations
 
 import gc
+import itertools
+import socket
+import struct
 import sys
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -20,6 +23,8 @@ from torch._C._distributed_c10d import PrefixStore as PrefixStore
 from torch._C._distributed_c10d import Store as Store
 from torch._C._distributed_c10d import TCPStore as TCPStore
 from torch.nn.parallel import DistributedDataParallel
+
+from dance.base.tcp.connection import Address, plain_address
 
 
 def default_group() -> dist.ProcessGroup:
@@ -101,6 +106,29 @@ def gloo_options(timeout: Any, hostname: str) -> tuple[Any, timedelta]:
         options._timeout = timeout
     options._devices = [gloo.create_device(hostname=hostname)]
     return options, options._timeout
+
+
+def gloo_listeners(group: dist.ProcessGroup) -> set[Address]:
+    """Returns the addresses at which gloo listens for the ranks of ``group``, if its store has them."""
+    store = store_of(group)
+    listeners: set[Address] = set()
+    with suppress(RuntimeError, ValueError, struct.error):  # the store is gone, or has another format
+        for device in itertools.count():
+            keys = [f"cpu//{device}/{rank}" for rank in range(group.size())]
+            if not store.check(keys):
+                break
+            listeners.update(map(_parse_listener, store.multi_get(keys)))
+    return listeners
+
+
+def _parse_listener(record: bytes) -> Address:
+    """gloo's record begins with a host name and a struct sockaddr, each after its length in 8 bytes."""
+    (name_nbytes,) = struct.unpack_from("Q", record)
+    sockaddr = record[16 + name_nbytes :]
+    (family,) = struct.unpack_from("H", sockaddr)
+    (port,) = struct.unpack_from("!H", sockaddr, 2)
+    host = sockaddr[4:8] if family == socket.AF_INET else sockaddr[8:24]
+    return plain_address(socket.inet_ntop(family, host), port)
 
 
 def intercept_new_groups(around: Callable[..., Any]) -> None:

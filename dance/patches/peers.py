@@ -15,7 +15,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import GroupGather, gather_settings
+from dance.distributed.toolkit import GroupGather, gather_settings, watch_connections
 from dance.errors import PeerError
 from dance.patches.index import Index, Version
 from dance.patches.layout import Layout
@@ -44,6 +44,7 @@ class Peers:
                 f"patches travel in CPU memory, which {dist.get_backend(group)} cannot send; pass "
                 'torch.distributed.new_group(backend="gloo")'
             )
+        watch_connections(group)
         self._group = group
         self.rank, self.ranks = dist.get_rank(), dist.get_process_group_ranks(group)
         self._publishers = [src]

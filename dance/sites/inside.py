@@ -25,10 +25,12 @@ import torch
 import torch.distributed as dist
 
 from dance.base.program import run_program
-from dance.base.site_names import FOLDER, FORMING, SOCKET, address_of, named, sites_of
+from dance.base.site_names import FOLDER, FORMING, PATH, SOCKET, address_of, named, sites_of
+from dance.base.tcp.connection import tcp_sockets
+from dance.base.tcp.meter import PathEstimate
 from dance.base.write_text import digest
 from dance.distributed.members import Members
-from dance.distributed.toolkit import NETWORK, tcp_sockets
+from dance.distributed.toolkit import NETWORK
 from dance.distributed.torch_internals import (
     PrefixStore,
     gloo_options,
@@ -194,6 +196,16 @@ def _tell(tunnel: socket.socket, ports: object) -> bytes:
     return answer
 
 
+def _tunnel_path(ranks: Sequence[int]) -> PathEstimate | None:
+    """Returns what the tunnel has measured, if traffic between ``ranks`` passes through it."""
+    if len(set(sites_of(ranks))) < 2:
+        return None
+    try:
+        return PathEstimate(**json.loads(Path(os.environ[FOLDER], PATH).read_bytes()))
+    except OSError:  # all sites are on this machine
+        return None
+
+
 def _name_sites(record: logging.LogRecord) -> bool:
     record.msg, record.args = named(record.getMessage()), None
     return True
@@ -201,6 +213,7 @@ def _name_sites(record: logging.LogRecord) -> bool:
 
 def main(network: str, program: Sequence[str]) -> None:
     NETWORK.is_star = True
+    NETWORK.tunnel_path = _tunnel_path
     tunnel_gloo(int(network), int(os.environ["RANK"]))
     note_members()
     report_members()

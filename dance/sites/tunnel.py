@@ -17,14 +17,16 @@ import sys
 import time
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from pathlib import Path
 from typing import Any
 
 import asyncssh
 
-from dance.base.site_names import PLAN, SOCKET, address_of
+from dance.base.site_names import PATH, PLAN, SOCKET, address_of
+from dance.base.tcp.connection import Connection as TcpConnection
+from dance.base.tcp.monitor import Monitor
 from dance.base.write_text import visible
 from dance.errors import DanceError
 from dance.sites.invitation import Invitation
@@ -181,11 +183,13 @@ class End:
         # The ranks and ports that other sites may reach, and the site of each connection to them.
         self._offered: dict[tuple[str, int], list[str]] = {}
         self._tasks: set[asyncio.Task[None]] = set()
+        self._monitor = Monitor()
 
     async def open(self) -> None:
         await asyncio.start_unix_server(
             lambda *streams: self.spawn(self._serve(*streams)), self.folder / SOCKET
         )
+        self._monitor.start()
         self.spawn(self._watch_links())
 
     def links(self) -> list[tuple[str, Connection]]:
@@ -206,6 +210,7 @@ class End:
         return bool(self.pipes)
 
     async def close(self) -> None:
+        self._monitor.close()
         for task in self._tasks:
             task.cancel()
         await asyncio.gather(*self._tasks, return_exceptions=True)
@@ -252,7 +257,23 @@ class End:
             for name in (silent - now) & {name for name, each in self.links() if not each.is_closed()}:
                 say(f"the link to {name} is back")
             silent = now
+            self._measure_links()
             await asyncio.sleep(_WATCH_S)
+
+    def _measure_links(self) -> None:
+        """Gives new connections to the monitor, and its estimate to the ranks."""
+        for _, link in self.links():
+            with suppress(AttributeError, OSError):  # it is closed
+                sock = link.get_extra_info("socket")
+                connection = TcpConnection.of(sock.fileno(), sock)
+                if connection.is_remote():
+                    self._monitor.add([connection])
+        path = self._monitor.estimate()
+        if path is not None:
+            with suppress(OSError):  # a full disk must not end the run
+                temporary = self.folder / f"{PATH}.new"
+                temporary.write_text(json.dumps(asdict(path)))
+                temporary.replace(self.folder / PATH)
 
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         """Serves a rank that forms a group.

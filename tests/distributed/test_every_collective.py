@@ -15,7 +15,7 @@ import torch.distributed as dist
 from processes import run_once
 
 import dance.distributed as dd
-from dance.distributed.sockets import tcp_sockets
+from dance.base.tcp.connection import tcp_sockets
 
 pytestmark = pytest.mark.processes
 WORLD, NUMEL = 3, 3 << 16

@@ -10,7 +10,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import tcp_sockets
+from dance.base.tcp.connection import tcp_sockets
 
 _BYTES_RECEIVED = 128  # the offset of tcpi_bytes_received in Linux's tcp_info
 

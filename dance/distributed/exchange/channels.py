@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from dance.distributed import lifetime
+from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.traffic import Meters
 from dance.distributed.timeouts import lost
 from dance.distributed.torch_internals import timeout_of
@@ -40,6 +41,7 @@ class Channels:
     """
 
     def __init__(self, group: Any, nodes: Sequence[int], peers: Iterable[int], links: Meters) -> None:
+        watch_connections(group)
         self._group, self._links = group, links
         self._node = nodes[group.rank()]
         self._ranks = {peer: nodes.index(peer) for peer in peers}

@@ -28,6 +28,7 @@ from dance.codecs import HEADER_NBYTES
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed import lifetime
+from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.distributed.members import Members
@@ -113,6 +114,7 @@ class ProcessGroupExchange:
         former.close()
 
     def _use(self, group: dist.ProcessGroup | None, nodes: Sequence[int], num_nodes: int) -> None:
+        watch_connections(group)
         self._group = group
         self.num_nodes = num_nodes
         self.nodes = (nodes[dist.get_rank(group)],)

@@ -8,8 +8,8 @@ import time
 from contextlib import suppress
 from dataclasses import dataclass
 
+from dance.base.tcp.connection import tcp_sockets
 from dance.distributed.members.interface import address_towards
-from dance.distributed.sockets import tcp_sockets
 from dance.distributed.torch_internals import Store, TCPStore
 
 # Offsets in Linux's struct tcp_info: ms since the last data and the last acknowledgement arrived; bytes that

@@ -10,7 +10,7 @@ from collections.abc import Iterable
 from contextlib import suppress
 
 from dance.base.launch import loopback_interface
-from dance.distributed.sockets import is_loopback
+from dance.base.tcp.connection import is_loopback
 from dance.distributed.torch_internals import PrefixStore, Store, TCPStore
 
 NO_ROUTE = (

@@ -1,0 +1,157 @@
+"""TCP connections that others own, such as gloo's: their counters and their congestion control."""
+
+from __future__ import annotations
+
+import ctypes
+import ipaddress
+import os
+import socket
+import struct
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+
+Address = tuple[str, int]
+
+_LIBC = ctypes.PyDLL(None)  # keeps the GIL, so that all connections are read at nearly the same time
+_SO_COOKIE = 57  # a number that no other socket ever has
+_INFO_NBYTES = 224  # of struct tcp_info in Linux 4.19
+_ESTABLISHED = 1
+_UNMEASURED = 0xFFFFFFFF
+
+
+@dataclass(frozen=True, kw_only=True)
+class Counters:
+    """The sending side of a connection, from TCP_INFO in tcp(7). Totals count from its start.
+
+    Attributes:
+        min_round_trip_s: The least round trip of the last minutes.
+        round_trip_s: The smoothed round trip, which includes queues.
+        delivered_bytes: Total that the peer has acknowledged, also out of order.
+        unsent_bytes: What waits to be sent now.
+        sent_packets: Total of the packets with data.
+        lost_packets: Total of the retransmissions, without those that were needless.
+        busy_s: Total time with unacknowledged data.
+        buffer_limited_s: The part of it in which a buffer at either end was too small.
+        uses_bbr: Whether the congestion control is BBR.
+    """
+
+    min_round_trip_s: float
+    round_trip_s: float
+    delivered_bytes: int
+    unsent_bytes: int
+    sent_packets: int
+    lost_packets: int
+    busy_s: float
+    buffer_limited_s: float
+    uses_bbr: bool
+
+
+@dataclass(frozen=True)
+class Connection:
+    """Refers to a connection without keeping it open. The cookie shows if its descriptor was reused."""
+
+    fd: int
+    cookie: bytes
+    local: Address
+    peer: Address
+
+    @classmethod
+    def of(cls, fd: int, sock: socket.socket) -> Connection:
+        """Returns the connection of ``sock``, which its owner has as ``fd``. OSError if it has none."""
+        cookie = sock.getsockopt(socket.SOL_SOCKET, _SO_COOKIE, 8)
+        return cls(fd, cookie, plain_address(*sock.getsockname()[:2]), plain_address(*sock.getpeername()[:2]))
+
+    def is_remote(self) -> bool:
+        """Returns whether the peer is another machine."""
+        return self.peer[0] != self.local[0] and not is_loopback(self.peer[0])
+
+    def read(self) -> Counters | None:
+        """Returns the counters; None if the connection has ended, or the kernel does not have them."""
+        info = self._option(socket.IPPROTO_TCP, socket.TCP_INFO, _INFO_NBYTES)
+        algorithm = self._option(socket.IPPROTO_TCP, socket.TCP_CONGESTION, 16)
+        if not self._is_open() or len(info) < _INFO_NBYTES or info[0] != _ESTABLISHED:
+            return None
+        mss, _, _, sacked = struct.unpack_from("4I", info, 16)
+        (rtt_us,) = struct.unpack_from("I", info, 68)
+        (total_retrans,) = struct.unpack_from("I", info, 100)
+        (bytes_acked,) = struct.unpack_from("Q", info, 120)
+        notsent_bytes, min_rtt_us, _, data_segs_out = struct.unpack_from("4I", info, 144)
+        busy_us, rwnd_limited_us, sndbuf_limited_us = struct.unpack_from("3Q", info, 168)
+        (dsack_dups,) = struct.unpack_from("I", info, 216)
+        return Counters(
+            min_round_trip_s=0.0 if min_rtt_us == _UNMEASURED else 1e-6 * min_rtt_us,
+            round_trip_s=1e-6 * rtt_us,
+            delivered_bytes=bytes_acked + sacked * mss,
+            unsent_bytes=notsent_bytes,
+            sent_packets=data_segs_out,
+            lost_packets=total_retrans - dsack_dups,
+            busy_s=1e-6 * busy_us,
+            buffer_limited_s=1e-6 * (rwnd_limited_us + sndbuf_limited_us),
+            uses_bbr=algorithm.startswith(b"bbr"),
+        )
+
+    def request_bbr(self) -> None:
+        """Selects BBR if the kernel allows it; `read` shows whether it did."""
+        if self._is_open():
+            _LIBC.setsockopt(self.fd, socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr", 3)
+
+    def _is_open(self) -> bool:
+        return self._option(socket.SOL_SOCKET, _SO_COOKIE, 8) == self.cookie
+
+    def _option(self, level: int, name: int, nbytes: int) -> bytes:
+        value = ctypes.create_string_buffer(nbytes)
+        length = ctypes.c_uint32(nbytes)
+        if _LIBC.getsockopt(self.fd, level, name, value, ctypes.byref(length)):
+            return b""
+        return value.raw[: length.value]
+
+
+def remote_connections() -> list[Connection]:
+    """Returns the connections of this process to other machines."""
+    connections = []
+    for fd, sock in _numbered_sockets():
+        with suppress(OSError):  # a listener, or closed meanwhile
+            connections.append(Connection.of(fd, sock))
+    return [connection for connection in connections if connection.is_remote()]
+
+
+def tcp_sockets() -> Iterator[socket.socket]:
+    """Yields a duplicate of each TCP socket of this process, also of those that C++ has opened.
+
+    It yields none where the system does not list them, as on macOS.
+    """
+    for _, sock in _numbered_sockets():
+        yield sock
+
+
+def _numbered_sockets() -> Iterator[tuple[int, socket.socket]]:
+    try:
+        names = os.listdir("/proc/self/fd")
+    except OSError:
+        return
+    for name in names:
+        try:
+            if not os.readlink(f"/proc/self/fd/{name}").startswith("socket:"):
+                continue
+            duplicate = os.dup(int(name))
+        except OSError:  # closed meanwhile
+            continue
+        try:
+            # With this flag Python leaves the blocking mode alone, whatever its default timeout is.
+            sock = socket.socket(type=socket.SOCK_STREAM | socket.SOCK_NONBLOCK, fileno=duplicate)
+        except OSError:  # its number belongs to a file by now
+            os.close(duplicate)
+            continue
+        with sock:
+            if sock.getsockopt(socket.SOL_SOCKET, socket.SO_PROTOCOL) == socket.IPPROTO_TCP:
+                yield int(name), sock
+
+
+def plain_address(host: str, port: int) -> Address:
+    """Returns the address without the notation of IPv6 for scopes and for IPv4."""
+    return host.removeprefix("::ffff:").partition("%")[0], port
+
+
+def is_loopback(host: str) -> bool:
+    return ipaddress.ip_address(host.removeprefix("::ffff:")).is_loopback

@@ -1,0 +1,126 @@
+"""`Monitor`: gives distant connections BBR, measures them, and warns if packet loss slows them down."""
+
+from __future__ import annotations
+
+import logging
+import os
+import threading
+import time
+from collections.abc import Callable, Hashable, Iterable
+
+from dance.base.tcp.connection import Connection, Counters
+from dance.base.tcp.meter import DISTANT_S, PathEstimate, PathMeter
+
+_LOG = logging.getLogger("dance.distributed")
+_OPT_OUT = "DANCE_BBR"
+_TICK_S = 0.05
+_CPU_SHARE = 0.005  # of one core; many connections are read less often
+_CHECK_S = 2.0
+_SEARCH_S = 10.0
+_WARNED = threading.Event()  # once per process
+
+
+class Monitor:
+    """Watches connections that share this machine's link. Any thread may use it.
+
+    Args:
+        search: Is called with this monitor every few seconds, to `add` connections that have opened since.
+    """
+
+    def __init__(self, search: Callable[[Monitor], None] | None = None) -> None:
+        self._search = search
+        self._wants_bbr = wants_bbr()
+        self._connections: dict[bytes, Connection] = {}  # by cookie
+        self._undecided: set[bytes] = set()  # those that get BBR if they turn out to be distant
+        self._meter = PathMeter()
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+
+    def add(self, connections: Iterable[Connection], *, read_only: bool = False) -> None:
+        """Measures ``connections`` from now on. Distant ones get BBR, unless they are ``read_only``."""
+        with self._lock:
+            new = {conn.cookie: conn for conn in connections if conn.cookie not in self._connections}
+            self._connections.update(new)
+            if self._wants_bbr and not read_only:
+                self._undecided.update(new)
+        if new:
+            self._sample()
+
+    def start(self) -> None:
+        threading.Thread(target=self._watch, name="dance-tcp-monitor", daemon=True).start()
+
+    def close(self) -> None:
+        self._closed.set()
+
+    def estimate(self) -> PathEstimate | None:
+        with self._lock:
+            return self._meter.estimate()
+
+    def _sample(self) -> None:
+        with self._lock:
+            samples: dict[Hashable, Counters] = {}
+            for cookie, connection in list(self._connections.items()):
+                counters = connection.read()
+                if counters is None:
+                    del self._connections[cookie]
+                    self._undecided.discard(cookie)
+                    continue
+                samples[cookie] = counters
+                if cookie in self._undecided and counters.min_round_trip_s:
+                    self._undecided.remove(cookie)
+                    if counters.min_round_trip_s >= DISTANT_S and not counters.uses_bbr:
+                        connection.request_bbr()
+            self._meter.observe(time.monotonic(), samples)
+
+    def _watch(self) -> None:
+        checked_s = searched_s = time.monotonic()
+        pause_s = _TICK_S
+        while not self._closed.wait(pause_s):
+            start_cpu_s = time.thread_time()
+            self._sample()
+            pause_s = max(_TICK_S, (time.thread_time() - start_cpu_s) / _CPU_SHARE)
+            pause_s = min(pause_s, _CHECK_S) if self._connections else _CHECK_S
+            now_s = time.monotonic()
+            if now_s > checked_s + _CHECK_S:
+                checked_s = now_s
+                self._check_loss()
+            if self._search is not None and now_s > searched_s + _SEARCH_S:
+                searched_s = now_s
+                self._search(self)
+
+    def _check_loss(self) -> None:
+        if _WARNED.is_set() or not self._wants_bbr:
+            return
+        path = self.estimate()
+        if path is not None and path.is_loss_limited and not path.uses_bbr:
+            _WARNED.set()
+            _LOG.warning("dance: %s; %s", describe_loss(path), remedy_for_loss())
+
+
+def wants_bbr() -> bool:
+    value = os.environ.get(_OPT_OUT) or "1"
+    if value not in ("0", "1"):
+        raise ValueError(
+            f"{_OPT_OUT} is {value!r}; set it to 0 to keep the system's congestion control, or to 1"
+        )
+    return value == "1"
+
+
+def describe_loss(path: PathEstimate) -> str:
+    return (
+        f"packet loss of {path.packet_loss:.2%} at a round trip of {1e3 * path.round_trip_s:.0f} ms "
+        "slows TCP down"
+    )
+
+
+def remedy_for_loss() -> str:
+    """Returns how connections that do not use BBR get it."""
+    if not wants_bbr():
+        return f"BBR tolerates loss, so unset {_OPT_OUT} at all ranks"
+    return (
+        "BBR tolerates loss, but dance cannot select it for NCCL's sockets, or where the system forbids it. "
+        "As root on every machine run `modprobe tcp_bbr; sysctl -w net.ipv4.tcp_congestion_control=bbr`, and "
+        "start again. Without root, open more connections: list your interface 15 times in "
+        "GLOO_SOCKET_IFNAME=eth0,eth0,... (not under `dance join`), or for NCCL set NCCL_SOCKET_NTHREADS=4 "
+        "and NCCL_NSOCKS_PERTHREAD=4"
+    )
