@@ -16,6 +16,7 @@ import dance.distributed as dd
 from dance.codecs import DTYPES, Codec
 from dance.ddp.buckets import Batch, Bucket, BucketPart, strides_in_bucket
 from dance.ddp.futures import after
+from dance.ddp.overlap import submit_bucket
 from dance.ddp.parameters import ddp_in
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
@@ -28,7 +29,6 @@ from dance.distributed.toolkit import (
     common_seed,
     group_and_state,
     is_used_up,
-    submit,
 )
 
 _UNCOMPRESSED = "with the left factors"
@@ -222,8 +222,7 @@ def _encode(state: CompressionState, batch: Batch, parts: Sequence[BucketPart]) 
             two_hops=keeps,
             window_nbytes=_WINDOW_NBYTES,
         )
-        work = submit(request, state.module.group, sites=state.sites)
-        assert work is not None
+        work = submit_bucket(request, state.module.group, state.sites)
         done = work.get_future()
         done.add_done_callback(partial(_count, state, work))  # failed calls too
         futures.append(after([done], partial(_end, work, batch, some, taken), tensors[0]))

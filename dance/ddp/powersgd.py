@@ -36,7 +36,15 @@ from dance.ddp.parameters import GroupRef
 from dance.ddp.powersgd_settings import PowerSGD as PowerSGD
 from dance.ddp.stacks import Stacks
 from dance.distributed.hierarchy import Sites, place_between_sites
-from dance.distributed.toolkit import Download, Request, Spikes, one_bundle, submit, working_device
+from dance.distributed.toolkit import (
+    Download,
+    Request,
+    Spikes,
+    group_and_state,
+    one_bundle,
+    submit,
+    working_device,
+)
 from dance.plan import plan
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
@@ -236,10 +244,12 @@ class LowRank(Copyable):
     def _all_reduce(self, message: torch.Tensor) -> Any:
         ring = self.ring_nbytes(message.numel())
         self._count(bytes_sent=ring, bytes_received=ring)
-        if self._place() is None:
+        state = group_and_state(self.group)[1]
+        if self._place() is None and not (state.over_host and state.wire.is_distant):
             return dist.all_reduce(message, group=self.group, async_op=True)
         inputs = [one_bundle(message, "none", None)]
         request = Request(collective="all_reduce", inputs=inputs, op=dist.ReduceOp.SUM, async_op=True)
+        request.hierarchical = self.hierarchical
         return submit(request, self.group, sites=self.sites)
 
     def _place(self) -> tuple[int, int, range, int] | None:

@@ -1,4 +1,4 @@
-"""The direct transport: torch's own collectives, uncompressed."""
+"""The direct transport: torch's own collectives, uncompressed. Distant ranks avoid gloo's rings."""
 
 from __future__ import annotations
 
@@ -10,16 +10,21 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.gloo.exact import ExactReduction, find_combine
+from dance.distributed.gloo.wire import Wire
+from dance.distributed.group import group_and_state
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
 from dance.distributed.transport import Transport
-from dance.distributed.work import CallStats
+from dance.distributed.work import CallStats, Work
 from dance.plan import broadcast_sends, direct_nbytes
 
 # By the names that the installed version of torch prefers: it warns about the older ones.
 torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
 torch_all_gather: Any = getattr(dist, "all_gather_single", dist.all_gather_into_tensor)
+
+_RING_NBYTES = 1 << 25  # larger tensors always take the ring, which needs no copy of them
 
 
 class Direct(Transport):
@@ -48,6 +53,14 @@ class Direct(Transport):
     def _start(self, request: Request, x: torch.Tensor, out: torch.Tensor) -> Any:
         group = self._group
         op = dist.ReduceOp.SUM if request.mean else request.op  # gloo has no AVG
+        wire = self._distant_wire(x) if 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES else None
+        if wire is not None:
+            if request.collective == "all_gather":
+                return gather_at_once(out, x, group)
+            if op is not None and (combine := find_combine(op, x.dtype)) is not None:
+                work = Work(self.stats, [out])
+                ExactReduction(wire, x, out, combine, work).start(wait=not (request.async_op and x.is_cpu))
+                return work
         match request.collective:
             case "all_reduce":
                 return dist.all_reduce(x, op, group=group, async_op=True)
@@ -59,6 +72,12 @@ class Direct(Transport):
                 return dist.broadcast(_sendable(x), group=group, group_src=request.source, async_op=True)
         to, of = ([stop - start for start, stop in each.values()] for each in (request.taken, request.given))
         return dist.all_to_all_single(out, x, to, of, group=group, async_op=True)
+
+    def _distant_wire(self, x: torch.Tensor) -> Wire | None:
+        """Returns the wire of the group if gloo would carry ``x`` between distant ranks."""
+        state = group_and_state(self._group)[1]
+        over_gloo = state.over_host and (x.is_cpu or not has_nccl(self._group))
+        return state.wire if over_gloo and state.wire.is_distant else None
 
     def _nbytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:
         """Returns the bytes that this rank sends and receives, which torch does not report."""
@@ -76,6 +95,12 @@ class Direct(Transport):
             name = "all_reduce"  # gloo reduces the whole tensor at all ranks, and then takes a shard
         each_way = direct_nbytes(name, x.nbytes, world)
         return each_way, each_way
+
+
+def gather_at_once(out: torch.Tensor, x: torch.Tensor, group: dist.ProcessGroup) -> Any:
+    """Starts an all-gather of the vector ``x`` that takes one round trip, where gloo's ring takes N - 1."""
+    copies = x.detach().repeat(group.size()).view(torch.uint8)
+    return dist.all_to_all_single(out.detach().view(torch.uint8), copies, group=group, async_op=True)
 
 
 def _sendable(x: torch.Tensor) -> torch.Tensor:

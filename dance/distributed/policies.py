@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -12,7 +13,8 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec, Uncompressed
-from dance.distributed.group import GroupState
+from dance.distributed.direct import gather_at_once
+from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.request import NONE, Bundle, Request, dtype_text, join
 from dance.distributed.streams import Download, upload
 from dance.distributed.timeouts import lost
@@ -138,7 +140,7 @@ class Agreement:
         for _, work, figures in reversed(due):  # the others have arrived before the last
             _or_peer_error(figures.wait if work is None else work.wait)
         for _, _, figures in due:
-            self._policy.agree(figures.wait().numpy())
+            self._policy.agree(figures.wait().numpy().max(axis=0))
         self._round = getattr(self._policy, "round", self._round) + 1
         return self._round
 
@@ -147,7 +149,7 @@ class Agreement:
         if not self._policy.shares(self._round):
             return False
         figures = upload(torch.from_numpy(np.array(self._policy.figures(), dtype=np.float64)), device)
-        work = _or_peer_error(lambda: dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True))
+        work, figures = _or_peer_error(partial(_start_exchange, figures, group))
         due = self._calls + 2
         if figures.is_cuda:
             work.wait()  # the stream waits, not the host
@@ -156,6 +158,15 @@ class Agreement:
             (self._calls + 1 if self._calls <= _EARLY_CALLS else due, work, Download(figures))
         )
         return True
+
+
+def _start_exchange(figures: torch.Tensor, group: dist.ProcessGroup) -> tuple[Any, torch.Tensor]:
+    """Returns torch's work, and the rows whose maximum is that of all ranks' ``figures`` once it is done."""
+    state = group_and_state(group)[1]
+    if state.over_host and state.wire.is_distant:
+        rows = figures.new_empty(state.world, *figures.shape)
+        return gather_at_once(rows.view(-1), figures.view(-1), group), rows
+    return dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True), figures[None]
 
 
 def _or_peer_error(body: Callable[[], Any]) -> Any:

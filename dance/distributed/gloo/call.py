@@ -14,6 +14,9 @@ Announcing costs a round trip. So a small message that repeats an earlier one, a
 phase, is sent whole (`wire.Doorway`). It cannot be timed, so every 16th is still announced, and all are in a
 call that a policy learns from, or that has windows, as those of training methods that tune themselves do.
 
+The reductions of a distant group are eager instead: all receives are posted at the start, and a payload
+follows its header at once. Its tag depends on the sizes of the call, so a mismatched one finds no receive.
+
 Tags follow from the number of the call, so that stray messages of a faulty peer are never received by a later
 call. The first message of a phase has the same tag in every collective, and its header says which call it
 belongs to (`CallId`). A rank that has no data for a peer sends it an empty header instead. So of any
@@ -26,6 +29,7 @@ import contextlib
 import math
 import threading
 import time
+import zlib
 from collections.abc import Callable, Container, Sequence
 from functools import partial
 from typing import Any
@@ -37,6 +41,7 @@ from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.wire import (
+    CHANNELS,
     FLAGS,
     MARK_NBYTES,
     NONFINITE,
@@ -66,6 +71,8 @@ _FIRST_TAG = (1 << 30) + (1 << 21)  # clear of ProcessGroupExchange and of the s
 _TAGS_PER_CALL = 1 << 11
 _TAGS_PER_PHASE = 1 << 10
 _CALLS = 1 << 18
+_FIRST_EAGER_TAG = _FIRST_TAG + _CALLS * _TAGS_PER_CALL
+_EAGER_CALLS = 1 << 17
 MAX_MESSAGES = _TAGS_PER_PHASE // 2  # per phase and source
 _EMPTY = layout_of(PacketSpec(Uncompressed(), 0))
 _METERED = 16  # one of so many repetitions of a message is announced
@@ -81,9 +88,18 @@ class WireCall:
     """
 
     def __init__(
-        self, wire: Wire, call: CallId, stats: CallStats, nonfinite: str, *, meters: bool = True
+        self,
+        wire: Wire,
+        call: CallId,
+        stats: CallStats,
+        nonfinite: str,
+        *,
+        meters: bool = True,
+        eager: bool = False,
     ) -> None:
-        self._wire, self._meters = wire, meters
+        self._wire = wire
+        self._meters = meters or eager
+        self._is_eager = eager
         self._stats = stats
         self._call = call
         self._raises_nonfinite = nonfinite == "raise"
@@ -95,6 +111,9 @@ class WireCall:
         self._number = call.number
         self._call_bits = bits_of(call)
         self._tag = _FIRST_TAG + self._number % _CALLS * _TAGS_PER_CALL
+        self._payload_shift = 0  # added to the tags of all but announcing headers
+        if eager:
+            self._payload_shift = _eager_tag(call) - self._tag
         self._flags = 0  # NONFINITE, REFUSED: of this rank and of all headers that it has received
         self._nonfinite_ranks: list[int] = []  # ranks whose packets have that flag
         self._errors: dict[int, Exception] = {}  # by source; the first of each
@@ -221,13 +240,15 @@ class WireCall:
                 filled.append(messages)
                 # Later phases may depend on our payloads, and an empty header alone needs no receive that a
                 # payload could delay.
-                if messages[0].phase == 0:
+                if messages[0].phase == 0 and not self._is_eager:
                     self._held_back[source] = []
             doorway = messages[0].doorway = wire.doorways[source]
             messages[0].header_work = wire.post("recv", doorway.buffer, source, self._tag)
             for message in messages[1:]:
                 if message.announced:
                     message.header_work = wire.post("recv", message.inbox.header, source, message.tag)
+            if self._is_eager:
+                self._post([message for message in messages if not message.empty])
         if others:
             empty = self.outgoing(_EMPTY)
             empty.packets[0].seed = number
@@ -237,7 +258,8 @@ class WireCall:
                 self._send(header, target, self._tag)
                 self._bytes_sent += HEADER_NBYTES
         self._receiving = len(expected)
-        if len(filled) == 1 and len(filled[0]) == 1 and not wire.waiters.may_end:
+        needs_thread = wire.waiters.may_end or self._is_eager  # to time a payload that does not wait
+        if len(filled) == 1 and len(filled[0]) == 1 and not needs_thread:
             self._inline.insert(0, filled[0])
         elif filled:
             self._changed = self._changed or threading.Condition(self._lock)
@@ -367,8 +389,9 @@ class WireCall:
                     return
                 else:
                     head, arrived = opened
-                    self._post(messages[1:])
-                    self._release(source)
+                    if not self._is_eager:
+                        self._post(messages[1:])
+                        self._release(source)
                 if message.empty:
                     if head is not None:
                         self._note_flags(head)
@@ -379,7 +402,7 @@ class WireCall:
                 if k:
                     arrived = message.inbox.filled_nbytes() - HEADER_NBYTES * message.announced
                 end_s, num_bytes = time.monotonic(), num_bytes + arrived
-                if message.phase == 0:  # an early peer holds its payload back until it has this rank's header
+                if message.phase == 0 and not self._is_eager:  # the peer waited for this rank's header
                     start_s = min(max(start_s, self._announced_s.get(source, 0.0)), end_s)
                 last = k + 1 == len(messages) or messages[k + 1].announced
                 if last:
@@ -411,7 +434,10 @@ class WireCall:
             head, same = None, False
         if head is None and not (same and layout.is_fixed):
             self._mismatched_peers.add(source)
-            self._drain(message, raw if whole_nbytes is None else None)
+            if self._is_eager:  # its payloads may still arrive
+                self._keep(self._wire.receiving.abandon())
+            else:
+                self._drain(message, raw if whole_nbytes is None else None)
             return None
         num_bytes = layout.nbytes - HEADER_NBYTES
         if whole_nbytes is not None:
@@ -424,7 +450,7 @@ class WireCall:
             inbox.bytes[:HEADER_NBYTES] = raw
         elif not layout.is_fixed:
             rest = rest[: (num_bytes := head["payload_nbytes"])]
-        if num_bytes:
+        if num_bytes and not self._is_eager:
             message.work = self._wire.post("recv", rest, source, message.tag + 1)
         return head, num_bytes
 
@@ -445,7 +471,7 @@ class WireCall:
         for message in messages:
             inbox = message.inbox
             buffer, tag = (inbox.rest, message.tag + 1) if message.announced else (inbox.buffer, message.tag)
-            message.work = self._wire.post("recv", buffer, message.source, tag)
+            message.work = self._wire.post("recv", buffer, message.source, tag + self._payload_shift)
 
     def _checked_header(self, raw: bytes, spec: PacketSpec, source: int) -> tuple[Fields | None, bool]:
         """Returns the header ``raw``, None if it was refused, and whether its sender still seems to send what
@@ -592,10 +618,11 @@ class WireCall:
                     self._announced_s[target] = time.monotonic()
                 header, rest = message.split(buffer)
                 self._send(header, target, tag)
-                if phase or num_bytes > HEADER_NBYTES:  # in a later phase the receive is already posted
-                    self._send_or_hold(rest, target, tag + 1)
+                is_posted = phase or self._is_eager  # the receive, even of an empty rest
+                if is_posted or num_bytes > HEADER_NBYTES:
+                    self._send_or_hold(rest, target, tag + 1 + self._payload_shift)
             else:
-                self._send_or_hold(buffer, target, tag)
+                self._send_or_hold(buffer, target, tag + self._payload_shift)
             self._bytes_sent += num_bytes
 
     def _send(self, buffer: torch.Tensor, target: int, tag: int) -> None:
@@ -622,6 +649,12 @@ class WireCall:
 
     def _tag_at(self, phase: int, index: int, first: bool) -> int:
         return self._tag + phase * _TAGS_PER_PHASE + (0 if first else 2 * index)
+
+
+def _eager_tag(call: CallId) -> int:
+    """Returns the first tag of an eager call's payloads. No two channels share one."""
+    digest = zlib.crc32(repr((call.number, bits_of(call))).encode())
+    return _FIRST_EAGER_TAG + (digest * CHANNELS + call.number % CHANNELS) % _EAGER_CALLS * _TAGS_PER_CALL
 
 
 def _ignore(message: Incoming) -> None:

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
 
 import torch
 import torch.distributed as dist
@@ -30,8 +31,26 @@ class Gloo(Transport):
     def over(self, group: dist.ProcessGroup) -> Gloo:
         return Gloo(group_and_state(group)[1].wire, self._call, self.stats, meters=self._meters)
 
+    def run_on_channel(self, body: Callable[[Transport], object]) -> Future[object]:
+        """Calls ``body`` in another thread, with a transport that does not wait for earlier calls."""
+        wire, worker = self._wire.channel(self._call.number)
+        future: Future[object] = Future()
+
+        def task() -> None:
+            wire.broken = wire.broken or self._wire.broken
+            try:
+                future.set_result(body(Gloo(wire, self._call, self.stats, meters=self._meters)))
+            except BaseException as error:
+                self._wire.broken = self._wire.broken or wire.broken
+                future.set_exception(error)
+
+        worker.submit(task)
+        return future
+
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
-        call = WireCall(self._wire, self._call, self.stats, request.nonfinite, meters=self._meters)
+        eager = request.op is not None and self._wire.is_distant
+        call_id = _with_sizes(self._call, request, buffers) if eager else self._call
+        call = WireCall(self._wire, call_id, self.stats, request.nonfinite, meters=self._meters, eager=eager)
         if request.op is not None:
             AllReduce(call, request, buffers, None if request.outputs is None else out).run()
             return
@@ -55,3 +74,13 @@ class Gloo(Transport):
         call = WireCall(self._wire, self._call, self.stats, "zero")
         call.run(lambda: call.start(lambda message: None, [], own), ())
         return [call.numbers.get(rank, own) for rank in range(call.world)]
+
+
+def _with_sizes(call: CallId, request: Request, buffers: Sequence[EncodeBuffer]) -> CallId:
+    """Adds all that the sizes of its messages depend on to the identity of a reduction."""
+    sizes: list[object] = [request.two_hops, request.star, request.window_nbytes]
+    for buffer in buffers:
+        numel = buffer.values.numel()
+        payload_nbytes = buffer.codec.layout(numel, buffer.dtype)[1]
+        sizes.append((buffer.codec.name, numel, payload_nbytes))
+    return call._replace(keys=(*call.keys, repr(sizes)))

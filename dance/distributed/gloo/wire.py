@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import timedelta
 from functools import lru_cache
+from itertools import count
 from typing import Any, Generic, NamedTuple, TypeVar
 
 import torch
@@ -25,8 +26,9 @@ from dance.codecs import DTYPES, HEADER_NBYTES, Codec, _native
 from dance.codecs.arrays import CPU, kind_of
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
+from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.request import CallId
-from dance.distributed.threads import Waiters
+from dance.distributed.threads import Waiters, Worker
 from dance.distributed.timeouts import lost, why_lost
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import FrameError, PeerError
@@ -45,6 +47,7 @@ SEND_FRAMING_NBYTES, RECEIVE_FRAMING_NBYTES = 96, 48
 _ALIGN = 8  # packets within a message start at multiples of it: kernels read words
 _MAX_DELIVERIES = 256  # kept until the meters are read; a meter uses the last 24 of its link
 _MAX_KEPT_CALLS = 16
+CHANNELS = 8  # calls that may be in flight together
 _MAX_MESSAGES = 4096  # that an arena remembers
 # A message of up to this size may be sent whole, without an announcement; it holds a chunk of int8.
 WHOLE_NBYTES = 640 << 10
@@ -317,7 +320,7 @@ class Wire:
     ``deliveries``: source, bytes and seconds of the payloads received since `stats.links` last took them.
     """
 
-    def __init__(self, group: dist.ProcessGroup) -> None:
+    def __init__(self, group: dist.ProcessGroup, *, is_distant: bool | None = None) -> None:
         self.rank = group.rank()
         self.world = group.size()
         self.peers = [rank for rank in range(self.world) if rank != self.rank]
@@ -329,12 +332,38 @@ class Wire:
         self.doorways: defaultdict[int, Doorway] = defaultdict(Doorway)  # by peer
         self.waiters = Waiters(group)
         self._kept: dict[int, list[Any]] = {}  # by call: buffers that gloo may still read or write
+        self._is_distant = is_distant
+        self._channels: dict[int, tuple[Wire, Worker]] = {}
+        # The numbers of `ExactReduction`s, and a thread for each of their phases.
+        self.exact_calls = count()
+        self.reducer = Worker("dance-reducer")
+        self.collector = Worker("dance-collector")
 
-    def post(self, what: str, buffer: torch.Tensor, peer: int, tag: int) -> Any:
-        """Starts to "send" ``buffer`` to ``peer`` or to "recv" it from there; returns gloo's work."""
+    @property
+    def is_distant(self) -> bool:
+        """Whether round trips are long; the same at all ranks."""
+        if self._is_distant is None:
+            self._is_distant = self.world > 1 and agree_on_distance(self._live_group())
+        return self._is_distant
+
+    def channel(self, call_number: int) -> tuple[Wire, Worker]:
+        """Returns memory and a thread for a call that runs beside others, over the same connections."""
+        index = call_number % CHANNELS
+        if index not in self._channels:
+            wire = Wire(self._live_group(), is_distant=self.is_distant)
+            wire.deliveries = self.deliveries
+            self._channels[index] = wire, Worker(f"dance-channel-{index}")
+        return self._channels[index]
+
+    def _live_group(self) -> dist.ProcessGroup:
         group = self._group()
         if group is None:
             raise PeerError("collective: the process group is gone; destroy it only after all calls are done")
+        return group
+
+    def post(self, what: str, buffer: torch.Tensor, peer: int, tag: int) -> Any:
+        """Starts to "send" ``buffer`` to ``peer`` or to "recv" it from there; returns gloo's work."""
+        group = self._live_group()
         try:
             return getattr(group, what)([buffer], peer, tag)
         except RuntimeError as error:
@@ -368,3 +397,8 @@ class Wire:
 
     def close(self) -> None:
         self.waiters.close()
+        self.reducer.close()
+        self.collector.close()
+        for wire, worker in self._channels.values():
+            wire.close()
+            worker.close()

@@ -1,0 +1,83 @@
+"""Lets the buckets of a step travel together between distant ranks, instead of one after another."""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any
+
+import torch.distributed as dist
+
+from dance.distributed import Work
+from dance.distributed.hierarchy import Sites, hierarchy_of
+from dance.distributed.toolkit import (
+    CallId,
+    EncodeBuffer,
+    Execution,
+    Gloo,
+    Request,
+    Transport,
+    group_and_state,
+    is_staged,
+    submit,
+)
+
+_RESIDUALS_LOCK = threading.Lock()
+
+
+def submit_bucket(request: Request, group: dist.ProcessGroup | None, sites: Sites | None) -> Work:
+    """Starts the asynchronous all-reduce ``request``, which shares no residual with a call in flight."""
+    group, state = group_and_state(group)
+    if sites is not None or not _may_overlap(request, group):
+        work = submit(request, group, sites=sites)
+        assert work is not None
+        return work
+    request.check()
+    with state.beside(request.first.device):
+        execution = _OverlappingExecution(request, state)
+        if execution.is_direct:
+            execution.run_direct(group)
+        else:
+            execution.run_encoded(group)
+        execution.share_figures(group)
+    return execution.work
+
+
+def _may_overlap(request: Request, group: dist.ProcessGroup) -> bool:
+    state = group_and_state(group)[1]
+    device = request.first.device
+    if not state.over_host or not state.wire.is_distant or is_staged(device):
+        return False
+    return not request.hierarchical or hierarchy_of(group, device) is None  # a site runs one call at a time
+
+
+class _OverlappingExecution(Execution):
+    """Sends on a channel of the group. The group's thread only waits for that, so calls end in order."""
+
+    def start(
+        self,
+        group: dist.ProcessGroup,
+        call: CallId,
+        body: Callable[[Transport], Any],
+        *,
+        inputs: Sequence[Any] = (),
+        held: object = None,
+    ) -> None:
+        has_policy = any(hasattr(bundle.codec, "choose") for bundle in self.request.inputs)
+        if has_policy or not self.over_wire:  # a policy must time each call alone
+            super().start(group, call, body, inputs=inputs, held=held)
+            return
+
+        def send(transport: Transport) -> Any:
+            for flat_input in inputs:
+                flat_input.wait_for_copy()
+            return body(transport)
+
+        gloo = self.select(group, call)
+        assert isinstance(gloo, Gloo)
+        future = gloo.run_on_channel(send)
+        super().start(group, call, lambda _: future.result(), held=held)
+
+    def _buffer(self, k: int, step: int, inputs: Sequence[Any]) -> EncodeBuffer:
+        with _RESIDUALS_LOCK:  # looking a residual up may regroup the others
+            return super()._buffer(k, step, inputs)

@@ -1,0 +1,134 @@
+"""`ExactReduction`: an uncompressed reduction for distant ranks, with the bytes and the bits of gloo's ring.
+
+That ring takes 2 (N - 1) round trips. Here each rank sends every shard straight to its owner, which combines
+the parts in the order of the ring and sends the result to all. That takes one and a half round trips. Two
+ranks exchange their whole tensors, in one.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import Any
+
+import torch
+import torch.distributed as dist
+
+from dance.distributed.gloo.wire import Wire
+from dance.distributed.request import FLOATS
+from dance.distributed.work import Work, capture_exception
+from dance.errors import PeerError
+
+Combine = Callable[..., torch.Tensor]
+
+_FIRST_TAG = 0x7100_0000  # above those of calls in packets
+_CALLS = 1 << 20
+_SEGMENT_NBYTES = 1 << 20  # the most that gloo's ring sends at once
+_DTYPES = FLOATS | {torch.float64, torch.uint8, torch.int8, torch.int32, torch.int64}
+_COMBINE: tuple[tuple[object, Combine], ...] = (
+    (dist.ReduceOp.SUM, torch.add),
+    (dist.ReduceOp.MAX, torch.maximum),
+    (dist.ReduceOp.MIN, torch.minimum),
+    (dist.ReduceOp.PRODUCT, torch.mul),
+)
+
+
+def find_combine(op: object, dtype: torch.dtype) -> Combine | None:
+    """Returns the function that applies ``op`` to two tensors; None if the reduction is left to gloo."""
+    for known_op, combine in _COMBINE:
+        if op == known_op and dtype in _DTYPES:
+            return combine
+    return None
+
+
+def _split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
+    """Returns the shard that each rank owns in gloo's ring; the last ones may be empty."""
+    segments_per_rank = max(2, -(-values.nbytes // (_SEGMENT_NBYTES * world)))
+    segment_numel = -(-values.numel() // (segments_per_rank * world))
+    shard_numel = segments_per_rank * segment_numel
+    return [values[rank * shard_numel : (rank + 1) * shard_numel] for rank in range(world)]
+
+
+class ExactReduction:
+    """Reduces the vector ``x`` of all ranks into ``out``, and then completes ``work``.
+
+    A shorter ``out`` receives this rank's part, as in a reduce-scatter.
+    """
+
+    def __init__(self, wire: Wire, x: torch.Tensor, out: torch.Tensor, combine: Combine, work: Work) -> None:
+        self._wire = wire
+        self._out = out.detach()
+        self._combine = combine
+        self._work = work
+        self._number = next(wire.exact_calls)
+        self._tag = _FIRST_TAG + 2 * (self._number % _CALLS)
+        self._values = x.detach().to("cpu", copy=out.numel() < x.numel())
+        self._is_sharded = wire.world > 2
+        self._shards = _split_as_ring(self._values, wire.world) if self._is_sharded else [self._values] * 2
+        self._parts = {peer: torch.empty_like(self._shards[wire.rank]) for peer in wire.peers}
+        self._transfers: tuple[list[tuple[Any, int]], ...] = ([], [])  # by phase: gloo's work and the peer
+        self._error: BaseException | None = None
+
+    def start(self, *, wait: bool) -> None:
+        """Sends this rank's parts. Unless it is to ``wait``, threads do the rest, so that calls overlap."""
+        self._attempt(self._send_parts)
+        if wait:
+            self._attempt(self._reduce_shard)
+            self._finish()
+        else:
+            self._wire.reducer.submit(self._reduce_and_pass_on)
+
+    def _reduce_and_pass_on(self) -> None:
+        self._attempt(self._reduce_shard)
+        self._wire.collector.submit(self._finish)
+
+    def _finish(self) -> None:
+        self._attempt(self._collect)
+        if self._error is not None:
+            self._wire.keep(self._number, self._transfers)
+        if isinstance(self._error, PeerError):  # as torch's own collective reports it
+            self._error = RuntimeError(str(self._error))
+        self._work.finish(self._error)
+
+    def _attempt(self, stage: Callable[[], None]) -> None:
+        if self._error is None:
+            with torch.inference_mode():  # in which tensors of either mode may be changed
+                self._error = capture_exception(stage)
+
+    def _send_parts(self) -> None:
+        for peer in self._wire.peers:  # receives first: gloo's notice of one must not queue behind data
+            self._post("recv", self._parts[peer], peer, phase=0)
+            if self._is_sharded:  # the result cannot arrive before this rank's part has left
+                self._post("recv", self._shards[peer], peer, phase=1)
+            self._post("send", self._shards[peer], peer, phase=0)
+
+    def _reduce_shard(self) -> None:
+        self._wait(phase=0)
+        rank = self._wire.rank
+        world = self._wire.world
+        shard = self._shards[rank]
+        total = self._parts[(rank - 1) % world]
+        for distance in range(2, world):
+            self._combine(self._parts[(rank - distance) % world], total, out=total)
+        self._combine(shard, total, out=shard)
+        if self._is_sharded:
+            for peer in self._wire.peers:
+                self._post("send", shard, peer, phase=1)
+
+    def _collect(self) -> None:
+        self._wait(phase=1)
+        result = self._values
+        if self._out.numel() < result.numel():
+            result = result.view(self._wire.world, -1)[self._wire.rank]
+        self._out.copy_(result)
+
+    def _post(self, what: str, tensor: torch.Tensor, peer: int, *, phase: int) -> None:
+        if tensor.numel():
+            transfer = self._wire.post(what, tensor.view(torch.uint8), peer, self._tag + phase)
+            self._transfers[phase].append((transfer, peer))
+
+    def _wait(self, *, phase: int) -> None:
+        deadline_s = time.monotonic() + self._wire.timeout_s
+        collective = self._work.stats().collective
+        for transfer, peer in self._transfers[phase]:
+            self._wire.wait(transfer, deadline_s, collective, "exchange with", peer)
