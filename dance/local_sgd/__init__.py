@@ -7,6 +7,7 @@ shared_model  `SharedModel`: the shared weights; sends an update and applies the
 model         `TrackedModel`: the rank's own tensors, which may change at any time
 placement     `Placement`: the process groups
 auto          `TunedRounds`: extends the loop for ``every="auto"``, with the measurements of a `Tuner`
+extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
 replica       `LocalReplica`: wraps the loop for ``members``
 learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
 stats         the figures of `LocalSGD.stats`, and the warning about waiting

@@ -55,6 +55,20 @@ def check_arguments(
         )
 
 
+def check_extra_steps(extra_steps: object, every: int | str, delay: int | None) -> None:
+    """Raises ValueError unless ranks can take up to ``extra_steps`` while a message is late."""
+    if isinstance(extra_steps, bool) or not isinstance(extra_steps, int) or extra_steps < 0:
+        raise ValueError(
+            f"local_sgd: expected extra_steps to be the most steps that a rank takes while a message is "
+            f"late, got {extra_steps!r}; pass extra_steps=10, say"
+        )
+    if extra_steps and (every == "auto" or not delay):
+        raise ValueError(
+            f"local_sgd: extra_steps needs a number as every, and a delay, got every={every!r} and "
+            f"delay={delay}; pass every=20, delay=5, say"
+        )
+
+
 def optimizers_of(scale_lr: Any) -> list[torch.optim.Optimizer]:
     """Returns the optimizers that ``scale_lr`` names; raises ValueError if it is neither those nor a bool."""
     given = [] if isinstance(scale_lr, bool) else scale_lr

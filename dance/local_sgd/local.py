@@ -25,6 +25,7 @@ from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.toolkit import codec_in_words
 from dance.local_sgd import arguments
 from dance.local_sgd.checks import Checks
+from dance.local_sgd.extra_steps import ExtraStepRounds
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging
 from dance.local_sgd.placement import Placement
@@ -81,6 +82,9 @@ class LocalSGD(HasRankState):
         delay: Inner steps between sending and the outer step, so that no rank waits for the network. The
             model is sent in ``every // delay`` equal parts, one after another. Ranks then differ until
             `sync`.
+        extra_steps: With a delay, the most steps that a rank trains on while a message is late, so that it
+            does not wait for a slower rank or link. They are not counted (`is_late`), and a rank that takes
+            more steps does not weigh more in the mean. Results then depend on timing.
         codec: A codec, its string, a policy or "auto", for the pseudo-gradients.
         scale_lr: The inner optimizer, or several. They then step with sqrt(N) times their learning rate, for
             N ranks or sites, so that the rate that is best for DDP needs no tuning. Schedulers and logs still
@@ -144,6 +148,7 @@ class LocalSGD(HasRankState):
         *,
         every: int | Literal["auto"],
         delay: int | None = None,
+        extra_steps: int = 0,
         codec: str | Codec | Any = "int8",
         scale_lr: bool | torch.optim.Optimizer | Sequence[torch.optim.Optimizer] = False,
         low_rank: int | None = None,
@@ -169,6 +174,7 @@ class LocalSGD(HasRankState):
 
             ends = Limits.of(steps, deadline, budget, clock())
         arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, ends)
+        arguments.check_extra_steps(extra_steps, every, delay)
         optimizers = arguments.optimizers_of(scale_lr)
         if low_memory:
             arguments.check_low_memory(decay, outer_optimizer, feedback, atomic=members is not None)
@@ -202,6 +208,7 @@ class LocalSGD(HasRankState):
         settings |= {"feedback": str(bool(feedback)), "low_memory": str(low_memory)}
         settings |= {"sync_codec": str(options.sync_codec), "low_rank": low_rank}
         settings["scale_lr"] = str(bool(scale_lr))
+        settings["extra_steps"] = extra_steps
         if members is None:
             settings |= {"hierarchical": str(hierarchical), "group": str(sites_of(group))}
         settings |= {"steps": steps, "deadline": str(deadline is not None), "budget": budget}
@@ -223,6 +230,9 @@ class LocalSGD(HasRankState):
 
         schedule = Schedule(every=1 if every == "auto" else every, delay=delay or 0, lockstep=lockstep)
         self._rounds = Rounds(schedule, shared, checks)
+        if extra_steps:
+            schedule.extra_steps = extra_steps
+            self._rounds = ExtraStepRounds(schedule, shared, checks)
         if every == "auto":
             from dance.local_sgd.auto import TunedRounds, tuner_for
 
@@ -281,6 +291,14 @@ class LocalSGD(HasRankState):
         return self._rounds.is_idle() and not (shared.options.folds and shared.folded)
 
     @property
+    def is_late(self) -> bool:
+        """Whether the latest `step` was one of the ``extra_steps``, which other ranks may not take.
+
+        Do not count such a step, and skip schedulers, checkpoints and collectives after it.
+        """
+        return self._rounds.is_late()
+
+    @property
     def done(self) -> bool:
         """Whether the run has reached its ``steps`` or its ``deadline``; the same at all ranks."""
         return self._rounds.is_done()
@@ -295,13 +313,17 @@ class LocalSGD(HasRankState):
             ``wait_share`` of that time. ``link_mbps`` and ``drift`` describe the latest round, and are None
             before it. The drift is the distance from this rank's weights to the new shared ones, divided by
             its own change: 0 if all ranks learn the same, and 0.7 for two with unrelated updates.
-            ``lr_scale`` is the factor of ``scale_lr``.
+            ``lr_scale`` is the factor of ``scale_lr``. With ``extra_steps`` there are also the
+            ``extra_steps`` that this process has taken, and its present ``weight`` in the mean.
         """
         from dance.local_sgd.stats import stats_of
 
         rounds, scale = self._rounds, self._scale
         factor = 1.0 if scale is None else max(map(scale.factor, scale.optimizers), default=1.0)
-        return stats_of(rounds.schedule, rounds.shared, rounds.costs) | {"lr_scale": factor}
+        stats = stats_of(rounds.schedule, rounds.shared, rounds.costs) | {"lr_scale": factor}
+        if rounds.schedule.extra_steps:
+            stats |= {"extra_steps": rounds.schedule.extra_taken, "weight": rounds.shared.weight}
+        return stats
 
     def forget_step(self, applied: float = 0.0) -> None:
         """Reverts the last outer step's change to the residuals, if your outer optimizer skipped that step.

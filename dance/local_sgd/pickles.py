@@ -10,6 +10,7 @@ from dance.base.snapshot import check_group
 from dance.distributed.model_tensors import ModelTensors
 from dance.local_sgd.auto import TunedRounds
 from dance.local_sgd.checks import Checks
+from dance.local_sgd.extra_steps import ExtraStepRounds
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.rounds import Rounds
@@ -24,7 +25,7 @@ def _keys(*same: str, **renamed: str) -> dict[str, str]:
 
 
 # An attribute whose key is missing from an earlier version's pickle keeps its default.
-_SCHEDULE = _keys("every", "delay", "round", "_since", "_whole_tensors")
+_SCHEDULE = _keys("every", "delay", "round", "_since", "_whole_tensors", "_extra_steps", "_extra_taken")
 _SCHEDULE |= _keys(lockstep="_in_lockstep", steps="_inner_steps")
 _PLACEMENT = _keys("_sites", "_sharded", "bytes_sent", "raw_bytes", "_copied_nbytes")
 _OPTIONS = _keys("codec", "sync_codec", "decay", "feedback", "_make_outer", "_has_rule", "_low_rank")
@@ -69,8 +70,12 @@ def rebuilt(flat: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     shared = SharedModel(placement, Options(**taken(_OPTIONS)), state.pop("_start"))
     vars(shared).update(taken(_SHARED))
     shared.outer_optimizer.load_state_dict(state.pop("outer_optimizer"))
-    rounds = (
-        Rounds(schedule, shared, checks) if tuner is None else TunedRounds(schedule, shared, checks, tuner)
-    )
+    rounds: Rounds
+    if tuner is not None:
+        rounds = TunedRounds(schedule, shared, checks, tuner)
+    elif schedule.extra_steps:
+        rounds = ExtraStepRounds(schedule, shared, checks)
+    else:
+        rounds = Rounds(schedule, shared, checks)
     rounds.pending = load_message(state.pop("_message"), shared)
     return rounds, state

@@ -80,9 +80,9 @@ class LocalReplica:
 
     def sync(self) -> None:
         """Ends the round, unless regrouping shows that the others have ended it."""
-        before = self._schedule.round
+        before = self._rounds.sync_count()
         self._meet_if_due()
-        while self._schedule.round == before:
+        while self._rounds.sync_count() == before:
             self._guarded(self._rounds.sync)
 
     def size(self) -> int:

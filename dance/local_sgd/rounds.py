@@ -148,6 +148,14 @@ class Rounds:
         """Returns whether a round has just ended, and no message is pending."""
         return not self.schedule.since and self.pending is None
 
+    def is_late(self) -> bool:
+        """Returns whether the latest step was not counted, because the pending message has not arrived."""
+        return False
+
+    def sync_count(self) -> int:
+        """Returns a number that changes when the ranks complete the `sync` that this one begins now."""
+        return self.schedule.round
+
     def is_done(self) -> bool:
         """Returns whether the run has reached its limits."""
         return False

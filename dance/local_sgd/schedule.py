@@ -16,7 +16,9 @@ class Schedule:
     Attributes:
         round: Number of completed rounds.
         since: Inner steps taken in this round.
-        steps: Inner steps taken in the whole run.
+        steps: Inner steps taken in the whole run, without extra ones.
+        extra_steps: The most steps that a rank takes, uncounted, while a message is late.
+        extra_taken: The number of those that this process has taken.
         lockstep: Whether all ranks must have taken equally many steps when they send.
         whole_tensors: Whether parts always hold whole tensors, as in a run that began with version 0.2.
     """
@@ -26,6 +28,8 @@ class Schedule:
     round: int = 0
     since: int = 0
     steps: int = 0
+    extra_steps: int = 0
+    extra_taken: int = 0
     lockstep: bool = False
     whole_tensors: bool = False
     _parts: tuple[Any, list[Spans]] = field(default=(None, []), compare=False, repr=False)  # by their key

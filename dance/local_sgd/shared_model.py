@@ -58,6 +58,7 @@ class SharedModel:
     Attributes:
         start: The start as one vector; ``tensors`` are its views, which the outer optimizer changes.
         origin: A sample of the first start, to measure how far training has moved.
+        weight: The factor of this rank's change in the mean; those of all ranks have a mean of 1.
         landed: The number of messages applied.
         skipped: Whether the outer optimizer skipped its last step.
         folded: Whether the weights may hold encoding errors.
@@ -67,6 +68,7 @@ class SharedModel:
 
     def __init__(self, placement: Placement, options: Options, values: Mapping[str, torch.Tensor]) -> None:
         self.model, self.placement, self.options = placement.model, placement, options
+        self.weight = 1.0
         self.landed = 0
         self.skipped = self.folded = self.warned = False
         self.resumed: tuple[int, int] | None = None
@@ -127,6 +129,7 @@ class SharedModel:
     def update(self) -> Update:
         """Returns the vectors that a message reads and changes."""
         update = Update(weights=self.model.weights(), start=self.start, feedback=self.options.feedback)
+        update.factor = self.weight
         outer = self.outer_optimizer
         if isinstance(outer, OuterSGD) and self.is_elementwise():
             update.outer = dict(outer.param_groups[0])

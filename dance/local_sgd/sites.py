@@ -9,6 +9,8 @@ from itertools import chain
 from typing import Any
 
 import torch.distributed as dist
+from torch.distributed.device_mesh import DeviceMesh
+from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.hierarchy import GroupLike, Sites, process_group
 from dance.distributed.toolkit import GroupGather, check_same, gather_settings, group_and_state
@@ -57,14 +59,33 @@ def place(
 
 def own_site(model: TrackedModel) -> dict[str, Any] | None:
     """Returns the ranks over which the model is sharded or wrapped in DDP, and which of the two it is."""
-    meshes = {each.device_mesh for each in model.trained.values() if hasattr(each, "device_mesh")}
-    if meshes:
-        return {"ranks": max((each.mesh.flatten().tolist() for each in meshes), key=len), "sharded": True}
-    modules = chain((each for _, each in model.modules()), all_ddp_modules())  # the search is slow
-    ddp = checks.ddp_of(modules, model.trained.values())
+    mesh = _find_largest_mesh(model)
+    if mesh is not None:
+        return {"ranks": mesh.mesh.flatten().tolist(), "sharded": True}
+    ddp = _find_ddp(model)
     return (
         None if ddp is None else {"ranks": dist.get_process_group_ranks(ddp.process_group), "sharded": False}
     )
+
+
+def groups_of_model(model: TrackedModel) -> list[dist.ProcessGroup]:
+    """Returns the groups in which the model communicates during a step."""
+    groups = []
+    if (mesh := _find_largest_mesh(model)) is not None:
+        groups = mesh.get_all_groups()
+    elif (ddp := _find_ddp(model)) is not None:
+        groups = [ddp.process_group]
+    return [group for group in groups if group.size() > 1]
+
+
+def _find_largest_mesh(model: TrackedModel) -> DeviceMesh | None:
+    meshes = [weight.device_mesh for weight in model.trained.values() if hasattr(weight, "device_mesh")]
+    return max(meshes, key=DeviceMesh.size, default=None)
+
+
+def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
+    modules = chain((module for _, module in model.modules()), all_ddp_modules())  # the search is slow
+    return checks.ddp_of(modules, model.trained.values())
 
 
 def all_take_part(sites: Sites) -> bool:

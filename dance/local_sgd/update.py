@@ -37,6 +37,7 @@ class Update:
         weights: The rank's parameters.
         start: The weights that all ranks shared after the last outer step.
         before: With a delay, a copy of the weights as they were sent; training continues meanwhile.
+        factor: Multiplies this rank's pseudo-gradient.
         means: If given, receives the mean pseudo-gradients, and the outer step is left to the caller.
         outer: Settings of an `OuterSGD`, with its ``momenta`` by name.
         folds: Whether encoding errors stay in the weights; otherwise in ``residuals``, if there are any.
@@ -47,6 +48,7 @@ class Update:
     weights: Mapping[str, torch.Tensor]
     start: Vector
     before: Vector | None = None
+    factor: float = 1.0
     means: Vector | None = None
     outer: Mapping[str, Any] = field(default_factory=dict)
     momenta: Mapping[str, torch.Tensor] | None = None
@@ -198,7 +200,7 @@ class Segment(EncodeBuffer):
         )
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
-        if not self._fuses or self.update.infinite:
+        if not self._fuses or self.update.infinite or self.update.factor != 1.0:
             return super()._encode(span, packet, codec, seed, feedback=feedback)
         residual, start_s = self.residual_of(span) if feedback else None, time.perf_counter()
         weights = (self._before or self._weights).views(span)
@@ -222,6 +224,8 @@ class Segment(EncodeBuffer):
             delta = torch.sub(self._started(span), sent).to(self.values.device)
             if self.update.infinite:
                 delta.nan_to_num_(0.0, 0.0, 0.0)
+            if self.update.factor != 1.0:
+                delta.mul_(self.update.factor)
             if self._residuals is not None and self._velocities is not None:
                 assert self.update.feedback is not None
                 state = self._residuals.gather(span), self._velocities.gather(span)
@@ -256,6 +260,8 @@ class Segment(EncodeBuffer):
                 self._mask(span, sent)
                 return
             residual = residual.to(self.update.start.values.device)
+            if self.update.factor != 1.0:  # the next message multiplies it again
+                residual = residual / self.update.factor
             if self._before is not None:  # the error then counts as a change made during the delay
                 self._before.scatter(span, self._before.gather(span).add_(residual))
             else:

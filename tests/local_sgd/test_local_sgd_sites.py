@@ -18,6 +18,7 @@ from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 from torch.nn.utils import parameters_to_vector
 
+from dance.distributed.torch_internals import store_of
 from dance.errors import NonFiniteError
 from dance.local_sgd import LocalSGD, diloco, sites
 
@@ -100,6 +101,26 @@ def averages(rank: int, kind: str, options: str) -> None:
         local.step()
     local.sync()
     assert torch.equal(vector(resumed), vector(model))
+
+
+def takes_extra_steps_together(rank: int, kind: str) -> None:
+    """Ranks of a site would hang in their backward pass if they took different numbers of steps."""
+    model, local = made(kind, delay=1, extra_steps=3)
+    optimizer = torch.optim.SGD(model.parameters(), lr=1e-3)
+    store = dist.PrefixStore(kind, store_of())
+    if rank >= 2:
+        store.wait(["late"])
+    while local.round < 8:
+        optimizer.zero_grad()
+        model(torch.randn(2, 100)).sum().backward()
+        optimizer.step()
+        local.step()
+        if local.is_late:
+            store.set("late", "")
+    local.sync()
+    assert is_equal_everywhere(vector(model))
+    taken = of_all(torch.tensor(local.stats()["extra_steps"]))
+    assert kind == "alone" or (taken[0] == taken[1] > 0 and taken[2] == taken[3])
 
 
 def sends_one_model(rank: int, kind: str) -> None:
@@ -222,6 +243,7 @@ CASES: dict[str, Callable[[int], None]] = {
     f"{case.__name__}, {kind}": partial(case, kind=kind)
     for case, kinds in (
         (sends_one_model, KINDS),
+        (takes_extra_steps_together, ("alone", "ddp", "fsdp")),
         (chooses_once, ("alone, unequal", "ddp, one of each", "fsdp")),
         (survives_changes, ("alone", "ddp", "fsdp")),
         (loads_single_level, ("alone", "ddp, one of each")),

@@ -142,6 +142,20 @@ def delayed_waits(rank: int, group: Any) -> None:
             local.sync()
 
 
+def extra_steps(rank: int, group: Any) -> None:
+    """Ranks that stop after different numbers of steps, some of them extra, end with one model."""
+    model = layers()
+    local = LocalSGD(model, every=2, delay=1, extra_steps=2, group=group)
+    for _ in range(12 + rank):
+        model[0].weight.data.add_(0.01 * rank)
+        local.step()
+    local.sync()
+    weight = model[0].weight.detach().cpu()
+    largest = weight.clone()
+    dist.all_reduce(largest, dist.ReduceOp.MAX)
+    assert torch.equal(weight, largest)
+
+
 def busy_gpu(rank: int, group: Any) -> None:
     """A policy is told the time of the call, not of what the GPU had to do before it."""
     seconds = []
@@ -308,8 +322,8 @@ def without_kernels(rank: int, group: Any) -> None:
 
 
 SCENARIOS = (overlap, host_waits, delayed_waits, busy_gpu, nan, forgotten_step, settings, seeds)
-SCENARIOS += (sparse_bytes, automatic_rounds, paths, without_kernels)
-WITH_GLOO = (overlap, delayed_waits, nan, seeds, automatic_rounds, paths, without_kernels)
+SCENARIOS += (extra_steps, sparse_bytes, automatic_rounds, paths, without_kernels)
+WITH_GLOO = (overlap, delayed_waits, extra_steps, nan, seeds, automatic_rounds, paths, without_kernels)
 CASES = [(each.__name__, False) for each in SCENARIOS] + [(each.__name__, True) for each in WITH_GLOO]
 
 
