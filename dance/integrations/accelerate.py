@@ -18,7 +18,7 @@ from dance.distributed.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
 from dance.integrations import checkpoints, report, sharded
 from dance.integrations.gathers import watch_collectives
-from dance.integrations.loaders import Loaders
+from dance.integrations.loaders import Loaders, check_has_extra_batches
 from dance.integrations.patching import around, before, warn
 from dance.integrations.preparing import enter, prepare_without_traffic
 from dance.integrations.run import Run
@@ -40,6 +40,9 @@ def install(accelerator: Any, run: Run) -> None:
             run.add(model)
     seen = prepare_without_traffic(accelerator, run, run.add)
     _save_and_resume(accelerator, run)
+    if run.has_extra_steps:
+        _hold_schedulers(accelerator, run)
+        run.say("if your loop counts steps, it must leave out those after which the attachment is_late")
     if run.members is None:
         Loaders(accelerator, run)
         before(accelerator, "wait_for_everyone", run.sync)
@@ -70,6 +73,23 @@ def install(accelerator: Any, run: Run) -> None:
         former()
 
     atexit.register(_end, weakref.ref(run))  # many programs never call end_training
+
+
+def _hold_schedulers(accelerator: Any, run: Run) -> None:
+    """Makes the schedulers that ``accelerator`` prepares ignore extra steps."""
+
+    def step(former: Callable[..., Any], *args: Any, **options: Any) -> None:
+        if not run.is_late:
+            former(*args, **options)
+
+    for scheduler in accelerator._schedulers:
+        around(scheduler, "step")(step)
+
+    @around(accelerator, "prepare_scheduler")
+    def prepare_scheduler(former: Callable[..., Any], scheduler: Any) -> Any:
+        prepared = former(scheduler)
+        around(prepared, "step")(step)
+        return prepared
 
 
 def _end(reference: Callable[[], Run | None]) -> None:
@@ -145,6 +165,8 @@ class _Steps:
         run = self._run
         if not run.states or (run.is_local and not self._accelerator._optimizers):
             raise ValueError("attach: nothing would be sent; pass model and optimizer to accelerator.prepare")
+        if run.has_extra_steps and run.members is None:
+            check_has_extra_batches(self._accelerator.gradient_state.active_dataloader)
         result = former(*args, **options)
         for model in run.models if run.is_local else ():
             if not self._optimizers_of(model) and any(each.grad is not None for each in model.parameters()):

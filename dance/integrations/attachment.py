@@ -36,6 +36,11 @@ class Attachment:
         """Whether local SGD has reached its ``deadline`` or its ``steps``; the same at all ranks."""
         return self.is_local and any(each.done for each in self.states)
 
+    @property
+    def is_late(self) -> bool:
+        """Whether the latest optimizer step was one of the ``extra_steps``, which a loop must not count."""
+        return self.is_local and any(state.is_late for state in self.states)
+
     def stats(self) -> dict[str, Any]:
         """Returns the figures of this rank that the trainer logs; empty without `states`. It sends nothing.
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from transformers import TrainerCallback
 
 from dance.integrations import checkpoints, sharded
+from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.patching import around
 from dance.integrations.run import Run
 
@@ -28,6 +29,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         self._trainer, self._run = trainer, run
         self.checkpoint: str | None = None
         self.is_training = self.listens = self._is_steered = False
+        self._extra_batches: Iterator[Any] | None = None
         self._common: set[str] = set()  # the actions after this step that are known to be those of all ranks
 
     def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
@@ -47,9 +49,38 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         if self.listens or self._is_steered:
             run.listen()
         self.is_training = True
+        self._extra_batches = None
+
+    def _end_step(self) -> None:
+        """Tells the run of the trainer's step, and trains on while its message is late."""
+        scaler = self._trainer.accelerator.scaler
+        self._run.stepped(scaler)
+        while self._run.is_late:
+            self._take_extra_step()
+            self._run.stepped(scaler)
+
+    def _take_extra_step(self) -> None:
+        """Takes an optimizer step that the trainer's counters and its scheduler do not see."""
+        trainer = self._trainer
+        args = trainer.args
+        model = trainer.model_wrapped
+        if self._extra_batches is None:
+            self._extra_batches = draw_extra_batches(trainer.callback_handler.train_dataloader)
+        count = args.gradient_accumulation_steps
+        batches, num_items = trainer.get_batch_samples(self._extra_batches, count, args.device)
+        trainer.current_gradient_accumulation_steps = count
+        for index, batch in enumerate(batches):
+            trainer.accelerator.sync_gradients = index == count - 1
+            trainer.training_step(model, batch, num_items)
+        if args.max_grad_norm > 0:
+            trainer._clip_grad_norm(model)
+        trainer.callback_handler.on_pre_optimizer_step(args, trainer.state, trainer.control)
+        trainer.optimizer.step()
+        trainer.callback_handler.on_optimizer_step(args, trainer.state, trainer.control)
+        model.zero_grad()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._run.stepped(self._trainer.accelerator.scaler)
+        self._end_step()
         for action in (self._run.interruption() or "").split():
             setattr(control, action, True)
         if self._run.done:
@@ -75,6 +106,7 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
         self.sync()
         self.is_training = False
+        self._extra_batches = None
         self._run.end()
 
     def sync(self) -> None:
@@ -127,7 +159,7 @@ class MembersCallback(DanceCallback):
             trainer.lr_scheduler.step()
 
     def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._run.stepped(self._trainer.accelerator.scaler)
+        self._end_step()
         was_last = state.global_step >= state.max_steps
         self._follow_rounds(state)
         control.should_training_stop &= not was_last

@@ -32,7 +32,9 @@ def watch_collectives(accelerator: Any, run: Run, is_training: Callable[[], bool
         if is_training() and name == "gather" and place in BOOKKEEPING:
             return recursively_apply(as_if_gathered, *args, *options.values())
         if is_training() and not run.in_sync:
-            run.warn_of_collective(f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})")
+            description = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
+            run.check_not_late(description)
+            run.warn_of_collective(description)
         return former(*args, **options)
 
     def as_if_gathered(tensor: torch.Tensor) -> torch.Tensor:

@@ -14,6 +14,7 @@ from torch.utils.data import DistributedSampler
 
 from dance.codecs import codec as to_codec
 from dance.integrations import checkpoints, report
+from dance.integrations.lightning_steps import ExtraSteps
 from dance.integrations.patching import ANY_PROGRAM, around, caller, check_library, warn_if_launched
 from dance.integrations.run import Run
 
@@ -67,6 +68,7 @@ class _Hooks:
         self._package, self._run = package, run
         self._is_set_up = self._in_batch = False
         self._step = 0
+        self._extra_steps: ExtraSteps | None = None
         self._reactions: dict[str, Callable[[], object]] = {}  # by the reason of an interruption
 
     def __reduce__(self) -> tuple[Any, ...]:
@@ -201,6 +203,8 @@ class _Hooks:
             run.add_optimizer(optimizer, partial(run.sync_if_all, "optimizer.eval()"))
         if run.is_local:
             run.listen()
+        if run.has_extra_steps:
+            self._extra_steps = ExtraSteps(trainer)
 
     def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
         self._in_batch = True
@@ -210,6 +214,7 @@ class _Hooks:
         if trainer.global_step != self._step:  # not while gradients accumulate
             self._step = trainer.global_step
             self._run.stepped(_scaler(trainer))
+            self._train_while_late(trainer)
             trainer.should_stop |= self._run.done
             if trainer._logger_connector.should_update_logs:
                 figures = report.logged(self._run.stats(), texts=False)
@@ -217,6 +222,13 @@ class _Hooks:
                     logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
             if (reason := self._run.interruption()) is not None:
                 self._reactions[reason]()
+
+    def _train_while_late(self, trainer: Any) -> None:
+        while self._extra_steps is not None and self._run.is_late:
+            self._in_batch = True
+            self._extra_steps.take_step()
+            self._in_batch = False
+            self._run.stepped(_scaler(trainer))
 
     def on_train_epoch_end(self, *_: Any) -> None:
         self._in_batch = False  # a batch that is skipped or fails has no end
@@ -234,6 +246,7 @@ class _Hooks:
 
     def on_train_end(self, *_: Any) -> None:
         self._run.sync()
+        self._extra_steps = None
         self._run.end()
 
 

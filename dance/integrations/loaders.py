@@ -9,12 +9,15 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, IterableDatasetShard
-from accelerate.utils import recursively_apply
+from accelerate.utils import recursively_apply, send_to_device
 from torch.utils.data import BatchSampler, IterableDataset
 
+from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.own_data import RANDOM, Shares
 from dance.integrations.patching import around
 from dance.integrations.run import Run
+
+_MOST_UNUSED = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
 
 
 class Loaders:
@@ -32,6 +35,7 @@ class Loaders:
         self.has_own_stream = False
         around(accelerator, "prepare_data_loader")(self._prepare)
         around(accelerator, "gather_for_metrics")(self._gather_for_metrics)
+        around(accelerator, "skip_first_batches")(_skip_first_batches)
 
     def _prepare(self, former: Callable[..., Any], loader: Any, *args: Any, **options: Any) -> Any:
         accelerator, run, trains = self._accelerator, self._run, self.trains
@@ -71,6 +75,8 @@ class Loaders:
 
         if type(result) is DataLoaderShard:
             result = accelerator._dataloaders[-1] = _Loader.of(result, begin)
+            if trains is None and run.has_extra_steps:  # the program's own loop takes them
+                result.extension = _Extension(result, run)
         return result
 
     def _divide_examples(self, loader: Any) -> None:
@@ -120,10 +126,49 @@ class Loaders:
         return recursively_apply(lambda each: each[rows] if len(each) == whole else each, gathered)
 
 
+def _skip_first_batches(former: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
+    rest = former(dataloader, num_batches)
+    if type(dataloader) is _Loader and dataloader.extension is not None:
+        rest = _Loader.of(rest, dataloader.begin_pass)
+        rest.extension = dataloader.extension
+    return rest
+
+
+def check_has_extra_batches(loader: Any) -> None:
+    """Raises ValueError for a prepared ``loader`` whose epoch extra steps would end early at fast ranks."""
+    if loader is not None and type(loader) is not _Loader:
+        raise ValueError(
+            "attach: this loader has no batches for extra_steps; prepare it after attach, leave "
+            "dispatch_batches unset, and resume it with the method accelerator.skip_first_batches"
+        )
+
+
+class _Extension:
+    """The batches that a loader inserts for extra steps."""
+
+    def __init__(self, loader: Any, run: Run) -> None:
+        self._run = run
+        self._device = loader.device
+        self._gradient_state = loader.gradient_state
+        self._batches = draw_extra_batches(loader)
+
+    def draw_while_late(self) -> Iterator[Any]:
+        """Yields batches while the message is late, unless the loop takes no steps with them."""
+        unused = 0
+        while self._run.is_late and unused < max(_MOST_UNUSED, self._gradient_state.num_steps):
+            steps_before = self._run.extra_steps
+            batch = next(self._batches)
+            yield batch if self._device is None else send_to_device(batch, self._device)
+            unused = unused + 1 if self._run.extra_steps == steps_before else 0
+
+
 class _Loader(DataLoaderShard):  # type: ignore[misc]
     """A prepared loader that asks ``begin`` whether a pass evaluates, and which loader replaces it then."""
 
     begin_pass: Callable[[], tuple[bool, Any]]
+    end_of_dataloader: bool
+    rng_types: list[str] | None
+    extension: _Extension | None = None
     evaluates, position = False, 0
 
     @classmethod
@@ -133,13 +178,20 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
         return made
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: each for name, each in vars(self).items() if name != "begin_pass"}
+        return {name: each for name, each in vars(self).items() if name not in ("begin_pass", "extension")}
 
     def __iter__(self) -> Iterator[Any]:
         self.evaluates, other = self.begin_pass()
         for position, batch in enumerate(super().__iter__() if other is None else other):
             self.position = position
             yield batch
+            if self.extension is not None and not self.evaluates:
+                is_last = self.end_of_dataloader
+                self.end_of_dataloader = False  # or gradients would not accumulate
+                yield from self.extension.draw_while_late()
+                self.end_of_dataloader = is_last
+        if self.extension is not None and self.rng_types == ["generator"]:
+            self.rng_types = None  # the generators stay equal, and a broadcast would wait for the slowest
 
 
 class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]

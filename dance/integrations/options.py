@@ -11,7 +11,7 @@ from typing import Any
 import dance.fsdp
 from dance.ddp import CompressionState
 from dance.local_sgd import LocalSGD
-from dance.local_sgd.arguments import as_codec, check_arguments
+from dance.local_sgd.arguments import as_codec, check_arguments, check_extra_steps
 from dance.local_sgd.limits import Limits
 
 
@@ -41,6 +41,7 @@ def checked(codec: Any, every: Any, options: Mapping[str, Any]) -> dict[str, Any
         get("steps", 1 if every == "auto" else None), get("deadline"), get("budget"), time.time()
     )
     check_arguments(every, get("delay"), get("decay"), get("outer_optimizer"), get("feedback", True), limits)
+    check_extra_steps(get("extra_steps", 0), every, get("delay"))
     return given | {"every": every}
 
 

@@ -36,8 +36,9 @@ class Run(Attachment):
         device: The device of this rank's collectives.
         members: The option of that name. The trainer is then a single process, and only `states` communicate.
         site: The group over which the model is sharded, under local SGD.
-        steps: Optimizer steps in this process.
+        steps: Optimizer steps in this process, without its ``extra_steps``.
         is_tuned: Whether the ranks choose their interval.
+        has_extra_steps: Whether a rank trains on while its message is late.
     """
 
     def __init__(self, codec: Any, every: Any, options: Mapping[str, Any]) -> None:
@@ -47,7 +48,9 @@ class Run(Attachment):
         self.members: Any = options.get("members")
         self.site: dist.ProcessGroup | None = None
         self.steps = 0
+        self.extra_steps = 0
         self.is_tuned = every == "auto"
+        self.has_extra_steps = bool(options.get("extra_steps"))
         self._own_data = options.get("own_data")
         self._optimizers: list[Any] = []
         self._scale: float | None = None
@@ -93,6 +96,11 @@ class Run(Attachment):
                 "attach: SyncBatchNorm makes all ranks communicate in every step; use BatchNorm, whose "
                 "statistics local SGD averages"
             )
+        if self.has_extra_steps and self.states:
+            raise ValueError(
+                "attach: extra_steps works with one trained model, got a second; prepare them together as a "
+                "torch.nn.ModuleDict, or leave extra_steps out"
+            )
         self.site = sharded.site_of(model)
         if self.members is None:
             self._name = self.gather({"name": secrets.token_hex(8)})[0]["name"]
@@ -128,11 +136,9 @@ class Run(Attachment):
 
     def stepped(self, scaler: Any, states: Iterable[Any] | None = None) -> None:
         """Ends an optimizer step, skipped or not, of ``states`` (None: all); ``scaler`` is a GradScaler."""
-        self.steps += 1
         if self.is_local:
             if self._counter is not None and self._counter.found(each.delay for each in self.states):
                 self.warn_of_collective("a collective of torch.distributed, such as a gather, in every step")
-            self._stepped_s.append(time.monotonic())
             for each in self.states if states is None else states:
                 self._moved.discard(each)
                 each.step()
@@ -144,6 +150,19 @@ class Run(Attachment):
                 for each in self.states:
                     each.rescale(scale / self._scale)
             self._scale = scale
+        if self.is_late:
+            self.extra_steps += 1
+        else:
+            self.steps += 1
+            self._stepped_s.append(time.monotonic())
+
+    def check_not_late(self, call: str) -> None:
+        """Raises ValueError if a ``call`` that needs all ranks follows an extra step."""
+        if self.is_late:
+            raise ValueError(
+                f"attach: {call} needs all ranks, but this one is taking extra steps; skip it, and count no "
+                "step, while the attachment's is_late is True, or leave extra_steps out"
+            )
 
     def resumed(self, scaler: Any) -> None:
         """Notes that a checkpoint was loaded."""
@@ -168,6 +187,7 @@ class Run(Attachment):
         """Averages the models if all ranks make this ``call``, which a program may make at one rank alone."""
         if self.in_sync or self._meetings is None:
             return
+        self.check_not_late(call)
         if self.all_come(call, f"sync {self._syncs}"):
             self.sync()
         elif call not in self._told:

@@ -62,6 +62,8 @@ def install(trainer: Any, run: Run) -> None:
 
 def _check(trainer: Any, run: Run) -> None:
     check_library("transformers", trainer, _NEEDED)
+    if run.has_extra_steps:
+        check_library("transformers", trainer, ("_clip_grad_norm", "get_batch_samples"))
     if any(each.__module__.startswith("trl.") for each in type(trainer).__mro__):
         check_library("trl")
     if run.members is not None and trainer.args.max_steps <= 0:

@@ -203,7 +203,10 @@ def losing_a_node(rank: int, line: Any, returns: bool) -> Any:
     return found
 
 
-@pytest.mark.parametrize(("line", "returns"), [({"every": 4}, True), (LINE, True), (LINE, False)])
+@pytest.mark.parametrize(
+    ("line", "returns"),
+    [({"every": 4}, True), (LINE, True), (LINE, False), (LINE | {"extra_steps": 2}, True)],
+)
 def test_with_members_a_lost_node_does_not_end_the_trainer(line: Any, returns: bool) -> None:
     nodes = [rank.found for rank in at_ranks(losing_a_node, line, returns, world=3)][: 2 + returns]
     for end, _, steps, _, saved in nodes:
