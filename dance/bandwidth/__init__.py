@@ -1,7 +1,7 @@
 """Links with a rate, a delay or a trace of rates, and a meter that estimates a link from timed messages."""
 
 from dance.bandwidth.link import Link, Links, parse_link, parse_links
-from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, Measured
+from dance.bandwidth.meter import LinkEstimate, LinkInfo, LinkMeter, Measured, TcpEstimate
 from dance.bandwidth.readers import read_trace
 from dance.bandwidth.trace import Trace, cellular, markov, parse_trace, periodic, steps, walk
 
@@ -12,6 +12,7 @@ __all__ = [
     "LinkMeter",
     "Links",
     "Measured",
+    "TcpEstimate",
     "Trace",
     "cellular",
     "markov",

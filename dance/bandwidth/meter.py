@@ -5,13 +5,14 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from statistics import median
 from typing import Any, Protocol
 
 from dance.bandwidth.changes import ChangeDetector, drift
 from dance.bandwidth.line import LinearTimeModel, deviations, fit
 from dance.bandwidth.units import mbps_of, seconds_per_byte
+from dance.base.tcp.meter import PathEstimate
 
 _WINDOW = 24  # deliveries in a fit: more would add little accuracy, and follow drift more slowly
 # The reference line is refitted every 8 deliveries, and at these counts after a change, as sizes may be new.
@@ -21,6 +22,7 @@ _CHANGE = 7.0  # minus the log odds of a change, as in dance.bandwidth.changes
 _OUTLIER = 5.0  # the same for an outlier
 _TICK_S = 1e-9  # least time of a delivery
 _GRAIN_S = 1e-4  # shorter differences come from the scheduler, not from the link
+_AGREES = 0.15  # relative difference between a timed rate and the kernel's
 _BENT = 0.1  # if the new line's shape differs by this log ratio, change detection is rerun
 
 
@@ -81,6 +83,29 @@ class LinkEstimate:
         )
 
 
+@dataclass(frozen=True, kw_only=True)
+class TcpEstimate(LinkEstimate):
+    """The estimate of a link between machines, with what the kernel has measured of its connections."""
+
+    round_trip_s: float
+    """To the farthest rank, without the time in queues."""
+    packet_loss: float
+    """The share of the sent packets that were lost."""
+    is_lower_bound: bool
+    """Whether the link may be faster than ``rate_mbps``."""
+
+
+def add_path(estimate: LinkEstimate, path: PathEstimate) -> TcpEstimate:
+    """Returns both as one. The rate is a lower bound unless the kernel has found the link full at it."""
+    agrees = math.isclose(estimate.rate_mbps, path.rate_mbps or 0.0, rel_tol=_AGREES)
+    return TcpEstimate(
+        **asdict(estimate),
+        round_trip_s=path.round_trip_s,
+        packet_loss=path.packet_loss,
+        is_lower_bound=path.is_lower_bound or not agrees,
+    )
+
+
 class LinkMeter:
     """Estimates the rate and latency of one link from its deliveries.
 
@@ -88,6 +113,9 @@ class LinkMeter:
     and corrects for drift. If all have the same size, all time is attributed to the rate. Changes are
     detected in log(seconds / predicted): a tenfold one within two or three deliveries, small or noisy ones
     later.
+
+    Between machines, the meters of `dance.distributed.links` also know the kernel's measurements. Their
+    `estimate` is a `TcpEstimate`, and between distant ranks their latency is at least the round trip.
 
     Args:
         window: Number of recent deliveries to fit; at least 2.
@@ -107,6 +135,7 @@ class LinkMeter:
     def __init__(self, window: int = _WINDOW, backlog: int = 0) -> None:
         if window < 2:
             raise ValueError(f"LinkMeter: expected a window of at least 2 deliveries, got {window}")
+        self.path: PathEstimate | None = None
         self._backlog = backlog
         self._waiting: deque[tuple[int, float]] = deque(maxlen=backlog)
         self._sizes: deque[int] = deque(maxlen=window)
@@ -180,7 +209,7 @@ class LinkMeter:
         line = self._present()
         deviation, slope_s, center_bytes, center_s = deviations(self._sizes, self._times, line)
         rate_mbps = mbps_of(line.slope_s)
-        return LinkEstimate(
+        estimate = LinkEstimate(
             rate_mbps=rate_mbps,
             latency_s=max(0.0, line.intercept_s),
             rate_deviation_mbps=rate_mbps * slope_s / line.slope_s,
@@ -190,6 +219,7 @@ class LinkMeter:
             center_bytes=center_bytes,
             center_deviation_s=center_s,
         )
+        return estimate if self.path is None else add_path(estimate, self.path)
 
     @property
     def rate_mbps(self) -> float | None:
@@ -218,6 +248,8 @@ class LinkMeter:
         if self._now is None:
             line = self._fitted()
             self._now = line.slower(math.exp(drift(self._surprises(line))))
+        if self.path is not None and self.path.is_distant and self._now.intercept_s < self.path.round_trip_s:
+            return replace(self._now, intercept_s=self.path.round_trip_s)
         return self._now
 
     def _bends(self, line: LinearTimeModel) -> bool:

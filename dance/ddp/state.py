@@ -27,7 +27,7 @@ from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_p
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.distributed import CallStats, Work
 from dance.distributed.hierarchy import GroupLike, sites_of
-from dance.distributed.toolkit import NonFiniteCalls, Totals, codec_in_words
+from dance.distributed.toolkit import NonFiniteCalls, Totals, codec_in_words, link_stats
 
 NONE = to_codec("none")
 
@@ -327,7 +327,7 @@ class CompressionState(HasRankState):
         totals = {"steps": self.step, **self._totals.read()}
         for name, value in self.factors.stats().items():
             totals[name] += value
-        return totals
+        return totals | link_stats(None)
 
     def rescale(self, factor: float) -> None:
         """Multiplies all residuals by ``factor``, for a loss scale that has changed (torch.amp)."""

@@ -7,6 +7,7 @@ published in the group's store. NCCL publishes none, so its connections are gues
 from __future__ import annotations
 
 import weakref
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 
@@ -18,39 +19,77 @@ from dance.base.tcp.monitor import Monitor
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import gloo_listeners, is_registered
 
-DISTANT = DISTANT_S
 _PORT_RANGE = Path("/proc/sys/net/ipv4/ip_local_port_range")
-_MONITORS: weakref.WeakKeyDictionary[dist.ProcessGroup, Monitor] = weakref.WeakKeyDictionary()
+
+
+@dataclass(frozen=True)
+class _Watched:
+    monitor: Monitor
+    ranks: frozenset[int]
+
+
+_SEEN: weakref.WeakSet[dist.ProcessGroup] = weakref.WeakSet()
+_WATCHED: weakref.WeakKeyDictionary[dist.ProcessGroup, _Watched] = weakref.WeakKeyDictionary()
 
 
 def watch_connections(group: dist.ProcessGroup | None) -> None:
     """Gives the group's distant connections BBR, and measures them from now on. It waits for no rank."""
     group = group or dist.group.WORLD
-    if not isinstance(group, dist.ProcessGroup) or group in _MONITORS:
+    if not isinstance(group, dist.ProcessGroup) or group in _SEEN:
         return
-    if group.size() == 1 or NETWORK.is_star or not is_registered(group) or not remote_connections():
-        _MONITORS[group] = Monitor()
-        return
-    with_nccl = "nccl" in dist.get_backend_config(group)
-    search = partial(_add_connections, listeners=gloo_listeners(group), with_nccl=with_nccl)
-    monitor = _MONITORS[group] = Monitor(search)
-    search(monitor)
-    monitor.start()
-    weakref.finalize(group, monitor.close)
+    if group.size() > 1 and not NETWORK.is_star and is_registered(group) and remote_connections():
+        with_nccl = "nccl" in dist.get_backend_config(group)
+        search = partial(_add_connections, listeners=gloo_listeners(group), with_nccl=with_nccl)
+        monitor = Monitor(search)
+        search(monitor)
+        monitor.start()
+        weakref.finalize(group, monitor.close)
+        _WATCHED[group] = _Watched(monitor, frozenset(dist.get_process_group_ranks(group)))
+    _SEEN.add(group)
 
 
-def path_of(group: dist.ProcessGroup) -> PathEstimate | None:
-    """Returns what this rank has measured of the way to the others; None if all are on this machine."""
-    if NETWORK.tunnel_path is not None and is_registered(group):
-        return NETWORK.tunnel_path(dist.get_process_group_ranks(group))
-    watch_connections(group)
-    return _MONITORS[group].estimate()
+def path_of(group: dist.ProcessGroup | None) -> PathEstimate | None:
+    """Returns what this rank has measured of the way to the ranks of ``group``, or with None to any rank.
+
+    Methods may send in subgroups, so the busiest of the far-reaching ones counts. None without a connection
+    to another machine.
+    """
+    if not _WATCHED and NETWORK.tunnel_path is None:
+        return None
+    ranks = None
+    if group is not None and is_registered(group):
+        ranks = dist.get_process_group_ranks(group)
+    if NETWORK.tunnel_path is not None:
+        return NETWORK.tunnel_path(ranks)
+    paths = []
+    for subgroup, watched in list(_WATCHED.items()):
+        if is_registered(subgroup) and (ranks is None or watched.ranks.issubset(ranks)):
+            path = watched.monitor.estimate()
+            if path is not None:
+                paths.append(path)
+    longest_s = max((path.round_trip_s for path in paths), default=0.0)
+    far_paths = [path for path in paths if path.round_trip_s >= longest_s / 2]
+    return max(far_paths, key=lambda path: path.num_packets, default=None)
 
 
 def round_trip(group: dist.ProcessGroup) -> float:
     """Returns the seconds from this rank to the farthest one and back, or 0 if they are not known."""
+    watch_connections(group)
     path = path_of(group)
     return 0.0 if path is None else path.round_trip_s
+
+
+def link_stats(group: dist.ProcessGroup | None) -> dict[str, float | None]:
+    """Returns `path_of` as the entries that every ``stats()`` has."""
+    path = path_of(group)
+    if path is None:
+        return dict.fromkeys(("link_mbps", "link_is_lower_bound", "round_trip_s", "packet_loss"))
+    return {
+        "link_mbps": path.rate_mbps,
+        "link_is_lower_bound": path.is_lower_bound,
+        "round_trip_s": path.round_trip_s,
+        "packet_loss": path.packet_loss,
+    }
 
 
 def _add_connections(monitor: Monitor, *, listeners: set[Address], with_nccl: bool) -> None:

@@ -12,10 +12,11 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless, _native
 from dance.codecs.coding import encode
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.connections import watch_connections
+from dance.distributed.connections import path_of, watch_connections
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import gather_over, gather_settings, has_gloo, has_nccl
@@ -70,6 +71,9 @@ class GroupState:
                 "with init_process_group('cpu:gloo,cuda:nccl')"
             )
         return self._wire
+
+    def path(self) -> PathEstimate | None:
+        return path_of(self._group())
 
     def for_sites(self, rank: int, world: int) -> GroupState:
         """Returns the state of calls between ``world`` sites; it shares all but the order of its calls."""

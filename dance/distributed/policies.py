@@ -12,6 +12,7 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
+from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.direct import gather_at_once
 from dance.distributed.group import GroupState, group_and_state
@@ -71,7 +72,7 @@ def ask(
         )
         bundle.codec = policy.choose(send)
         request.check_codec(bundle.codec)
-        choices.append(Choice(policy, send, bundle.codec))
+        choices.append(Choice(policy, send, bundle.codec, state.path()))
         chosen.append(bundle)
         if bundle.uncompressed and request.has_direct:
             reason = "policy"  # for all bundles: if large ones gain nothing, a second message won't pay
@@ -95,6 +96,7 @@ class Choice:
     policy: Any
     send: Send
     codec: Codec
+    path: PathEstimate | None
     share: float = 1.0
 
     def report(self, stats: CallStats) -> None:
@@ -106,6 +108,7 @@ class Choice:
                 decode_s=self.share * stats.decode_s,
                 wire_bytes=round(self.share * stats.bytes_received),
                 wire_s=None if stats.wire_s is None else self.share * stats.wire_s,
+                path=self.path,
             )
             self.policy.observe(self.send, self.codec, outcome)
 

@@ -22,7 +22,7 @@ class Network:
     """
 
     is_star: bool = False
-    tunnel_path: Callable[[Sequence[int]], PathEstimate | None] | None = None
+    tunnel_path: Callable[[Sequence[int] | None], PathEstimate | None] | None = None
 
 
 NETWORK = Network()

@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from dance.distributed.connections import link_stats, path_of
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, hierarchies, process_group
@@ -28,8 +29,12 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     under_min_bytes, by_reason, by_codec, by_collective.
 
     For hierarchical calls only the bytes that this rank exchanged with other sites are counted.
+
+    The kernel's measurements of this rank's link are ``link_mbps``, ``link_is_lower_bound``, ``round_trip_s``
+    and ``packet_loss``. They are None if all ranks are on one machine.
     """
-    return group_and_state(process_group(group))[1].totals.read()
+    whole, state = group_and_state(process_group(group))
+    return state.totals.read() | link_stats(whole)
 
 
 def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
@@ -54,6 +59,7 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     meters = {}
     for each in (of, *(lane for levels in hierarchies(of) for lane in levels.lanes.values())):
         for source, meter in _meters(group_and_state(each)[1].wire).items():
+            meter.path = path_of(each)
             meters[dist.get_group_rank(of, dist.get_global_rank(each, source))] = meter
     return dict(sorted(meters.items()))
 

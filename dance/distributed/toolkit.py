@@ -5,7 +5,7 @@ A method describes a call as a `Request` and passes it to `submit`. One that mak
 """
 
 from dance.distributed.buffers import EXACT, EncodeBuffer, placeholder
-from dance.distributed.connections import path_of, watch_connections
+from dance.distributed.connections import link_stats, path_of, watch_connections
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.execution import Execution, submit
 from dance.distributed.gloo.transport import Gloo
@@ -74,6 +74,7 @@ __all__ = [
     "is_used_up",
     "keep_pace",
     "lent_to_threads",
+    "link_stats",
     "one_bundle",
     "path_of",
     "placeholder",

@@ -33,7 +33,8 @@ class CallStats:
     ``seconds`` is the duration without time in a queue; ``encode_s`` and ``decode_s`` are parts of it, and
     ``check_s`` the part of those that went into headers, checksums and checks. ``wire_s`` is how long
     payloads were on their way to this rank (None for a direct call, and over NCCL). ``nonfinite``: whether
-    any rank's input held NaN or infinity (None for a direct call, which is not checked).
+    any rank's input held NaN or infinity (None for a direct call, which is not checked). In local SGD,
+    ``late_s`` is the wait for the other ranks to begin the call, most of it for ``late_rank``.
 
     Over NCCL the times and ``nonfinite`` are filled in after the GPU has done the call: see
     `found_nonfinite`. ``nonfinite_flag`` is a tensor of one element on the GPU, which is not 0 if so.
@@ -54,6 +55,8 @@ class CallStats:
     decode_s: float = 0.0
     check_s: float = 0.0
     wire_s: float | None = None
+    late_s: float = field(default=0.0, repr=False)
+    late_rank: int | None = field(default=None, repr=False)
     nonfinite: bool | None = None
     nonfinite_flag: torch.Tensor | None = field(default=None, repr=False, compare=False)
     enqueued: Enqueued | None = field(default=None, repr=False, compare=False)  # until the GPU is done

@@ -9,13 +9,26 @@ from typing import Any
 
 import torch
 
-from dance.distributed.toolkit import codec_in_words
+from dance.distributed.toolkit import codec_in_words, link_stats
 from dance.fsdp import Compression
 from dance.local_sgd import LocalSGD
 
 _LOG = logging.getLogger("dance.integrations")
 TAKE_TEXTS = ("tensorboard", "wandb")  # trackers that log strings without a warning
-_LOGGED = ("bytes_sent", "ddp_bytes", "wait_s", "codec", "link_mbps", "drift", "every", "delay")
+_LOGGED = (
+    "bytes_sent",
+    "ddp_bytes",
+    "wait_s",
+    "codec",
+    "link_mbps",
+    "link_is_lower_bound",
+    "round_trip_s",
+    "packet_loss",
+    "drift",
+    "every",
+    "delay",
+    "extra_steps",
+)
 
 
 def say(text: str) -> None:
@@ -37,13 +50,18 @@ def figures_of(state: Any) -> dict[str, Any]:
     else:
         totals = state.stats()
         sent, raw = totals["bytes_sent"], totals["raw_bytes"]
-    return {"bytes_sent": int(sent), "ddp_bytes": int(raw), "codec": codec_in_words(state.codec)}
+    link = {name: value for name, value in link_stats(None).items() if value is not None}
+    return {"bytes_sent": int(sent), "ddp_bytes": int(raw), "codec": codec_in_words(state.codec), **link}
 
 
 def logged(figures: Mapping[str, Any], *, texts: bool) -> dict[str, Any]:
     """Returns the entries for a trainer's log; only the numbers unless it takes ``texts``."""
-    found = {f"dance/{name}": figures[name] for name in _LOGGED if name in figures}
-    return {name: each for name, each in found.items() if texts or not isinstance(each, str)}
+    entries = {}
+    for name in _LOGGED:
+        value = figures.get(name)
+        if value is not None and (texts or not isinstance(value, str)):
+            entries[f"dance/{name}"] = int(value) if isinstance(value, bool) else value
+    return entries
 
 
 def first_line(model: torch.nn.Module, state: Any, options: Mapping[str, Any], ranks: int) -> str:

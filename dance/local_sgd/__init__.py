@@ -10,7 +10,8 @@ auto          `TunedRounds`: extends the loop for ``every="auto"``, with the mea
 extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
 replica       `LocalReplica`: wraps the loop for ``members``
 learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
-stats         the figures of `LocalSGD.stats`, and the warning about waiting
+stats         the figures of `LocalSGD.stats`
+waiting       the warning about waiting, and its cause
 """
 
 from importlib import import_module

@@ -314,7 +314,8 @@ class LocalSGD(HasRankState):
             before it. The drift is the distance from this rank's weights to the new shared ones, divided by
             its own change: 0 if all ranks learn the same, and 0.7 for two with unrelated updates.
             ``lr_scale`` is the factor of ``scale_lr``. With ``extra_steps`` there are also the
-            ``extra_steps`` that this process has taken, and its present ``weight`` in the mean.
+            ``extra_steps`` that this process has taken, and its present ``weight`` in the mean. Between
+            machines ``link_is_lower_bound``, ``round_trip_s`` and ``packet_loss`` are the kernel's figures.
         """
         from dance.local_sgd.stats import stats_of
 

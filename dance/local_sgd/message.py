@@ -63,6 +63,7 @@ class Message:
         refused: Whether the ranks' notes, which describe what they send, differed; no means then either.
         rows: Measurements of all ranks after step ``at``, for automatic choices.
         seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
+        late_s: The part of it spent waiting for the others' notes, longest for that of ``late_rank``.
         work_s: Time of the arithmetic around the codec.
         waited_s: Time that the training thread has spent in the call, or waiting for it.
         samples: The same few elements of the weights as sent, and of the start before and after the message.
@@ -84,6 +85,8 @@ class Message:
     at: int = 0
     seconds: float = 0.0
     wire_s: float | None = None
+    late_s: float = 0.0
+    late_rank: int | None = None
     work_s: float = 0.0
     waited_s: float = 0.0
     codec: str = ""
@@ -107,6 +110,8 @@ class Message:
             self.raw_bytes += 0 if self.failed or self.refused else stats.raw_bytes
             # The last work is the pseudo-gradients.
             self.seconds, self.wire_s, self.codec = stats.seconds, stats.wire_s, stats.codec
+            self.late_s = stats.late_s
+            self.late_rank = stats.late_rank
         if self.works and self.update is not None:
             self.work_s = sum(self.update.seconds)
         self.works = ()

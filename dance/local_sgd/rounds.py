@@ -47,7 +47,7 @@ class Rounds:
         else:
             self.average()
         if self.costs.waited_s > _PATIENCE_S and not (self.checks.told_waiting or self.checks.automatic):
-            from dance.local_sgd.stats import check_waiting
+            from dance.local_sgd.waiting import check_waiting
 
             self.checks.told_waiting = check_waiting(schedule, self.shared, self.costs)
         return True

@@ -15,7 +15,7 @@ from typing import Any, Literal
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, link_cost, packet_nbytes, shape_of
-from dance.policy.candidates import CandidateCodecs, Lists, explanation, link_uncertainty
+from dance.policy.candidates import CandidateCodecs, Lists, explanation, link_uncertainty, relative_error
 from dance.policy.consensus import ConsensusPolicy
 
 _HEADROOM = 0.8  # a less lossy codec must leave a fifth of the budget, so that noise does not cause changes
@@ -32,6 +32,10 @@ _TRIALS = 2  # trials per candidate until the link changes ...
 _CLOSE = 1.3  # ... but no limit for codec none if it is within this factor: its trials cost little
 _TRIAL_SHARE = 0.01  # share of the time that trials may take
 _TRIAL_FACTOR = 1.5  # no first trial for a candidate whose best case is slower by this factor
+_COARSE_ERROR = 0.02  # between int8 and int4
+_COARSE_SAVING = 0.5  # share of a distant call's latency that a coarse codec must save
+_RAMP_CALLS = 8  # in so many calls TCP still speeds up, ...
+_RAMP_SAVING = 5.0  # ... which takes several round trips
 
 
 class Auto(ConsensusPolicy):
@@ -157,7 +161,17 @@ class Auto(ConsensusPolicy):
             least_s=self._model.least_s(send, codec, cost),
             measured=self._model.measured(send, codec),
             direct=isinstance(codec, Uncompressed),
+            handicap_s=self._handicap_s(send, codec),
         )
+
+    def _handicap_s(self, send: Send, codec: Codec) -> float:
+        """Returns what ``codec`` must save to be worth its error, if a call waits for round trips."""
+        latency_s = self._model.latency_s(send)
+        if not latency_s or not relative_error(codec):
+            return 0.0
+        if relative_error(codec) <= _COARSE_ERROR:
+            return 2 * _GAIN * latency_s
+        return latency_s * (_RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING)
 
     def _budget_s(self, send: Send) -> float | None:
         return self.budget_s if send.budget_s is None else send.budget_s
@@ -201,6 +215,13 @@ class Candidate:
     """Number of measurements since the link changed."""
     direct: bool = False
     """True for codec none, for which torch's own collective is called."""
+    handicap_s: float = 0.0
+    """Counts as further time when candidates are compared with each other."""
+
+    def handicapped(self) -> Candidate:
+        if not self.handicap_s:
+            return self
+        return replace(self, seconds=self.seconds + self.handicap_s, least_s=self.least_s + self.handicap_s)
 
     @property
     def warm_s(self) -> float:
@@ -284,6 +305,7 @@ def least_time(candidates: Sequence[Candidate], state: DecisionState, regime: in
 
     First calls are cold, so at the start a codec must save a fifth compared with none.
     """
+    candidates = [candidate.handicapped() for candidate in candidates]
     best = min(candidates, key=lambda each: each.warm_s)
     current = next((each for each in candidates if each.codec == state.codec), None)
     chosen, reason = best, "the least time"
@@ -363,6 +385,6 @@ def least_error(
             if waited and current.seconds <= room_s and candidates[now - 1].least_s <= room_s:
                 return _first_trial(candidates[now - 1])
     if best is None:
-        fastest = min(candidates, key=lambda each: each.seconds)
+        fastest = min(candidates, key=lambda candidate: candidate.handicapped().seconds)
         return Selection(codec=fastest.codec, reason=f"nothing fits {budget}: the fastest")
     return Selection(codec=candidates[best].codec, reason=f"the least lossy that fits {budget}")

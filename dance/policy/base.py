@@ -10,6 +10,7 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth import LinkInfo
+from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
@@ -125,6 +126,7 @@ class Outcome:
         encode_s, decode_s: Time in the codec, including what overlapped the wire.
         wire_bytes: Payload bytes received.
         wire_s: Time in which any payload was being received; None for direct calls, timed as a whole.
+        path: What the kernel has measured of the connections; None within one machine.
     """
 
     seconds: float
@@ -132,6 +134,7 @@ class Outcome:
     decode_s: float = 0.0
     wire_bytes: int = 0
     wire_s: float | None = None
+    path: PathEstimate | None = None
 
 
 @dataclass(frozen=True, kw_only=True)

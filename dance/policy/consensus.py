@@ -2,8 +2,9 @@
 
 The exchange reduces one float64 vector to its elementwise maximum. For each recent call it holds: the
 duration and the mean of similar calls (both negated, to get the minimum), the sum of the call's parts, and
-the transfer time per byte. Then follow the speed of each codec, the number of the latest call, and a digest
-of all decisions with its negation, which shows whether the ranks made the same ones.
+the transfer time per byte. Then follow the speed of each codec, the kernel's figures of the link, the number
+of the latest call, and a digest of all decisions with its negation, which shows whether the ranks made the
+same ones.
 
 Waiting for stragglers must not count against the codec. The shortest duration is that of the last rank to
 start, which waits for no one. It shows the speed of the link, but understates the cost of a compressed call:
@@ -23,7 +24,9 @@ from typing import Any, ClassVar
 import numpy as np
 
 from dance.bandwidth import LinkEstimate
+from dance.bandwidth.meter import add_path
 from dance.base.snapshot import Copyable
+from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeeds, Speed
@@ -39,7 +42,8 @@ _STALL = 4.0  # a call counts for at most this many times the fastest one in the
 _MISSING = -1e30  # less than any measurement, and finite, so that sums do not overflow
 _CODECS = 24  # slots for codec speeds: candidates with and without feedback
 _ROWS = 4
-_LENGTH = _ROWS * _CALLS + 2 * _CODECS + 3  # fixed (2,456 bytes): the all-reduce works even if ranks disagree
+_PATH = slice(-7, -3)
+_LENGTH = _ROWS * _CALLS + 2 * _CODECS + 7  # fixed (2,488 bytes): the all-reduce works even if ranks disagree
 _DIGEST_NBYTES = 6  # exact in a float64
 _LEARNING_CALLS = 3  # measurements are exchanged after each of the first calls of a shape ...
 _PATIENCE_CALLS = 16  # ... and up to this one if their outcomes arrive late
@@ -66,6 +70,7 @@ class CallHistory(Copyable):
         self.digest = ""
         """Digest of all decisions so far."""
         self._latest: Send | None = None
+        self._path: PathEstimate | None = None
         self._lock = threading.Lock()
 
     def add_to_digest(self, text: str) -> None:
@@ -98,6 +103,7 @@ class CallHistory(Copyable):
         with self._lock:
             if self._calls[slot] != (send, codec):
                 return
+            self._path = outcome.path
             parts = plan_of(send, codec)
             self._figures[0, slot] = -outcome.seconds
             self._figures[1, slot] = -self._mean_s(send, codec, outcome.seconds)
@@ -137,6 +143,7 @@ class CallHistory(Copyable):
             for k, (codec, feedback, device) in enumerate(self._codecs):
                 speed = self.speeds.of(codec, feedback=feedback, device=device)
                 vector[_ROWS * _CALLS + 2 * k :][:2] = speed.encode_s, speed.decode_s
+        vector[_PATH] = _path_figures(self._path)
         vector[-3] = 0 if self._latest is None else self._latest.round
         vector[-2] = number = self._digest_number()
         vector[-1] = -number
@@ -152,7 +159,7 @@ class CallHistory(Copyable):
                 "policy: the ranks of this group have decided differently; give all of them a policy with "
                 "the same arguments and state, one policy a group, and the same calls in the same order"
             )
-        speeds = figures[_ROWS * _CALLS : -3].reshape(-1, 2).tolist()
+        speeds = figures[_ROWS * _CALLS : _PATH.start].reshape(-1, 2).tolist()
         for key, (encode_s, decode_s) in zip(self._codecs, speeds, strict=False):
             if encode_s == decode_s == 0.0 and not isinstance(key[0], Uncompressed):
                 continue  # the codec was added after this exchange began
@@ -198,6 +205,26 @@ class CallHistory(Copyable):
         self._latest = None
         self._calls = [None] * _CALLS
         self._figures[:] = _MISSING
+
+
+def _path_figures(path: PathEstimate | None) -> tuple[float, float, float, float]:
+    """Returns numbers whose maximum over the ranks describes the worst link."""
+    if path is None:
+        return 0.0, 0.0, 0.0, 0.0
+    megabit_s = 1.0 / path.rate_mbps if path.rate_mbps else 0.0
+    return path.round_trip_s, path.packet_loss, megabit_s, 0.0 if path.is_lower_bound else megabit_s
+
+
+def _agreed_path(figures: Figures) -> PathEstimate | None:
+    round_trip_s, packet_loss, megabit_s, full_megabit_s = figures[_PATH].tolist()
+    if not round_trip_s:
+        return None
+    return PathEstimate(
+        round_trip_s=round_trip_s,
+        packet_loss=packet_loss,
+        rate_mbps=1.0 / megabit_s if megabit_s else None,
+        is_lower_bound=full_megabit_s <= 0.9 * megabit_s,
+    )
 
 
 class ConsensusPolicy(Policy):
@@ -256,9 +283,18 @@ class ConsensusPolicy(Policy):
     def link_estimate(self) -> LinkEstimate | None:
         """Returns the link of collectives that all ranks agreed on, None before the first agreement.
 
-        Its latency is that of a phase, in which every rank waits for the others once.
+        Its latency is that of a phase, in which every rank waits for the others once. Between machines it is
+        a `dance.bandwidth.TcpEstimate`.
         """
-        return self._model.link.estimate()
+        estimate = self._model.link.estimate()
+        path = self._model.path
+        if estimate is None or path is None:
+            return estimate
+        if path.is_distant:
+            estimate = LinkEstimate(
+                rate_mbps=path.rate_mbps or estimate.rate_mbps, latency_s=path.round_trip_s
+            )
+        return add_path(estimate, path)
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
         if send.is_collective:
@@ -284,6 +320,7 @@ class ConsensusPolicy(Policy):
         self._settled.clear()
         if not calls:
             return
+        self._model.path = _agreed_path(figures)
         for call in calls:
             shape = shape_of(call.send)
             self._agreed[shape] = self._agreed.get(shape, 0) + 1

@@ -3,6 +3,9 @@
 A call's time is coding plus transfer, corrected by measured calls. The transfer of compressed calls is timed
 separately. Torch's uncompressed (direct) collectives are timed as a whole, so they have their own meter. Both
 use one link: a meter without recent measurements is scaled by the change that the other saw meanwhile.
+
+Between distant ranks the kernel knows the round trip. A call's round trips are taken off all measurements,
+and added to all predictions, so that they do not count as a low rate.
 """
 
 from __future__ import annotations
@@ -14,6 +17,7 @@ from statistics import median
 from typing import Any
 
 from dance.bandwidth import LinkMeter
+from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
@@ -32,6 +36,8 @@ _LATEST = 5  # measurements whose median is the correction
 _COLD = 2.0  # a first call, slowed by page faults, counts for up to this factor of its prediction ...
 _COLDEST = 4.0  # ... and later ones may be faster by this factor
 _BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the synthetic measurements in `believe`
+_UNRESOLVED = 0.05  # share of the latency below which a transfer cannot be timed
+_REDUCTIONS = ("all_reduce", "reduce_scatter")  # other collectives time a payload from the request for it
 _LEAST = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
 
 
@@ -100,6 +106,7 @@ class GroupModel:
         self._time = 0
         self.regime = 0
         """Number of link changes detected."""
+        self.path: PathEstimate | None = None
 
     @property
     def knows_link(self) -> bool:
@@ -109,6 +116,13 @@ class GroupModel:
     def link(self) -> LinkMeter:
         """The meter with the latest measurement."""
         return max(self._transports.values(), key=lambda each: each.at).meter
+
+    def latency_s(self, send: Send) -> float:
+        """Returns the time of a call between distant ranks that no codec saves; 0 between near ones."""
+        if self.path is None or not self.path.is_distant:
+            return 0.0
+        has_two_hops = send.kind == "all_reduce" and send.world > 2
+        return self.path.round_trip_s * (1.5 if has_two_hops else 1.0)
 
     def measured(self, send: Send, codec: Codec) -> int:
         """Returns the number of measurements of this shape and codec since the link changed."""
@@ -122,6 +136,11 @@ class GroupModel:
         """
         if not self.knows_link:
             return None
+        cost = self._corrected(send, codec, speed)
+        latency_s = self.latency_s(send)
+        return replace(cost, wire_s=(cost.wire_s or 0.0) + latency_s, total_s=cost.total_s + latency_s)
+
+    def _corrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
         cost = self._parts(send, codec, speed)
         base_s = cost.total_s
         correction = self._nearest_correction(send, codec)
@@ -136,6 +155,10 @@ class GroupModel:
         compressed calls' time may be latency, and their coding time may have been spent waiting for each
         other's next chunk. After a few direct calls, the uncertainty follows from their spread.
         """
+        latency_s = self.latency_s(send)
+        return latency_s + self._least_s(send, codec, replace(cost, total_s=cost.total_s - latency_s))
+
+    def _least_s(self, send: Send, codec: Codec, cost: Cost) -> float:
         measured = self.measured(send, codec)
         if plan_of(send, codec).algorithm != "direct":
             if measured > _UNCERTAIN:
@@ -176,8 +199,24 @@ class GroupModel:
         """
         groups: dict[tuple[Shape, Codec], list[AgreedCall]] = {}
         for call in calls:
-            groups.setdefault((shape_of(call.send), call.codec), []).append(call)
+            groups.setdefault((shape_of(call.send), call.codec), []).append(self._without_latency(call))
         return max(map(self._learn, groups.values()), default=0.0)
+
+    def _without_latency(self, call: AgreedCall) -> AgreedCall:
+        latency_s = self.latency_s(call.send)
+        if not latency_s:
+            return call
+        least_s = _UNRESOLVED * latency_s
+        byte_s = call.wire_s_per_byte
+        if byte_s is not None and call.send.kind not in _REDUCTIONS:
+            num_bytes = max(1, plan_of(call.send, call.codec).bytes_sent)
+            byte_s = max(byte_s * num_bytes - latency_s, least_s) / num_bytes
+        return replace(
+            call,
+            seconds=max(call.seconds - latency_s, least_s),
+            cost_s=max(call.cost_s - latency_s, least_s),
+            wire_s_per_byte=byte_s,
+        )
 
     def _learn(self, calls: list[AgreedCall]) -> float:
         """Learns from calls of one shape and codec: their median if it is as predicted, else each of them."""
@@ -233,8 +272,7 @@ class GroupModel:
         before = self._corrections.get(key)
         seconds, count, earlier_s = call.cost_s, 1, []
         if before is None:
-            expected = self.cost(call.send, call.codec)  # includes corrections of similar calls
-            assert expected is not None
+            expected = self._corrected(call.send, call.codec)  # includes corrections of similar calls
             seconds = min(max(seconds, expected.total_s / _COLD), expected.total_s * _COLD)
         elif before.regime == self.regime:
             count = before.count + 1
@@ -295,6 +333,7 @@ class GroupModel:
             ],
             "time": self._time,
             "regime": self.regime,
+            "path": None if self.path is None else asdict(self.path),
             "direct": self._transports[True].state_dict(),
             "compressed": self._transports[False].state_dict(),
             "cells": [
@@ -309,6 +348,7 @@ class GroupModel:
             for text, feedback, device, encode_s, decode_s in state["speeds"]
         }
         self._time, self.regime = state["time"], state["regime"]
+        self.path = PathEstimate(**state["path"]) if state.get("path") else None
         self._transports[True].load_state_dict(state["direct"])
         self._transports[False].load_state_dict(state["compressed"])
         names = [entry.name for entry in fields(Correction)]

@@ -235,7 +235,7 @@ class Table(ConsensusPolicy):
     def _link(self, send: Send) -> LinkEstimate | None:
         """Returns the agreed link of a collective or the slowest one of a packet, None if not measured."""
         if send.is_collective:
-            return self.link_estimate()
+            return self._model.link.estimate()  # without the round trips, which no codec saves
         estimates = [link.estimate() for link in send.links]
         known = [each for each in estimates if each is not None]
         complete = known and len(known) == len(estimates)

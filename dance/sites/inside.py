@@ -196,9 +196,9 @@ def _tell(tunnel: socket.socket, ports: object) -> bytes:
     return answer
 
 
-def _tunnel_path(ranks: Sequence[int]) -> PathEstimate | None:
-    """Returns what the tunnel has measured, if traffic between ``ranks`` passes through it."""
-    if len(set(sites_of(ranks))) < 2:
+def _tunnel_path(ranks: Sequence[int] | None) -> PathEstimate | None:
+    """Returns what the tunnel has measured, if traffic between ``ranks`` (None: all) passes through it."""
+    if ranks is not None and len(set(sites_of(ranks))) < 2:
         return None
     try:
         return PathEstimate(**json.loads(Path(os.environ[FOLDER], PATH).read_bytes()))

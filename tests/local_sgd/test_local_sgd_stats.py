@@ -17,7 +17,8 @@ from torch import nn
 import dance
 from benchmarks.outside import tcp_bytes
 from dance.local_sgd import LocalSGD, rounds
-from dance.local_sgd.stats import advice
+from dance.local_sgd.schedule import Schedule
+from dance.local_sgd.waiting import Delays, advise
 
 SIDE, STEPS = 300, 8
 UPDATES = ("equal", "unrelated")
@@ -45,13 +46,13 @@ def _bytes_of_ddp() -> int:
 
 
 def _with_a_slow_rank(rank: int, patience_s: float) -> tuple[dict[str, Any], list[str]]:
-    """Steps take no time at rank 0, and 0.1 s at the others."""
+    """Steps take 0.1 s at the last rank, and no time at the others."""
     rounds._PATIENCE_S = patience_s
     local = LocalSGD(nn.Linear(2, 2), every=1)
     with warnings.catch_warnings(record=True) as caught:
         warnings.simplefilter("always")
         for _ in range(8):
-            time.sleep(0.1 * (rank > 0))
+            time.sleep(0.1 * (rank == dist.get_world_size() - 1))
             local.step()
     return local.stats(), [str(each.message) for each in caught]
 
@@ -105,7 +106,7 @@ class TestStats:
         found = run_once(_figures, world)[0]
         stats, (text,) = found["slow"]
         assert stats["wait_s"] > 0.0
-        assert re.search(r"waited for messages \d+% of the time.*every=\d+, delay=\d+", text)
+        assert re.search(rf"\d+% of the time; rank {world - 1} is slower.* delay=1, extra_steps=\d+", text)
         assert found["patient"][1] == []
 
 
@@ -115,9 +116,10 @@ class TestStats:
         # A quarter of the model takes 2 s, or 0.5 s in two bits; with the margin that is 25 and 6.25 steps.
         ("eden:bits=2", 8.0, 0.0, "too slow.* every=100, delay=25 at all"),
         ("int8", 8.0, 0.0, "too slow.* every=28, delay=7, codec='eden:bits=2' at all"),
-        ("int8", 0.0, 0.79, "smaller batches.* every=40, delay=10 at all"),
+        ("int8", 0.0, 0.79, "encoding and decoding.* every=40, delay=10 at all"),
         ("sign", 0.1, 0.0, "every=20, delay=5 at all"),
     ],
 )
 def test_advice_hides_the_message(codec: str, wire_s: float, other_s: float, expected: str) -> None:
-    assert re.search(expected, advice(20, dance.codec(codec), step_s=0.1, wire_s=wire_s, other_s=other_s))
+    delays = Delays(transfer_s=wire_s, coding_s=other_s)
+    assert re.search(expected, advise(delays, None, Schedule(every=20, delay=0), dance.codec(codec), 0.1))

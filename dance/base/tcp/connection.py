@@ -17,6 +17,9 @@ _LIBC = ctypes.PyDLL(None)  # keeps the GIL, so that all connections are read at
 _SO_COOKIE = 57  # a number that no other socket ever has
 _INFO_NBYTES = 224  # of struct tcp_info in Linux 4.19
 _ESTABLISHED = 1
+_QUEUED = 1.25  # a round trip of this multiple of the least one shows a queue
+_CA_OPEN = 0
+_NO_THRESHOLD = 0x7FFFFFFF
 _UNMEASURED = 0xFFFFFFFF
 
 
@@ -29,22 +32,28 @@ class Counters:
         round_trip_s: The smoothed round trip, which includes queues.
         delivered_bytes: Total that the peer has acknowledged, also out of order.
         unsent_bytes: What waits to be sent now.
-        sent_packets: Total of the packets with data.
-        lost_packets: Total of the retransmissions, without those that were needless.
+        sent_bytes: Total, with retransmissions.
+        lost_bytes: Total of the retransmissions, without those that were needless.
         busy_s: Total time with unacknowledged data.
-        buffer_limited_s: The part of it in which a buffer at either end was too small.
         uses_bbr: Whether the congestion control is BBR.
+        is_starting: Whether it has not found the link full yet, and repairs no loss.
+        pacing_s: The time over which the kernel would spread a full congestion window.
     """
 
     min_round_trip_s: float
     round_trip_s: float
     delivered_bytes: int
     unsent_bytes: int
-    sent_packets: int
-    lost_packets: int
+    sent_bytes: int
+    lost_bytes: float
     busy_s: float
-    buffer_limited_s: float
     uses_bbr: bool
+    is_starting: bool
+    pacing_s: float
+
+    @property
+    def has_queue(self) -> bool:
+        return self.round_trip_s > _QUEUED * self.min_round_trip_s
 
 
 @dataclass(frozen=True)
@@ -73,28 +82,32 @@ class Connection:
         if not self._is_open() or len(info) < _INFO_NBYTES or info[0] != _ESTABLISHED:
             return None
         mss, _, _, sacked = struct.unpack_from("4I", info, 16)
-        (rtt_us,) = struct.unpack_from("I", info, 68)
+        rtt_us, _, ssthresh, cwnd = struct.unpack_from("4I", info, 68)
         (total_retrans,) = struct.unpack_from("I", info, 100)
-        (bytes_acked,) = struct.unpack_from("Q", info, 120)
-        notsent_bytes, min_rtt_us, _, data_segs_out = struct.unpack_from("4I", info, 144)
-        busy_us, rwnd_limited_us, sndbuf_limited_us = struct.unpack_from("3Q", info, 168)
-        (dsack_dups,) = struct.unpack_from("I", info, 216)
+        pacing_rate, _, bytes_acked = struct.unpack_from("3Q", info, 104)
+        notsent_bytes, min_rtt_us = struct.unpack_from("2I", info, 144)
+        (busy_us,) = struct.unpack_from("Q", info, 168)
+        bytes_sent, bytes_retrans, dsack_dups = struct.unpack_from("2QI", info, 200)
         return Counters(
             min_round_trip_s=0.0 if min_rtt_us == _UNMEASURED else 1e-6 * min_rtt_us,
             round_trip_s=1e-6 * rtt_us,
             delivered_bytes=bytes_acked + sacked * mss,
             unsent_bytes=notsent_bytes,
-            sent_packets=data_segs_out,
-            lost_packets=total_retrans - dsack_dups,
+            sent_bytes=bytes_sent,
+            lost_bytes=bytes_retrans * max(0.0, 1.0 - dsack_dups / max(1, total_retrans)),
             busy_s=1e-6 * busy_us,
-            buffer_limited_s=1e-6 * (rwnd_limited_us + sndbuf_limited_us),
             uses_bbr=algorithm.startswith(b"bbr"),
+            is_starting=ssthresh == _NO_THRESHOLD and info[1] == _CA_OPEN,
+            pacing_s=cwnd * mss / max(1, pacing_rate),
         )
 
-    def request_bbr(self) -> None:
-        """Selects BBR if the kernel allows it; `read` shows whether it did."""
-        if self._is_open():
-            _LIBC.setsockopt(self.fd, socket.IPPROTO_TCP, socket.TCP_CONGESTION, b"bbr", 3)
+    def select(self, algorithm: bytes) -> bool:
+        """Sets the congestion control; returns whether the kernel allows that."""
+        if not self._is_open():
+            return False
+        return not _LIBC.setsockopt(
+            self.fd, socket.IPPROTO_TCP, socket.TCP_CONGESTION, algorithm, len(algorithm)
+        )
 
     def _is_open(self) -> bool:
         return self._option(socket.SOL_SOCKET, _SO_COOKIE, 8) == self.cookie

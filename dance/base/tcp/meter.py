@@ -19,10 +19,10 @@ DISTANT_S = 0.005
 """The round trip from which a peer counts as distant."""
 
 _LEAST_WINDOW_S = 0.04  # the kernel counts busy time in ticks of up to 10 ms
-_WINDOWS = 128  # that the rate is taken from
+_WINDOWS = 64  # that the rate is taken from
 _FULL_WINDOWS = 4
 _STEADY = 1.25  # rates within this factor count as equal
-_QUEUED = 1.25  # a round trip of this multiple of the least one shows a queue
+_PACKET_NBYTES = 1448
 _LOSS_PACKETS = 20_000  # the weight of a packet falls to 1/e after so many others
 _LEAST_LOSSES = 5  # fewer say little about their rate
 _BBR_TOLERATES = 0.1  # share of lost packets
@@ -39,6 +39,7 @@ class PathEstimate:
         packet_loss: The share of recent packets that were lost, in full queues too.
         is_loss_limited: Whether that loss keeps the rate down.
         uses_bbr: Whether all distant connections use BBR.
+        num_packets: The number of recent packets that these figures rest on.
     """
 
     round_trip_s: float
@@ -47,6 +48,11 @@ class PathEstimate:
     packet_loss: float = 0.0
     is_loss_limited: bool = False
     uses_bbr: bool = False
+    num_packets: int = 0
+
+    @property
+    def is_distant(self) -> bool:
+        return self.round_trip_s >= DISTANT_S
 
 
 @dataclass
@@ -102,11 +108,13 @@ class PathMeter:
             packet_loss=loss,
             is_loss_limited=is_lower_bound and self._is_loss_limited(loss),
             uses_bbr=self._uses_bbr,
+            num_packets=round(self._sent_packets),
         )
 
     def _count_packets(self, changes: list[tuple[Counters, Counters]]) -> None:
-        sent = sum((now.sent_packets - before.sent_packets) % 2**32 for before, now in changes)
-        lost = sum(now.lost_packets - before.lost_packets for before, now in changes)
+        """Counts in full packets, because TCP often retransmits one packet as two."""
+        sent = sum(now.sent_bytes - before.sent_bytes for before, now in changes) / _PACKET_NBYTES
+        lost = sum(now.lost_bytes - before.lost_bytes for before, now in changes) / _PACKET_NBYTES
         decay = math.exp(-sent / _LOSS_PACKETS)
         self._sent_packets = decay * self._sent_packets + sent
         self._lost_packets = decay * self._lost_packets + lost
@@ -119,7 +127,7 @@ class PathMeter:
         if busy_s:
             window.delivered_bytes += sum(now.delivered_bytes - old.delivered_bytes for old, now in changes)
         window.has_backlog &= bool(backlogged)
-        window.has_queue &= any(now.round_trip_s > _QUEUED * now.min_round_trip_s for now in backlogged)
+        window.has_queue &= any(now.has_queue for now in backlogged)
         if window.seconds >= max(_LEAST_WINDOW_S, self._round_trip_s):
             if window.delivered_bytes > 0:
                 self._windows.append(window)
@@ -128,19 +136,22 @@ class PathMeter:
     def _rate(self) -> tuple[float | None, bool]:
         """Returns the rate, and whether it is only a lower bound."""
         windows = list(self._windows)
+        if not windows:
+            return None, True
         rates = [window.rate_mbps for window in windows]
         for end in range(len(windows), _FULL_WINDOWS - 1, -1):
             start = end - _FULL_WINDOWS
             is_steady = max(rates[start:end]) < _STEADY * min(rates[start:end])
             if is_steady and all(window.has_queue for window in windows[start:end]):
                 full_mbps = mean(rates[start:end])
-                if max(rates[start:]) < _STEADY * full_mbps:
+                reached_mbps = _reached_mbps(windows[start:])
+                if reached_mbps < _STEADY * full_mbps and max(rates[start:]) < _STEADY**2 * full_mbps:
                     return full_mbps, False
-                return max(rates[start:]), True
-        return max(rates, default=None), True
+                return reached_mbps, True
+        return _reached_mbps(windows), True
 
     def _is_loss_limited(self, loss: float) -> bool:
-        if self._lost_packets < _LEAST_LOSSES:
+        if self._lost_packets < _LEAST_LOSSES or self._round_trip_s < DISTANT_S:
             return False
         if self._uses_bbr:
             return loss > _BBR_TOLERATES
@@ -148,3 +159,13 @@ class PathMeter:
         backlogged = [window for window in self._windows if window.has_backlog]
         held_back = sum(not window.has_queue for window in backlogged)
         return held_back >= max(4 * _FULL_WINDOWS, 0.75 * len(backlogged))
+
+
+def _reached_mbps(windows: list[_Window]) -> float:
+    """Returns the rate that a third of the bytes reached. Bunched acknowledgements inflate the highest."""
+    remaining_bytes = sum(window.delivered_bytes for window in windows) / 3
+    for window in sorted(windows, key=lambda window: -window.rate_mbps):
+        remaining_bytes -= window.delivered_bytes
+        if remaining_bytes <= 0:
+            break
+    return window.rate_mbps

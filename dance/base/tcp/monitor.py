@@ -17,6 +17,7 @@ _TICK_S = 0.05
 _CPU_SHARE = 0.005  # of one core; many connections are read less often
 _CHECK_S = 2.0
 _SEARCH_S = 10.0
+_RESTARTS = 8  # of BBR, per connection
 _WARNED = threading.Event()  # once per process
 
 
@@ -32,7 +33,9 @@ class Monitor:
         self._wants_bbr = wants_bbr()
         self._connections: dict[bytes, Connection] = {}  # by cookie
         self._undecided: set[bytes] = set()  # those that get BBR if they turn out to be distant
+        self._restarts_left: dict[bytes, int] = {}
         self._meter = PathMeter()
+        self._estimate: PathEstimate | None = None  # None: out of date
         self._lock = threading.Lock()
         self._closed = threading.Event()
 
@@ -54,7 +57,9 @@ class Monitor:
 
     def estimate(self) -> PathEstimate | None:
         with self._lock:
-            return self._meter.estimate()
+            if self._estimate is None:
+                self._estimate = self._meter.estimate()
+            return self._estimate
 
     def _sample(self) -> None:
         with self._lock:
@@ -64,13 +69,23 @@ class Monitor:
                 if counters is None:
                     del self._connections[cookie]
                     self._undecided.discard(cookie)
+                    self._restarts_left.pop(cookie, None)
                     continue
                 samples[cookie] = counters
-                if cookie in self._undecided and counters.min_round_trip_s:
-                    self._undecided.remove(cookie)
-                    if counters.min_round_trip_s >= DISTANT_S and not counters.uses_bbr:
-                        connection.request_bbr()
+                self._tune(connection, counters)
             self._meter.observe(time.monotonic(), samples)
+            self._estimate = None
+
+    def _tune(self, connection: Connection, counters: Counters) -> None:
+        cookie = connection.cookie
+        if cookie in self._undecided and counters.min_round_trip_s:
+            self._undecided.remove(cookie)
+            if counters.min_round_trip_s >= DISTANT_S and connection.select(b"bbr"):
+                self._restarts_left[cookie] = _RESTARTS
+        elif self._restarts_left.get(cookie) and _paces_needlessly(counters):
+            self._restarts_left[cookie] -= 1
+            connection.select(b"reno")  # which every kernel allows
+            connection.select(b"bbr")
 
     def _watch(self) -> None:
         checked_s = searched_s = time.monotonic()
@@ -95,6 +110,17 @@ class Monitor:
         if path is not None and path.is_loss_limited and not path.uses_bbr:
             _WARNED.set()
             _LOG.warning("dance: %s; %s", describe_loss(path), remedy_for_loss())
+
+
+def _paces_needlessly(counters: Counters) -> bool:
+    """Returns whether a restart of BBR would let short messages leave sooner.
+
+    BBR takes one message per round trip for the link's rate, and so spreads each over half a round trip,
+    however fast the link is. At its start it spreads the whole congestion window over a third of one.
+    """
+    if not counters.is_starting or counters.unsent_bytes or counters.has_queue:
+        return False
+    return counters.pacing_s > 0.6 * counters.round_trip_s
 
 
 def wants_bbr() -> bool:

@@ -133,6 +133,7 @@ class WireCall:
         self._announced_s: dict[int, float] = {}  # by target: when this rank announced its own payload
         self._bytes_sent = 0
         self.numbers: dict[int, int] = {}  # by source: the number in its empty header
+        self.number_waits_s: dict[int, float] = {}  # by source: how long this rank waited for that header
         self._finalize_s = 0.0  # time for checksums and headers of sent packets
         # Several threads append to these.
         self._bytes_received: list[int] = []
@@ -379,6 +380,7 @@ class WireCall:
         for k, message in enumerate(messages):
             head = None
             if message.announced:
+                waiting_since_s = time.monotonic()
                 wire.wait(message.header_work, self._deadline_s, self._name, "message from", source)
                 self._bytes_received.append(HEADER_NBYTES)
                 start_s, num_bytes = time.monotonic(), 0
@@ -396,6 +398,7 @@ class WireCall:
                     if head is not None:
                         self._note_flags(head)
                         self.numbers[source] = head["seed"]
+                        self.number_waits_s[source] = start_s - waiting_since_s
                     continue
             if message.work is not None:
                 wire.wait(message.work, self._deadline_s, self._name, "payload from", source)

@@ -73,6 +73,9 @@ class Gloo(Transport):
     def gather_number(self, own: int) -> list[int]:
         call = WireCall(self._wire, self._call, self.stats, "zero")
         call.run(lambda: call.start(lambda message: None, [], own), ())
+        waits_s = call.number_waits_s
+        self.stats.late_s += sum(waits_s.values())
+        self.stats.late_rank = max(waits_s, key=waits_s.__getitem__, default=None)
         return [call.numbers.get(rank, own) for rank in range(call.world)]
 
 

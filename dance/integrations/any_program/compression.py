@@ -6,6 +6,7 @@ import warnings
 from contextlib import ExitStack
 
 from dance.codecs import Like
+from dance.distributed.toolkit import path_of
 from dance.integrations.any_program import operators
 from dance.integrations.any_program.link import FAST_MBPS
 from dance.integrations.any_program.routes import PROBED_MBPS
@@ -95,6 +96,12 @@ class Compression:
         sent, raw = sum(each.bytes_sent for each in traffic), sum(each.raw_bytes for each in traffic)
         share = f" ({sent / raw:.0%} of it)" if raw else ""
         link = "no link was measured" if rate_mbps is None else f"the link has {rate_mbps:,.0f} Mbit/s"
+        path = path_of(None)
+        if path is not None and path.is_distant and path.rate_mbps:  # a probe is too short for such a link
+            link = (
+                f"the link has {'at least ' if path.is_lower_bound else ''}{path.rate_mbps:,.1f} Mbit/s, a "
+                f"round trip of {1e3 * path.round_trip_s:.0f} ms and {path.packet_loss:.2%} packet loss"
+            )
         if (rate_mbps or 0.0) >= FAST_MBPS and not any(each.compressed for each in traffic):
             why = "too fast for lossless compression to pay (--always or always=True forces it)"
             return f"sent {sent / 1e6:,.1f} MB uncompressed; {link}, {why}"

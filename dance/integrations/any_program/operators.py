@@ -16,7 +16,7 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import DTYPES
-from dance.distributed.toolkit import MIN_BYTES
+from dance.distributed.toolkit import MIN_BYTES, watch_connections
 from dance.distributed.torch_internals import intercept_batches
 from dance.integrations.any_program import collectives as c
 from dance.integrations.any_program.messages import BATCHES, Message, end_batch, start_batch
@@ -94,6 +94,8 @@ def _kernel(name: str, current: Current) -> Callable[..., Any]:
         if tensors and type(tensors[0]) is list:
             tensors = [each for some in tensors for each in some]
         num_bytes = _float_nbytes(tensors)
+        if make is not None and num_bytes < MIN_BYTES:  # what is not compressed needs BBR, too
+            watch_connections(dist.ProcessGroup.unbox(args[place]))
         is_candidate = num_bytes >= MIN_BYTES or (sizes_differ and num_bytes >= 0 and tensors[0].dim() > 0)
         if is_candidate and (caller := _foreign_caller()) is not None:
             started = compressed(keys, args, tensors[0], num_bytes)

@@ -11,7 +11,15 @@ import torch.distributed as dist
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.toolkit import CodecLike, GroupGather, check_same, group_and_state, has_gloo, has_nccl
+from dance.distributed.toolkit import (
+    CodecLike,
+    GroupGather,
+    check_same,
+    group_and_state,
+    has_gloo,
+    has_nccl,
+    watch_connections,
+)
 from dance.distributed.torch_internals import is_registered, store_of
 from dance.integrations.any_program.link import FAST_MBPS, Probe, in_background
 from dance.integrations.any_program.rules import LOSSLESS, Rules
@@ -138,6 +146,7 @@ def route_of(group: dist.ProcessGroup, device: torch.device) -> Route | None:
     """Returns the route of ``group``; None unless gloo moves CPU tensors, or NCCL those of a GPU."""
     if group.size() == 1 or not is_registered(group):
         return None
+    watch_connections(group)
     if not (has_gloo(group) if device.type == "cpu" else device.type == "cuda" and has_nccl(group)):
         return None
     if group not in _ROUTES:

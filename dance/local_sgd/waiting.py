@@ -1,0 +1,152 @@
+"""The warning that a rank mostly waits: its measured cause, and the settings that help."""
+
+from __future__ import annotations
+
+import math
+import time
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from statistics import mean
+
+import torch.distributed as dist
+
+from dance.base.site_names import sites_of
+from dance.base.tcp.meter import PathEstimate
+from dance.base.tcp.monitor import describe_loss, remedy_for_loss
+from dance.codecs import Codec
+from dance.codecs import codec as to_codec
+from dance.distributed.toolkit import path_of
+from dance.local_sgd.message import Costs, Message
+from dance.local_sgd.placement import Placement
+from dance.local_sgd.schedule import Schedule
+from dance.local_sgd.shared_model import SharedModel
+from dance.local_sgd.stats import wire_s_of
+from dance.local_sgd.warning import warn
+from dance.plan import CHUNK_NUMEL
+
+_COARSE = to_codec("eden:bits=2")
+_PARTS = 4  # of the model in the settings that the warning names
+_MARGIN = 1.25  # time that those settings give a message, relative to what it needs
+_LEAST_ROUNDS = 3  # the first messages also wait for ranks that started late
+_WAIT_SHARE = 0.4  # a rank beside one of half its speed waits just under half of the time
+
+
+@dataclass(frozen=True, kw_only=True)
+class Delays:
+    """The parts of a message's duration, as means over the messages of a round.
+
+    Attributes:
+        transfer_s: For its bytes, ``num_bytes``.
+        latency_s: For round trips.
+        late_s: Until the last rank had begun it; ``straggler`` names that rank.
+        coding_s: The rest.
+    """
+
+    num_messages: int = 1
+    num_bytes: float = 0.0
+    transfer_s: float = 0.0
+    latency_s: float = 0.0
+    late_s: float = 0.0
+    coding_s: float = 0.0
+    straggler: str = "another rank"
+
+
+def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool:
+    """Warns, and returns True, if this rank spends much of its time waiting for messages."""
+    steps = schedule.steps - costs.began_at
+    elapsed_s = time.monotonic() - costs.began_s
+    share = costs.waited_s / elapsed_s
+    if share <= _WAIT_SHARE or steps < _LEAST_ROUNDS * schedule.every:
+        return False
+    trained_s = elapsed_s - costs.waited_s
+    recent_wait_s = sum(message.waited_s for message in costs.recent)
+    if recent_wait_s <= _WAIT_SHARE * (recent_wait_s + trained_s * schedule.every / steps):
+        return False  # it has waited once, and no longer does
+    path = path_of(shared.placement.everyone())
+    delays = _measure_delays(costs.recent, shared.placement, path)
+    step_s = max(trained_s / (steps + schedule.extra_taken), 1e-6)
+    advice = advise(delays, path, schedule, shared.options.codec, step_s)
+    warn(f"this rank has waited for messages {share:.0%} of the time; {advice}")
+    return True
+
+
+def advise(
+    delays: Delays, path: PathEstimate | None, schedule: Schedule, codec: object, step_s: float
+) -> str:
+    """Returns the largest cause of ``delays``, and settings with which messages arrive while ranks train."""
+    if path is not None and path.is_loss_limited and not path.uses_bbr:
+        return f"{describe_loss(path)}; {remedy_for_loss()}"
+    longest_s = max(delays.transfer_s, delays.latency_s, delays.late_s, delays.coding_s)
+    if longest_s == delays.late_s:
+        return _advise_on_straggler(delays, schedule, step_s)
+    if path is not None and longest_s == delays.latency_s:
+        cause = f"the latency is too high (a round trip takes {1e3 * path.round_trip_s:.0f} ms)"
+    elif longest_s == delays.coding_s:
+        cause = f"encoding and decoding take {delays.coding_s:.2g} s per message"
+    elif path is not None and path.is_loss_limited:
+        cause = describe_loss(path)
+    else:
+        rate_mbps = 8e-6 * delays.num_bytes / delays.transfer_s
+        cause = f"the link is too slow for these settings (a rate of {rate_mbps:,.1f} Mbit/s)"
+    transfer_s = delays.transfer_s
+    new_codec = ""
+    if longest_s == transfer_s and isinstance(codec, Codec):
+        ratio = _COARSE.packet_nbytes(CHUNK_NUMEL) / codec.packet_nbytes(CHUNK_NUMEL)
+        if ratio < 0.6:
+            new_codec = ", codec='eden:bits=2'"
+            transfer_s *= ratio
+    part_s = transfer_s * delays.num_messages / _PARTS + delays.latency_s + delays.late_s + delays.coding_s
+    delay = math.ceil(max(schedule.every / _PARTS, _MARGIN * part_s / step_s))
+    automatic = "" if schedule.extra_steps else ", or every='auto'"
+    return f"{cause}, so pass every={_PARTS * delay}, delay={delay}{new_codec} at all ranks{automatic}"
+
+
+def _advise_on_straggler(delays: Delays, schedule: Schedule, step_s: float) -> str:
+    message_s = delays.transfer_s + delays.latency_s + delays.late_s + delays.coding_s
+    extra_steps = math.ceil(2 * message_s / step_s)  # only a bound, so it may be generous
+    settings = f"extra_steps={extra_steps}"
+    if not schedule.delay:
+        settings = f"delay=1, {settings}"
+    return (
+        f"{delays.straggler} is slower, and begins each message {delays.late_s:.2g} s later, so pass "
+        f"{settings} at all ranks, or give it smaller batches"
+    )
+
+
+def _measure_delays(messages: Sequence[Message], placement: Placement, path: PathEstimate | None) -> Delays:
+    round_trip_s = 0.0 if path is None else path.round_trip_s
+    seconds = mean(message.seconds for message in messages)
+    num_bytes = mean(message.bytes_sent for message in messages)
+    transfer_s = mean(map(wire_s_of, messages))
+    if path is not None and path.rate_mbps:
+        sending_s = 8e-6 * num_bytes / path.rate_mbps
+        # Behind a slow uplink, the others are late because they still receive from this rank.
+        if not path.is_lower_bound or (path.is_distant and sending_s > 3 * round_trip_s):
+            transfer_s = max(transfer_s, sending_s)
+    latency_s = min(seconds, round_trip_s * (2.0 if placement.senders() == 2 else 2.5))
+    transfer_s = min(transfer_s, seconds - latency_s)
+    rest_s = seconds - latency_s - transfer_s
+    late_s = min(rest_s, max(0.0, mean(message.late_s for message in messages) - round_trip_s))
+    return Delays(
+        num_messages=len(messages),
+        num_bytes=num_bytes,
+        transfer_s=transfer_s,
+        latency_s=latency_s,
+        late_s=late_s,
+        coding_s=rest_s - late_s,
+        straggler=_name_straggler(messages, placement),
+    )
+
+
+def _name_straggler(messages: Sequence[Message], placement: Placement) -> str:
+    late_ranks = Counter(message.late_rank for message in messages if message.late_rank is not None)
+    if not late_ranks:
+        return "another rank"
+    index = late_ranks.most_common(1)[0][0]
+    ranks = dist.get_process_group_ranks(placement.everyone() or dist.group.WORLD)
+    levels = placement.levels()
+    if levels is not None:
+        return f"the site of rank {ranks[levels.sites[index][0]]}"
+    site_names = sites_of([ranks[index]])
+    return f"rank {ranks[index]}" + "".join(f" ({name})" for name in site_names)
