@@ -6,9 +6,9 @@ import re
 import shlex
 import statistics
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
     from benchmarks.findings import Findings
@@ -64,3 +64,15 @@ def spread(values: Sequence[float], form: str = ".2f") -> str:
 
 def seconds_of(value: float) -> str:
     return f"{value:.3g} s" if value >= 1.0 else f"{1e3 * value:.3g} ms"
+
+
+def pivot(records: Sequence[Mapping[str, Any]], row: str, column: str, value: str, form: str = ".2f") -> str:
+    """A table with the `spread` of the field ``value``, by the fields ``row`` and ``column``."""
+    cells: dict[str, dict[str, list[float]]] = {}
+    for record in records:
+        cells.setdefault(record[row], {}).setdefault(record[column], []).append(record[value])
+    columns = list(dict.fromkeys(record[column] for record in records))
+    rows = []
+    for name, values in cells.items():
+        rows.append([name, *(spread(values[key], form) if key in values else "" for key in columns)])
+    return table([row, *columns], rows, left=1)

@@ -83,7 +83,7 @@ def main(profile: Profile, ports: list[str]) -> None:
         now_s = time.monotonic()
         for source in readable:
             for frame in _frames(source):
-                lines[source].put(frame, now_s)
+                lines[source].put(frame, time.monotonic())
         for source, line in lines.items():
             for frame in line.take_due(time.monotonic()):
                 node = frame[_VNET_HEADER_NBYTES + 5]  # the end of the destination's address

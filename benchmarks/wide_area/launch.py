@@ -14,6 +14,7 @@ from multiprocessing.connection import Connection, wait
 from typing import TypeVar
 
 import torch
+import torch._dynamo  # optimizers and DDP import it, which takes seconds
 import torch.distributed as dist
 
 from benchmarks.testbed.namespaces import Testbed
