@@ -269,6 +269,24 @@ def test_a_collective_that_rank_0_never_joins_ends_with_the_remedy(layout):
     assert "main_has_data=True" in run_ranks(collective_without_rank_0, 2, layout)[1]
 
 
+def fail_before_collective(rank):
+    stalls.LIMIT_S = 0.0
+    gan = attach(*make_networks(), layout="data-parallel")
+    try:
+        for _ in gan.batches([0, 1]):
+            if rank == 1:
+                raise MemoryError
+            dist.all_reduce(torch.ones(1))
+    except (MemoryError, RuntimeError) as error:
+        return type(error)
+    finally:
+        gan.close()
+
+
+def test_an_exception_at_one_rank_is_raised_although_the_other_waits_in_a_collective():
+    assert run_ranks(fail_before_collective, 2) == [RuntimeError, MemoryError]
+
+
 def test_batches_are_an_iterator_for_one_epoch():
     gan = attach(*make_networks())
     batches = gan.batches(range(3))

@@ -164,8 +164,8 @@ def attach(
     if rank == MAIN and not is_alone:  # it may take no steps of its own, but schedulers run there, too
         warnings.filterwarnings("ignore", r"Detected call of `lr_scheduler\.step\(\)` before")
     inputs = InputWatch(g.modules[0]) if is_remote and rank != MAIN else None
-    # With members, the messages of the model parallel layout travel in the default group.
-    watch = ScriptWatch(role, inputs, owns_default_group=rank != MAIN and (members is None or not is_remote))
+    # With members, our own messages may travel in the default group.
+    watch = ScriptWatch(role, inputs, owns_default_group=members is None and not is_alone)
     resumed_batches = 0 if role.has_joined else start.position.batch
     return AttachedGan(
         role,
@@ -194,9 +194,10 @@ def _select_trained(g: Side, d: Side, rank: int, options: SiteOptions) -> Side:
 
 
 def _make_status(g: Side, d: Side, saver: Checkpoints | None) -> Status:
+    g_writes = sum(parameter._version for parameter in g.trained())
     if saver is None:
-        return Status(Position(), [], g.count_steps(), d.count_steps())
-    return Status(saver.position, saver.exact_nodes, g.count_steps(), d.count_steps())
+        return Status(Position(), [], g.count_steps(), d.count_steps(), g_writes)
+    return Status(saver.position, saver.exact_nodes, g.count_steps(), d.count_steps(), g_writes)
 
 
 def _start_model_parallel(

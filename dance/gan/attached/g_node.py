@@ -36,12 +36,13 @@ from dance.gan.attached.protocol import (
     decode_requests,
     encode_answer,
 )
-from dance.gan.attached.role import MAIN, Progress, Role, Side
+from dance.gan.attached.role import GIVE_MAIN_DATA, LOG, MAIN, Progress, Role, Side
 from dance.gan.attached.served import ServedGenerator
 from dance.gan.attached.standby import Standby
 
 _COMPARED_STEPS = 10  # the bytes of so many steps are logged
 _PATIENCE_S = 5.0  # beyond the usual wait, before rank 0 takes a call for one that only it makes
+_STALL_S = 60.0
 _R = TypeVar("_R", bound=Request)
 
 
@@ -71,13 +72,15 @@ class GNode(Role):
         self._ended_epochs = 0  # that the sites have been told are over
         self._main_step = OUTSIDE_LOOP  # the last batch in which rank 0 has stepped
         self._main_waits_s: deque[float] = deque([0.0], maxlen=32)
+        self._awaited: tuple[int, float] | None = None  # a site, and since when
+        self._has_explained_stall = False
         self._failure: PeerError | None = None  # that the standby thread has met
         self._is_closing = False
         self._first_traffic: tuple[int, int] | None = None  # step and bytes of the first site, for the log
         self._has_logged_traffic = False
         self.busy_s = 0.0
         """The time spent on executing requests."""
-        self.standby = Standby(self._serve_independent_calls)
+        self.standby = Standby(self._serve_independent_calls, self._explain_stall)
 
     def begin(self, length: int, weight: float) -> None:
         """Serves the sites for a whole epoch."""
@@ -142,6 +145,19 @@ class GNode(Role):
         except PeerError as error:
             self._failure = error
             raise
+
+    def _explain_stall(self) -> None:
+        site, since_s = self._awaited or (MAIN, time.monotonic())
+        if self._has_explained_stall or self._until_step is None or time.monotonic() < since_s + _STALL_S:
+            return
+        self._has_explained_stall = True
+        remedy = f"move that after the loop over gan.batches, or {GIVE_MAIN_DATA}"
+        if MAIN in self._queues:
+            remedy = "let all ranks take the same steps, and draw samples in eval mode under torch.no_grad()"
+        LOG.warning(
+            f"dance.gan: rank 0 has waited {_STALL_S:g} s for site {site}. If that site is in a collective "
+            f"of the script, {remedy}"
+        )
 
     def close(self, *, failed: bool) -> None:
         self.standby.stop()
@@ -235,7 +251,11 @@ class GNode(Role):
         earlier_wait_s = self._links.wait_s
         for site, queue in self._queues.items():
             if not queue:
-                self._receive(site)
+                self._awaited = site, time.monotonic()
+                try:
+                    self._receive(site)
+                finally:
+                    self._awaited = None
         self._network.allow(self._links.wait_s - earlier_wait_s)
         if not self._is_closing:
             self._network.check()

@@ -133,7 +133,7 @@ class Loop:
         self.in_body = False
         self._watch.leave_body()
         self._progress.step += 1
-        with suppress(PeerError):
+        with suppress(PeerError), self._watch.announce_leaving():
             is_over = self._role.leave()
             self._must_tell_leave = is_over is None
             if is_over:

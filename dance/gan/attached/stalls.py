@@ -1,18 +1,24 @@
-"""Ends a collective inside the loop over batches that a rank without data will never join."""
+"""Ends a collective inside the loop over batches that another rank will never join.
+
+A rank without data never runs the loop's body. A rank that has left the loop, perhaps by an exception, waits
+for the last round of the data parallel layout before it goes on.
+"""
 
 from __future__ import annotations
 
 import threading
 import time
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
 from dance.distributed import lifetime
-from dance.distributed.torch_internals import collectives_so_far, default_group
+from dance.distributed.torch_internals import collectives_so_far, default_group, store_of
 from dance.gan.attached.role import GIVE_MAIN_DATA, LOG
 
 LIMIT_S = 15.0
 _POLL_S = 0.5
+_LEFT_KEY = "dance/gan/left"  # the operations of the default group at a rank that has left its loop
 
 
 @dataclass
@@ -24,9 +30,10 @@ class _Body:
 
 
 class CollectiveWatch:
-    """Runs at a site of a run whose rank 0 has no data."""
+    """Runs at a rank with data."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, main_has_data: bool) -> None:
+        self._lacks_main = not main_has_data
         self._body: _Body | None = None
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
@@ -37,8 +44,17 @@ class CollectiveWatch:
 
     def leave_body(self) -> None:
         if self._body is not None and _count_operations() != self._body.first_count:
-            self._stopped.set()  # the script's operations complete without rank 0, as messages do
+            self._lacks_main = False  # the script's operations complete without rank 0, as messages do
         self._body = None
+
+    @contextmanager
+    def announce_leaving(self) -> Iterator[None]:
+        """Tells the other ranks that this one joins no collective of the script within a block."""
+        _set_note(str(_count_operations()))
+        try:
+            yield
+        finally:
+            _set_note("")
 
     def stop(self) -> None:
         self._stopped.set()
@@ -52,13 +68,30 @@ class CollectiveWatch:
             if body.collective_since_s is None:
                 body.collective_since_s = time.monotonic()
             elif time.monotonic() > body.collective_since_s + LIMIT_S:
-                LOG.error(
-                    "dance.gan: this site waits in a collective inside the loop over gan.batches, but rank 0 "
-                    f"has no data and never runs that loop. Move it after the loop, or {GIVE_MAIN_DATA}"
-                )
-                with suppress(ValueError):
-                    lifetime.interrupt(default_group())
-                return
+                with suppress(ValueError, RuntimeError):  # the group or its store is gone
+                    self._end_if_hopeless()
+
+    def _end_if_hopeless(self) -> None:
+        if self._lacks_main:
+            cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
+        elif _has_peer_left():
+            cause = "another rank has left the loop before it. See that rank's error, or break at all ranks"
+        else:
+            return
+        LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
+        self._stopped.set()
+        lifetime.interrupt(default_group())
+
+
+def _has_peer_left() -> bool:
+    store = store_of()
+    note = store.get(_LEFT_KEY) if store.check([_LEFT_KEY]) else b""
+    return bool(note) and int(note) < _count_operations()
+
+
+def _set_note(text: str) -> None:
+    with suppress(ValueError, RuntimeError):
+        store_of().set(_LEFT_KEY, text)
 
 
 def _count_operations() -> int:

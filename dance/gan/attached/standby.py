@@ -16,9 +16,13 @@ _POLL_S = 0.01
 
 
 class Standby:
-    """Calls ``serve`` again and again while nobody is in `pause`. It must not wait for a message."""
+    """Calls ``serve`` again and again while nobody is in `pause`. It must not wait for a message.
 
-    def __init__(self, serve: Callable[[], None]) -> None:
+    During a long pause it calls ``check_stall`` instead.
+    """
+
+    def __init__(self, serve: Callable[[], None], check_stall: Callable[[], None]) -> None:
+        self._check_stall = check_stall
         self._serve = serve
         self._lock = threading.RLock()
         self._due_s = math.inf
@@ -42,10 +46,15 @@ class Standby:
     def _poll(self) -> None:
         wait_s = _GRACE_S
         while not self._stopped.wait(wait_s):
-            with self._lock:
+            if not self._lock.acquire(timeout=_GRACE_S):
+                self._check_stall()
+                continue
+            try:
                 if time.monotonic() >= self._due_s:
                     self._serve_once()
                 wait_s = min(_GRACE_S, max(_POLL_S, self._due_s - time.monotonic()))
+            finally:
+                self._lock.release()
 
     def _serve_once(self) -> None:
         """After an error the requests wait for the script's thread, which recovers or raises."""

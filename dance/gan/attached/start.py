@@ -33,6 +33,7 @@ class Status:
     exact_nodes: list[int]  # with whom its checkpoint resumes bit for bit; empty if it does not
     g_steps: int  # of the optimizers, which show that the script has loaded a checkpoint of its own
     d_steps: int
+    g_writes: int  # to the generator's weights; `load_state_dict` adds to those of the initialization
 
 
 @dataclass(frozen=True)
@@ -54,6 +55,7 @@ def meet(status: Status, g: Side, d: Side, settings: Mapping[str, object], membe
             start = _choose_start(statuses)
             if not start.is_exact:
                 _share_networks(group, statuses, g, d, settings)
+                _warn_about_loaded_weights(group.nodes[group.process_group.rank()], statuses)
     return start
 
 
@@ -148,6 +150,17 @@ def _share_networks(
     sites = [rank for rank in statuses if rank != MAIN or settings["main_has_data"]]
     if sites and not any(d_progress(sites[0])):
         _send_most_trained(group, sites, d_progress, d, "discriminator")
+
+
+def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
+    """Weights without an optimizer's state give only a hint that they are trained."""
+    if MAIN not in statuses or any(status.g_steps or status.position.step for status in statuses.values()):
+        return
+    if statuses[rank].g_writes > statuses[MAIN].g_writes:
+        LOG.warning(
+            f"dance.gan: rank {rank} seems to have loaded weights that rank 0 has not, but the run starts "
+            "from those of rank 0. To resume from them, stop now, and load them there too"
+        )
 
 
 def _check_generator_exists(statuses: Mapping[int, Status]) -> None:

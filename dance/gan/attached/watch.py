@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from contextlib import AbstractContextManager, nullcontext
+
 from dance.gan.attached import habits
 from dance.gan.attached.role import LOG, MAIN, Role
 from dance.gan.attached.stalls import CollectiveWatch
@@ -10,7 +12,7 @@ from dance.gan.attached.stalls import CollectiveWatch
 class ScriptWatch:
     """``inputs`` is given where the generator is at another rank.
 
-    ``owns_default_group`` says that only the script uses the default group inside its loop.
+    ``owns_default_group`` says that only the script uses the default group.
     """
 
     def __init__(self, role: Role, inputs: habits.InputWatch | None, *, owns_default_group: bool) -> None:
@@ -29,8 +31,8 @@ class ScriptWatch:
         self._lengths = None
         if loader_length and loader_length < epoch_length and self._role.progress.step == 0:
             self._lengths = loader_length, epoch_length
-        if self._collectives is None and self._owns_default_group and MAIN not in self._role.sectors.weights:
-            self._collectives = CollectiveWatch()
+        if self._collectives is None and self._owns_default_group:
+            self._collectives = CollectiveWatch(main_has_data=MAIN in self._role.sectors.weights)
 
     def enter_body(self, batch: object) -> None:
         if self._inputs is not None:
@@ -45,6 +47,9 @@ class ScriptWatch:
             self._collectives.leave_body()
         if self._role.progress.step == 0:
             self._check_noise()
+
+    def announce_leaving(self) -> AbstractContextManager[None]:
+        return nullcontext() if self._collectives is None else self._collectives.announce_leaving()
 
     def close(self) -> None:
         if self._collectives is not None:
