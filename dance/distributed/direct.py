@@ -10,7 +10,7 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
-from dance.distributed.gloo.exact import ExactReduction, find_combine
+from dance.distributed.gloo.exact import ExactReduction, find_combine, view_as_bytes
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
 from dance.distributed.request import Request
@@ -99,8 +99,8 @@ class Direct(Transport):
 
 def gather_at_once(out: torch.Tensor, x: torch.Tensor, group: dist.ProcessGroup) -> Any:
     """Starts an all-gather of the vector ``x`` that takes one round trip, where gloo's ring takes N - 1."""
-    copies = x.detach().repeat(group.size()).view(torch.uint8)
-    return dist.all_to_all_single(out.detach().view(torch.uint8), copies, group=group, async_op=True)
+    copies = view_as_bytes(x).repeat(group.size())
+    return dist.all_to_all_single(view_as_bytes(out), copies, group=group, async_op=True)
 
 
 def _sendable(x: torch.Tensor) -> torch.Tensor:

@@ -82,7 +82,7 @@ class ExtraStepRounds(Rounds):
             return False
         is_late = not all(work.is_completed() for work in message.works)
         for group in self._site_groups:  # ranks that share a model must take the same steps
-            flag = torch.tensor([int(is_late)], device=working_device(self.shared.model.device))
+            flag = torch.tensor([is_late], dtype=torch.int32, device=working_device(self.shared.model.device))
             dist.all_reduce(flag, dist.ReduceOp.MAX, group)
             is_late = bool(flag)
         return is_late

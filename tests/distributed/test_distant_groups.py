@@ -52,6 +52,9 @@ def uncompressed_sums_have_the_bits_of_gloo(rank: int, group: Any) -> None:
     for work, late, expected in pending:
         work.wait()
         assert torch.equal(late, expected)
+    strided = torch.ones(3)[::3]
+    dd.all_reduce(strided, group=group)
+    assert strided == group.size()
 
 
 def small_gathers_and_scatters_equal_those_of_gloo(rank: int, group: Any) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import chain, islice
 from pathlib import Path
 from typing import Any
 
@@ -10,8 +11,9 @@ import torch
 import torch.distributed as dist
 from processes import wait_for
 from torch.utils.data import DataLoader, SubsetRandomSampler
-from trainers import at_ranks, lit, prepared, rows, take_step, trainer_of, weights
+from trainers import Net, at_ranks, lit, prepared, rows, take_step, trainer_of, weights
 
+from dance.integrations import attach
 from dance.integrations.extra_batches import draw_extra_batches
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
@@ -81,7 +83,27 @@ def under_accelerate(rank: int) -> Any:
     return check_counts(model, accelerator.attached, optimizer)
 
 
+def under_accelerate_counting_every_step(rank: int) -> Any:
+    """The fast rank stops an epoch early. Its models are in a ModuleDict, as the error for two advises."""
+    from accelerate import Accelerator
+
+    accelerator = Accelerator(cpu=True)
+    attach(accelerator, **LINE)
+    models = torch.nn.ModuleDict({"first": Net(), "second": Net()})
+    loader = DataLoader(site_data(rank), EXAMPLES, shuffle=True)
+    models, optimizer, loader = accelerator.prepare(models, torch.optim.AdamW(models.parameters()), loader)
+    stall_rank_1(models["first"], "late")
+    for batch in islice(chain(loader, loader), 6):
+        accelerator.backward(sum(net(**batch)["loss"] for net in models.values()))
+        optimizer.step()
+        optimizer.zero_grad()
+    accelerator.wait_for_everyone()
+    return weights(models)
+
+
 def under_lightning(rank: int) -> Any:
+    from lightning.pytorch.callbacks import ModelCheckpoint
+
     def configure(parameters: Any, lr: float) -> Any:
         optimizer = torch.optim.AdamW(parameters, lr)
         scheduler = torch.optim.lr_scheduler.ExponentialLR(optimizer, 0.9)
@@ -92,8 +114,6 @@ def under_lightning(rank: int) -> Any:
 
     ends = []
     for step, checkpoint in ((0, None), (4, "epoch=0-step=4.ckpt")):
-        from lightning.pytorch.callbacks import ModelCheckpoint
-
         options = {"max_epochs": 2, "accumulate_grad_batches": 2, "enable_checkpointing": True}
         saver = ModelCheckpoint(".", save_top_k=-1)
         trainer, module = lit(saver, line=LINE, step=log, optimizer=configure, **options)
@@ -125,7 +145,14 @@ def under_manual_lightning(rank: int) -> Any:
 
 
 @pytest.mark.parametrize(
-    "program", [under_transformers, under_accelerate, under_lightning, under_manual_lightning]
+    "program",
+    [
+        under_transformers,
+        under_accelerate,
+        under_accelerate_counting_every_step,
+        under_lightning,
+        under_manual_lightning,
+    ],
 )
 def test_a_fast_rank_trains_on_and_all_end_with_one_model(program: Any) -> None:
     fast, slow = at_ranks(program)

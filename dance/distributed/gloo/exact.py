@@ -41,6 +41,11 @@ def find_combine(op: object, dtype: torch.dtype) -> Combine | None:
     return None
 
 
+def view_as_bytes(vector: torch.Tensor) -> torch.Tensor:
+    """Returns the bytes of a contiguous vector, which may have any stride if it has one element."""
+    return vector.detach().as_strided(vector.shape, (1,)).view(torch.uint8)
+
+
 def _split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
     """Returns the shard that each rank owns in gloo's ring; the last ones may be empty."""
     segments_per_rank = max(2, -(-values.nbytes // (_SEGMENT_NBYTES * world)))
@@ -124,7 +129,7 @@ class ExactReduction:
 
     def _post(self, what: str, tensor: torch.Tensor, peer: int, *, phase: int) -> None:
         if tensor.numel():
-            transfer = self._wire.post(what, tensor.view(torch.uint8), peer, self._tag + phase)
+            transfer = self._wire.post(what, view_as_bytes(tensor), peer, self._tag + phase)
             self._transfers[phase].append((transfer, peer))
 
     def _wait(self, *, phase: int) -> None:
