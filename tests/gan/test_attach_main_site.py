@@ -320,3 +320,27 @@ def test_rank_0_trains_and_resumes_on_a_simulated_gpu(tmp_path):
     for untrained, saved, resumed, last in run_ranks(partial(on_gpu, partial(resume_on_a_gpu, tmp_path)), 2):
         assert torch.equal(saved, resumed)
         assert (last - 1).norm() < (untrained - 1).norm()
+
+
+def train_on_mixed_devices(rank):
+    outputs = []
+    for gpu_ranks in ([], [0], [1]):
+        device = torch.get_default_device() if rank in gpu_ranks else torch.device("cpu")
+        with torch.device("cpu"):
+            g, d, *_ = make_networks()
+            noise = make_input(rank, 0).to(device)
+        g_sgd, d_sgd = (torch.optim.SGD(network.to(device).parameters(), RATE) for network in (g, d))
+        gan = attach(g, d, g_sgd, d_sgd, codec="int8", main_has_data=True)
+        for _ in gan.batches(range(3)):
+            descend(g_sgd, d(g(noise)).square().mean())
+        outputs.append(g.eval()(noise).detach())
+        assert outputs[-1].is_cuda == (rank in gpu_ranks)
+        gan.close()
+    return outputs
+
+
+@pytest.mark.slow
+def test_ranks_with_and_without_a_gpu_train_together():
+    simulated_gpu.require()
+    for on_cpus, *mixed in run_ranks(partial(on_gpu, train_on_mixed_devices), 2):
+        torch.testing.assert_close(mixed, [on_cpus] * 2)

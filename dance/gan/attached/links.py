@@ -61,13 +61,13 @@ class _Entry(tensors.Header):
 class Links:
     """The links of ``node`` to its peers, with their meters and counts, which outlast a process group.
 
-    Tensors that were on an accelerator arrive on ``device``.
+    Tensors arrive on ``device``, that of the generator, unless the sender kept them off its accelerator.
     """
 
     def __init__(
         self, node: int, codecs: Codecs, progress: Progress, device: torch.device | str = "cpu"
     ) -> None:
-        self._device = device
+        self._device = torch.device(device)
         self.node = node
         self.codecs = codecs
         self.counts = Traffic()
@@ -195,7 +195,7 @@ class Links:
             for tensor in part_tensors:
                 leaves.append((tensor, tensors.kind_of(tensor, part.kind)))
                 raw_nbytes += tensor.numel() * tensor.element_size()
-        entries, payloads = self._encode_tensors(peer, leaves)
+        entries, payloads = self._encode_tensors(peer, leaves, is_gossip)
         marks = ["gossip"] if is_gossip else []
         description = json.dumps(
             [structures, entries, self._make_report(peer), *marks], separators=(",", ":")
@@ -217,7 +217,7 @@ class Links:
         return [trees.join(structure, leaves) for structure in structures], "gossip" in marks
 
     def _encode_tensors(
-        self, peer: int, leaves: Sequence[tuple[Tensor, str]]
+        self, peer: int, leaves: Sequence[tuple[Tensor, str]], is_gossip: bool
     ) -> tuple[list[_Entry], list[bytes]]:
         """Encodes tensors, given with their kinds, in one codec per kind."""
         numels = Counter[str]()
@@ -231,6 +231,8 @@ class Links:
         for index, (tensor, kind) in enumerate(leaves):
             seed = derive_seed(0, self._progress.step, self.node, f"{peer} {index}", kind)
             header, payload = tensors.to_bytes(tensor, kind, codecs.get(kind), seed)
+            if self._device.type == "cpu" and not is_gossip:
+                header["on_cpu"] = False
             entries.append({**header, "nbytes": len(payload)})
             payloads.append(payload)
         return entries, payloads

@@ -46,11 +46,11 @@ class Start:
 
 def meet(status: Status, g: Side, d: Side, settings: Mapping[str, object], members: Members | None) -> Start:
     """Gives the trained networks to the ranks that need them. A rank that joins a run keeps its own."""
-    if members is None:
-        check_same("attach", settings, None, g.trained()[0].device)
     start = Start(status.position, is_exact=False)
     with _open_group(members) as group:
         if group is not None:
+            if members is None:  # no rank can continue without the others
+                check_same("attach", settings, group.process_group)
             statuses = _gather_statuses(group, status, settings)
             start = _choose_start(statuses)
             if not start.is_exact:
