@@ -169,6 +169,30 @@ def test_a_row_that_touches_too_little_memory_is_marked():
     assert "cached: the calls touch less" in table
 
 
+def bench_on_small_card(_):
+    """The card has 64 times its L2 cache, as 4 GB beside 64 MB. The large size fits nowhere."""
+    simulated_gpu.start(simulated_gpu.build())
+    simulated_gpu.MEMORY_NBYTES = 64 * simulated_gpu.L2_NBYTES
+    dance.cli.roofline._WARM_UP_S = 0.0
+
+    def check_memory(_):
+        if torch.cuda.mem_get_info()[0] < 0:
+            raise torch.OutOfMemoryError
+
+    with mock.patch.object(bench.CudaMachine, "warm_up", check_memory):
+        flags = "1Mi 8Ki --codec threshold:value=2.5758 --operation reduce"
+        return json.loads(dance_command(f"{BENCH} {flags} --json")[1])
+
+
+def test_cycles_fit_the_free_memory_and_a_failed_row_leaves_the_others():
+    simulated_gpu.require()
+    [report] = run_ranks(bench_on_small_card, 1)
+    assert [row["numel"] for row in report["results"]] == [NUMEL, 8192]
+    [failed] = report["failed"]
+    assert failed["numel"] == 1 << 20
+    assert "smaller --numel" in failed["reason"]
+
+
 def test_info_and_bench_launch_a_kernel_first():
     assert "CUDA available       yes" in observed()["info"][1]
     (table, as_json, measured), without_launch = observed()["no code"]

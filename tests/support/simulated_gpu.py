@@ -7,6 +7,7 @@ a GPU could run operations in another order than the tests saw.
 from __future__ import annotations
 
 import ctypes
+import gc
 import hashlib
 import os
 import shutil
@@ -31,6 +32,7 @@ _SIZES = (4, 2, 2)  # bytes of an element, by number of dtype
 _SCRATCH = 64
 _POLLS = 64
 L2_NBYTES = 1 << 16
+MEMORY_NBYTES = 1 << 34
 _CLOCK = SimpleNamespace(spent_s=0.0, is_read=False)
 
 
@@ -239,6 +241,13 @@ def _synchronize(device: Any = None) -> None:
         torch.accelerator.synchronize(_device(device))
 
 
+def _count_allocated_nbytes(device: Any = None) -> int:
+    """The memory of the device tensors that Python holds."""
+    tensors = [value for value in gc.get_objects() if type(value) is torch.Tensor and value.is_cuda]
+    storages = [tensor.untyped_storage() for tensor in tensors]
+    return sum({storage.data_ptr(): storage.nbytes() for storage in storages}.values())
+
+
 def _bytes_of(storage: torch.UntypedStorage) -> torch.Tensor:
     return torch.empty(0, dtype=torch.uint8, device=storage.device).set_(
         storage, 0, (storage.nbytes(),), (1,)
@@ -278,7 +287,7 @@ def _replace_torch_cuda() -> None:
         uuid=f"0000-{_device(device).index}",
         major=9,
         minor=0,
-        total_memory=1 << 34,
+        total_memory=MEMORY_NBYTES,
         L2_cache_size=L2_NBYTES,
         memory_clock_rate=1_000_000,
         memory_bus_width=512,
@@ -294,6 +303,8 @@ def _replace_torch_cuda() -> None:
     cuda.default_stream = lambda device=None: Stream(
         stream_id=0, device_index=_device(device).index, device_type=1
     )
+    cuda.memory_allocated = _count_allocated_nbytes
+    cuda.mem_get_info = lambda device=None: (MEMORY_NBYTES - _count_allocated_nbytes(), MEMORY_NBYTES)
     cuda.get_device_name = lambda device=None: "simulated"
     cuda.is_current_stream_capturing = lambda: False
 

@@ -29,6 +29,7 @@ class Bed:
         self.other = machine.array(other)
         self.state = machine.array(other)
         self.target = machine.array(other, dtype)
+        self.arrays_nbytes = 2 * self.input_nbytes + 2 * other.nbytes
         self._received: dict[str, list[Any]] = {}
         self._bytes: dict[tuple[int, int], Any] = {}
 

@@ -35,6 +35,7 @@ def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
         "roof": [{"numel": numel, "gb_s": gb_s} for numel, gb_s in run.roofs.items()],
         "results": [result.entry() for result in run.results],
         "not_built": [{**asdict(case), "reason": reason} for case, reason in run.not_built],
+        "failed": [{**asdict(case), "reason": reason} for case, reason in run.failed],
     }
 
 
@@ -126,6 +127,8 @@ def gpu_notes(run: Measurements) -> list[str]:
     reasons = ", ".join(sorted({reason for each in clocks for reason in each.throttled or ()}))
     used = {mark for result in run.results for mark in marks(result)}
     texts = {**_MARKS, "throttled": f"{_MARKS['throttled']} ({reasons})"}
+    for case, reason in run.failed:
+        notes.append(f"failed: {case.codec} {case.operation} of {sized(case.numel)} elements: {reason}.")
     return notes + [f"{mark}: {text}." for mark, text in texts.items() if mark in used]
 
 

@@ -89,11 +89,12 @@ class Measurement:
 
 @dataclass(frozen=True, kw_only=True)
 class Measurements:
-    """Results of one call of `measure`, with the reasons of cases that are not built."""
+    """Results of one call of `measure`, with the reasons of cases that are not built or have failed."""
 
     results: list[Measurement] = field(default_factory=list)
     peak_gb_s: float | None = None  # of a GPU's memory by its data sheet
     not_built: list[tuple[Case, str]] = field(default_factory=list)
+    failed: list[tuple[Case, str]] = field(default_factory=list)
     gpu: dict[str, Any] | None = None  # its name and sizes, and the versions of its software
 
     @property

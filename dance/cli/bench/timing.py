@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import importlib.util
+import math
 import sys
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from pathlib import Path
 from typing import Any
@@ -22,6 +23,7 @@ from dance.errors import UnavailableError
 # The minimum duration of one timing: several calls are timed together where one is too short for the clock.
 _MIN_TIMING_S = 1e-3
 _CACHES = 4  # on a GPU, calls cycle through this many times its L2 cache
+_MOST_CACHES = 96  # the memory of such a cycle; packets of varying size allocate far more than they touch
 _MOST_TURNS = 2048  # sets of arrays in such a cycle; each is a few nodes of a CUDA graph
 
 
@@ -49,69 +51,123 @@ def measure(
     wanted = cases(config) if chosen is None else list(chosen)
     machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine(config.threads)
     peers = load_peers() if config.peers else None
-    results, not_built = list[Measurement](), list[tuple[Case, str]]()
+    run = Measurements(peak_gb_s=machine.peak_gb_s)
     try:
         with _native.num_threads(config.threads):
             if peers is not None:
                 peers.set_num_threads(config.threads)
             for numel in dict.fromkeys(case.numel for case in wanted):
-                beds, rows = [Bed(machine, numel, config.dtype)], list[_Row]()
-                for case in (case for case in wanted if case.numel == numel):
-                    if on_case is not None:
-                        on_case(case)
-                    try:
-                        if isinstance(machine, CudaMachine):
-                            results += _on_gpu(machine, beds, case, peers, config.repetitions)
-                        else:
-                            rows += _rows(beds, case, peers, "cpu")
-                    except UnavailableError as error:
-                        not_built.append((case, str(error)))
-                _time(machine, rows, config.repetitions)
-                results += [row.result for row in rows]
+                sized_cases = [case for case in wanted if case.numel == numel]
+                _measure_size(machine, config, sized_cases, peers, run=run, on_case=on_case)
     finally:
         machine.close()
-    if not results:
-        raise UnavailableError(f"bench: nothing could be measured; the first reason: {not_built[0][1]}")
-    about = gpu.describe(machine.torch) if isinstance(machine, CudaMachine) else None
-    return Measurements(results=results, peak_gb_s=machine.peak_gb_s, not_built=not_built, gpu=about)
+    if not run.results:
+        _, reason = [*run.failed, *run.not_built][0]
+        raise UnavailableError(f"bench: nothing could be measured; the first reason: {reason}")
+    if isinstance(machine, CudaMachine):
+        return replace(run, gpu=gpu.describe(machine.torch))
+    return run
 
 
-def _on_gpu(machine: CudaMachine, beds: list[Bed], case: Case, peers: Any, rounds: int) -> list[Measurement]:
-    """Measures a case on so many sets of arrays that the L2 cache holds none; adds those to ``beds``."""
-    wanted_nbytes, touched = _CACHES * machine.l2_nbytes, beds[0].twin(own_arrays=False).touched_nbytes(case)
+def _measure_size(
+    machine: Machine,
+    config: BenchConfig,
+    sized_cases: Sequence[Case],
+    peers: Any,
+    *,
+    run: Measurements,
+    on_case: Callable[[Case], None] | None,
+) -> None:
+    """Adds cases of one size to ``run``. On a GPU, a case that fails does not end the others."""
+    bed = None
+    cpu_rows: list[_Row] = []
+    for case in sized_cases:
+        if on_case is not None:
+            on_case(case)
+        try:
+            if bed is None:
+                bed = Bed(machine, case.numel, config.dtype)
+            if isinstance(machine, CudaMachine):
+                run.results.extend(_measure_on_gpu(machine, bed, case, peers, config.repetitions))
+            else:
+                cpu_rows += _rows([bed], case, peers, "cpu")
+        except UnavailableError as error:
+            run.not_built.append((case, str(error)))
+        except (RuntimeError, MemoryError) as error:
+            if not isinstance(machine, CudaMachine):
+                raise
+            reason = str(error).partition("\n")[0]
+            if isinstance(error, (MemoryError, machine.torch.OutOfMemoryError)):
+                reason = "out of memory; pass a smaller --numel, or end other programs on this GPU"
+            run.failed.append((case, reason))
+    _time(machine, cpu_rows, config.repetitions)
+    run.results.extend(row.result for row in cpu_rows)
 
-    def sets(num_bytes: int) -> int:
-        return max(1, min(_MOST_TURNS, -(-wanted_nbytes // num_bytes)))
 
-    beds += [beds[0].twin(own_arrays=True) for _ in range(len(beds), sets(beds[0].input_nbytes))]
-    count = sets(touched) if case.operation == "reduce" else len(beds)  # it reads only packets
-    rows = _rows([beds[k % len(beds)].twin(own_arrays=False) for k in range(count)], case, peers, "cuda")
+def _measure_on_gpu(machine: CudaMachine, bed: Bed, case: Case, peers: Any, rounds: int) -> list[Measurement]:
+    """Measures a case on so many sets of arrays that the L2 cache holds none, if they fit into memory."""
+    touched_nbytes = bed.twin(own_arrays=False).touched_nbytes(case)
+    beds = _make_cycle(machine, bed, case, touched_nbytes)
+    rows = _rows(beds, case, peers, "cuda")
     machine.warm_up()
     _time(machine, rows, rounds)
     clocks = gpu.clocks(machine.torch, rows[0].work.call)
     for row in rows:
-        row.result.cycled_nbytes, row.result.clocks = count * touched, clocks
-        row.result.may_be_cached = count * touched < wanted_nbytes
+        row.result.cycled_nbytes = len(beds) * touched_nbytes
+        row.result.may_be_cached = row.result.cycled_nbytes < _CACHES * machine.l2_nbytes
+        row.result.clocks = clocks
     return [row.result for row in rows]
+
+
+def _make_cycle(machine: CudaMachine, bed: Bed, case: Case, touched_nbytes: int) -> list[Bed]:
+    """Returns the beds that calls use in turn. Half of the free memory is left to peers and CUDA graphs."""
+    packets_nbytes = _weigh_packets(machine, bed, case)
+    machine.torch.cuda.empty_cache()
+    free_nbytes, _ = machine.torch.cuda.mem_get_info()
+    budget_nbytes = min(free_nbytes // 2, _MOST_CACHES * machine.l2_nbytes) - packets_nbytes
+    cycle_nbytes = _CACHES * machine.l2_nbytes
+    turn_nbytes = touched_nbytes if case.operation == "reduce" else bed.input_nbytes  # it reads only packets
+    array_sets = math.ceil(cycle_nbytes / bed.input_nbytes)
+    beds = [bed.twin(own_arrays=False)]
+    for turn in range(1, min(_MOST_TURNS, math.ceil(cycle_nbytes / turn_nbytes))):
+        needs_arrays = turn < array_sets
+        budget_nbytes -= packets_nbytes + (bed.arrays_nbytes if needs_arrays else 0)
+        if budget_nbytes < 0:
+            break
+        source = bed if needs_arrays else beds[turn % array_sets]
+        beds.append(source.twin(own_arrays=needs_arrays))
+    return beds
+
+
+def _weigh_packets(machine: CudaMachine, bed: Bed, case: Case) -> int:
+    """Returns the memory that one turn of a case keeps beside the arrays of its bed."""
+    before_nbytes: int = machine.torch.cuda.memory_allocated()
+    trial_bed = bed.twin(own_arrays=False)
+    calls = trial_bed.work(case), trial_bed.bare_pass(case)
+    after_nbytes: int = machine.torch.cuda.memory_allocated()
+    del calls
+    return max(0, after_nbytes - before_nbytes)
 
 
 def _rows(beds: Sequence[Bed], case: Case, peers: Any, device: str) -> list[_Row]:
     """Returns the row of the case and those of its peers, without times; calls use ``beds`` in turn."""
-    bed, work = beds[0], TimedCall.in_turn([each.work(case) for each in beds])
-    passes = [each.bare_pass(case) for each in beds]
+    work = TimedCall.in_turn([bed.work(case) for bed in beds])
+    passes = [bed.bare_pass(case) for bed in beds]
     bare = TimedCall.in_turn([call for call, _ in passes])
-    memcpy = TimedCall.in_turn([each.memcpy() for each in beds])
+    memcpy = TimedCall.in_turn([bed.memcpy() for bed in beds])
+    bed = beds[0]
     moved = passes[0][1] / bed.numel
     new = partial(Measurement, case=case, input_nbytes=bed.input_nbytes, bytes_moved=moved)
-    rows = [_Row(own := new(), memcpy, bare, work)]
+    measurement = new()
+    rows = [_Row(measurement, memcpy, bare, work)]
     if case.operation != "mix":
         (packet,) = bed.packets(case.codec, 1)
-        own.bytes_per_element = packet.nbytes / bed.numel
+        measurement.bytes_per_element = packet.nbytes / bed.numel
         if case.operation == "encode":
-            own.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
+            measurement.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
     for peer in [] if peers is None else peers.prepared(case.codec, case.operation, bed, device):
         prepare = partial(peers.prepared, case.codec, case.operation, device=device, only=peer.name)
-        others = [ready.work for each in beds[1:] for ready in prepare(each)]
+        others = [ready.work for twin in beds[1:] for ready in prepare(twin)]
         if len(others) < len(beds) - 1:  # it ran out of memory; `peers.FAILURES` says so
             continue
         result = new(peer=peer.name, bytes_per_element=peer.nbytes and peer.nbytes / bed.numel)
