@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import random
 import shutil
 import signal
 import subprocess
@@ -21,8 +22,10 @@ sys.path.insert(0, str(ROOT))
 
 from benchmarks.testbed import namespaces  # noqa: E402
 from benchmarks.testbed.namespaces import NatTestbed, Testbed, why_unavailable  # noqa: E402
+from benchmarks.testbed.profiles import Profile  # noqa: E402
 from benchmarks.testbed.ranks import Loopback, Ranks  # noqa: E402
 from benchmarks.testbed.replay import Replay, parse_steps  # noqa: E402
+from benchmarks.testbed.switch import Line  # noqa: E402
 from dance.bandwidth import Trace  # noqa: E402
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.benchmarks]
@@ -321,3 +324,25 @@ def test_says_why_there_are_no_links(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(os, "geteuid", lambda: 0)
     monkeypatch.setenv("PATH", "/nowhere")
     assert why_unavailable() == "the tool ip is missing; install iproute2"
+
+
+@pytest.mark.parametrize(("burst_s", "run_length"), [(0.0, 1.11), (0.005, 5.57)])
+def test_a_line_loses_its_share_and_keeps_the_order(burst_s: float, run_length: float) -> None:
+    """With a frame every ms, a run of losses ends with probability 0.9, or 0.9 (1 - exp(-1 / 4.5))."""
+    line = Line(Profile(round_trip_s=0.1, jitter_s=0.005, loss=0.1, burst_s=burst_s), random.Random(0))
+    arrivals = []
+    for tick in range(100_000):
+        line.put(str(tick).encode(), tick / 1e3)
+        arrivals += [(int(frame), tick) for frame in line.take_due(tick / 1e3)]
+    sent, arrived = np.array(arrivals).T
+    gaps = np.diff(sent) - 1
+    assert gaps.min() == 0
+    assert gaps.sum() == pytest.approx(10_000, rel=0.1)
+    assert gaps[gaps > 0].mean() == pytest.approx(run_length, rel=0.1)
+    assert set(arrived - sent) == {51, 52, 53, 54, 55}
+
+
+@pytest.mark.parametrize(("up_mbps", "down_mbps", "limit_mbps"), [(10, 200, 20), (200, 10, 10)])
+def test_directions_have_their_own_rates(links: None, up_mbps: int, down_mbps: int, limit_mbps: int) -> None:
+    with Testbed.of(3, Profile(up_mbps=up_mbps, down_mbps=down_mbps)) as bed:
+        _assert_limited(_transfer(bed, 0, [1, 2], 300_000), limit_mbps)

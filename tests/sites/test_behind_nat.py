@@ -50,3 +50,24 @@ def test_local_sgd_averages_at_the_hub_and_survives_a_site_and_the_hub() -> None
         run.until_round(everyone, since_s := time.time())
         assert run.told(0, since_s)[0]["round"] > last
         assert run.agree()
+
+
+DISTANT_PROGRAM = """
+import subprocess, torch.distributed as dist, dance.distributed as dd
+dist.init_process_group("gloo")
+print("round trip", dd.stats()["round_trip_s"], subprocess.getoutput("ss -tin dst 10.77.0.0/24"))
+dist.barrier()
+"""
+
+
+def test_a_distant_tunnel_uses_bbr_and_tells_its_round_trip(tmp_path: Path) -> None:
+    if "bbr" not in Path("/proc/sys/net/ipv4/tcp_allowed_congestion_control").read_text():
+        pytest.skip("the kernel has no BBR")
+    program = tmp_path / "distant.py"
+    program.write_text(DISTANT_PROGRAM)
+    with sites.running(NatTestbed(2, rate_mbps=100.0, delay_s=0.01), [str(program)]) as run:
+        run.finish()
+        for node in (0, 1):
+            output = run.log(node).partition("round trip")[2]
+            assert float(output.split()[0]) >= 0.02
+            assert (output.count(" bbr "), output.count(" cubic ")) == (2, 0)
