@@ -66,9 +66,7 @@ def install(current: Current) -> ExitStack:
     """Registers the kernels, which ask ``current`` for the rules; closing the result removes them."""
     undo, library = ExitStack(), _TORCH.library.Library("c10d", "IMPL")
     undo.callback(library._destroy)
-    has_sums = reads_operations()
-    names = [name for name in _COLLECTIVES if has_sums or "reduce" not in name]
-    for name in (*names, *_MESSAGES, "barrier"):
+    for name in (*_COLLECTIVES, *_MESSAGES, "barrier"):
         kernel = _barrier if name == "barrier" else _kernel(name, current)
         library.impl(name, _TORCH.compiler.disable(kernel), _KEY.name, with_keyset=True)
     for restore in intercept_batches(start_batch, end_batch):
@@ -85,6 +83,7 @@ def _barrier(keys: Any, *args: Any) -> Any:
 def _kernel(name: str, current: Current) -> Callable[..., Any]:
     operator = getattr(torch.ops.c10d, name).default
     place, make = _COLLECTIVES.get(name, (1, None))
+    may_compress = "reduce" not in name or reads_operations()
     detail = _DETAILS.get(name)
     has_tensors, sizes_differ = len(operator._schema.returns) == 2, name.startswith("alltoall")
 
@@ -93,7 +92,7 @@ def _kernel(name: str, current: Current) -> Callable[..., Any]:
         tensors = given if type(given) is list else [given]
         if tensors and type(tensors[0]) is list:
             tensors = [each for some in tensors for each in some]
-        num_bytes = _float_nbytes(tensors)
+        num_bytes = _float_nbytes(tensors) if may_compress else -1
         if make is not None and num_bytes < MIN_BYTES:  # what is not compressed needs BBR, too
             watch_connections(dist.ProcessGroup.unbox(args[place]))
         is_candidate = num_bytes >= MIN_BYTES or (sizes_differ and num_bytes >= 0 and tensors[0].dim() > 0)
