@@ -32,6 +32,10 @@ _TRIALS = 2  # trials per candidate until the link changes ...
 _CLOSE = 1.3  # ... but no limit for codec none if it is within this factor: its trials cost little
 _TRIAL_SHARE = 0.01  # share of the time that trials may take
 _TRIAL_FACTOR = 1.5  # no first trial for a candidate whose best case is slower by this factor
+# BBR throttles each connection briefly every ten seconds. Among many, that often stalls messages larger than
+# those of int8, by this share of the latency on average; medians do not show it.
+_STALLS = 0.3
+_FINE_ERROR = 0.004  # between bf16 and int8
 _COARSE_ERROR = 0.02  # between int8 and int4
 _COARSE_SAVING = 0.5  # share of a distant call's latency that a coarse codec must save
 _RAMP_CALLS = 8  # in so many calls TCP still speeds up, ...
@@ -165,13 +169,16 @@ class Auto(ConsensusPolicy):
         )
 
     def _handicap_s(self, send: Send, codec: Codec) -> float:
-        """Returns what ``codec`` must save to be worth its error, if a call waits for round trips."""
+        """Returns the time that ``codec`` must save to be chosen between distant ranks."""
         latency_s = self._model.latency_s(send)
-        if not latency_s or not relative_error(codec):
+        if not latency_s:
             return 0.0
-        if relative_error(codec) <= _COARSE_ERROR:
-            return 2 * _GAIN * latency_s
-        return latency_s * (_RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING)
+        error = relative_error(codec)
+        if error > _COARSE_ERROR:
+            return latency_s * (_RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING)
+        if send.world > 2:
+            return _STALLS * latency_s if error < _FINE_ERROR else 0.0
+        return 2 * _GAIN * latency_s if error else 0.0
 
     def _budget_s(self, send: Send) -> float | None:
         return self.budget_s if send.budget_s is None else send.budget_s
