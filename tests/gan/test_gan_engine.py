@@ -252,6 +252,7 @@ def _real_and_simulated(folder: Path | str) -> list[tuple[str, RunConfig]]:
     return [
         ("ac-gan", replace(three, rounds=20)),
         ("ring", replace(three, topology="ring", gossip_codec="int8")),
+        ("sectors", replace(three, acgan=AcganConfig(sectors=True))),
         ("two-g", replace(TINY, g_nodes=2, d_nodes=2)),
         ("weighted", replace(TINY, g_nodes=2, d_nodes=2, acgan=weighted)),
         # Of an average at the hub the second G-Node hears nothing.

@@ -29,6 +29,7 @@ RUNS = {
     "ring, overlap": replace(BASE, topology="ring", acgan=AcganConfig(order="overlap")),
     "pairs": replace(BASE, topology="random_matching"),
     "two generators": replace(BASE, g_nodes=2, acgan=AcganConfig(feedback_weights="f2u")),
+    "sectors": replace(BASE, acgan=AcganConfig(sectors=True)),
     "gradient": replace(BASE, acgan=AcganConfig(aggregation="gradient")),
     "low-rank": replace(BASE, acgan=AcganConfig(aggregation="low-rank")),
     "adaptive": replace(
@@ -65,7 +66,7 @@ def _assert_equal(found: Algorithm, expected: Algorithm) -> None:
     assert [key for key in left if not torch.equal(left[key], right[key])] == []
 
 
-@pytest.mark.parametrize("name", [name for name in RUNS if name != "experts"])
+@pytest.mark.parametrize("name", [name for name in RUNS if name not in ("experts", "sectors")])
 def test_the_others_train_like_a_run_that_never_had_the_lost_node(name: str) -> None:
     small = RUNS[name]
     large = replace(small, d_nodes=small.d_nodes + 1)

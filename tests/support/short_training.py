@@ -11,7 +11,7 @@ from own_networks import LATENT
 from torch import Tensor
 
 from dance.distributed.exchange import SimulatedExchange
-from dance.gan import RunConfig
+from dance.gan import AcganConfig, RunConfig
 from dance.gan.algorithms.base import Algorithm
 from dance.gan.config.defaults import with_model_defaults
 from dance.gan.models.torch_defaults import plain_torch
@@ -31,6 +31,7 @@ RUNS = {
         mirror=True,
         augment=("colour", "shift", "cutout"),
     ),
+    "sectors": replace(SHORT["hub"], acgan=AcganConfig(sectors=True)),
     "gradient penalty": replace(SHORT["md-gan"], loss="wgan-gp"),
     "several generators": replace(SHORT["md-gan"], mixture=3),
     "two discriminators": replace(SHORT["md-gan"], loss="d2gan"),

@@ -30,9 +30,9 @@ class SectorState(TypedDict):
 class Sectors:
     """The division of the noise among the sites, as one rank knows it."""
 
-    def __init__(self) -> None:
-        self.rank = 0
-        self.weights: dict[int, float] = {}
+    def __init__(self, rank: int = 0, weights: Mapping[int, float] | None = None) -> None:
+        self.rank = rank
+        self.weights = dict(weights or {})
         """By site. A site that is lost keeps its entry, so that no sector moves."""
         self.is_used = False
         """Whether this rank has drawn from a sector."""

@@ -334,6 +334,7 @@ class RunConfig:
             "table" in self.spec.settings
             and self.topology == "hub"
             and self.layout != "data-parallel"
+            and not self.acgan.sectors
             and self.aggregation == "parameters"
             and self.codec_of("gossip") == "auto"
             and (self.table is not None or (self.round_ms is None and self.d_nodes > 1))

@@ -65,6 +65,7 @@ def _unsupported_by_painter(config: Config) -> Mapping[str, object]:
         f"--loss {config.loss}": config.loss in ("wgan-gp", "d2gan"),
         "--stack on": config.stack == "on",
         "--experts.distil": config.experts.distil,
+        "--acgan.sectors": config.acgan.sectors,
         "--acgan.feedback-weights": config.acgan.feedback_weights != "mean",
     }
 

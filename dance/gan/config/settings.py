@@ -74,6 +74,9 @@ class AlgorithmSettings:
 class AcganConfig(AlgorithmSettings):
     """Settings of ac-gan, as in ``RunConfig(layout="model-parallel", acgan=AcganConfig(period=4))``."""
 
+    sectors: bool = False
+    """Model parallel: give each D-Node images from its own sector of the noise, and send no discriminators.
+    For D-Nodes whose images differ."""
     aggregation: Literal["parameters", "gradient", "low-rank"] | None = None
     """Quantity that D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank
     (the gradient, as PowerSGD factors). None: low-rank in the adaptive layout, unless --codecs names a codec

@@ -79,6 +79,8 @@ class AlgorithmSpec:
 
 def _acgan_phases(config: Any) -> int:
     """Returns the phases of a round: images, the discriminators' average up and down, and feedback."""
+    if config.acgan.sectors:
+        return 2
     averages: dict[str, int] = {"gradient": 2 * config.local_steps, "low-rank": 4 * config.local_steps}
     return 2 + averages.get(config.aggregation, 2)
 

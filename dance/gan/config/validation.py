@@ -85,6 +85,7 @@ def validate(config: RunConfig, *, world_size: bool = True) -> None:
     check_partition(config.partition)
     if "layout" in config.spec.settings:
         _check_topology(config)
+        _check_sectors(config)
         _check_layout(config)
     elif config.g_nodes > 1:
         raise refusal(
@@ -170,6 +171,35 @@ def _check_topology(config: RunConfig) -> None:
         raise refusal("topology", f"{error}; or hub") from None
     if not graph.symmetric or (config.d_nodes > 1 and graph.spectral_gap() == 0):
         raise refusal("topology", f"{graph} does not reach consensus; use hub or ring")
+
+
+def _check_sectors(config: RunConfig) -> None:
+    settings = config.acgan
+    if not settings.sectors:
+        return
+    if config.layout != "model-parallel":
+        raise refusal("acgan.sectors", f"the layout {config.layout} has none; use --layout model-parallel")
+    flags_by_reason = {
+        "discriminators are not averaged": {
+            "--acgan.aggregation": settings.aggregation is not None,
+            "--acgan.period": settings.period != AcganConfig.period,
+            "--acgan.step-size": settings.step_size is not None,
+            "--acgan.order": settings.order != AcganConfig.order,
+            "--topology": config.topology != "hub",
+            "--codecs gossip": "gossip" in config.codecs,
+            "--gossip-codec": config.gossip_codec is not None,
+            "--table": config.table is not None,
+        },
+        "each D-Node alone trains its sector, with all labels and in all generators": {
+            "--acgan.feedback-weights": settings.feedback_weights != "mean",
+            "--acgan.attachment": settings.attachment != "all",
+            "--conditional": config.conditional,
+        },
+    }
+    for reason, flags in flags_by_reason.items():
+        for flag, is_given in flags.items():
+            if is_given:
+                raise refusal("acgan.sectors", f"{reason}; drop {flag} or --acgan.sectors")
 
 
 def _check_layout(config: RunConfig) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import math
 import pkgutil
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import AbstractContextManager, contextmanager, nullcontext
 from dataclasses import dataclass, field, replace
 from typing import Any
@@ -143,6 +143,8 @@ class GNode(_Node):
         self.ema = Ema(net.theta, config.ema)
         self.batch_size = config.batch_size
         self.fits: dict[int, Fit] = {}
+        self.noise_sources: Mapping[int, Callable[..., Tensor]] = {}
+        """What replaces `torch.randn` for the batches of some keys."""
         self._keys: list[int] = []
         self._output: Tensor | None = None
         self._manual = manual_generator(net)
@@ -233,7 +235,8 @@ class GNode(_Node):
 
     def _noise(self, round_index: int, key: int, size: int) -> Tensor:
         random = rng(self.config.seed, round_index, self.node, f"noise.{key}", "image")
-        return torch.randn(size, self.config.latent, generator=random).to(self.device)
+        randn = self.noise_sources.get(key, torch.randn)
+        return randn(size, self.config.latent, generator=random).to(self.device)
 
 
 class DNode(_Node):

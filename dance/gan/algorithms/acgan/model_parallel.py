@@ -9,7 +9,8 @@ One round:
        take one step. With feedback weights all D-Nodes score the same batch, and answer with their
        logits and the gradient of these (dance.gan.models.losses)
 Order "overlap" sends the gossip of 3 together with the answers of 4, which are then computed before
-discriminators move: a round waits for fewer messages in a row.
+discriminators move: a round waits for fewer messages in a row. With sectors the noise of 1 comes from the
+D-Node's own sector, and 3 is left out.
 """
 
 from __future__ import annotations
@@ -27,6 +28,7 @@ from dance.gan.algorithms.acgan.controller import Controller
 from dance.gan.algorithms.acgan.data_parallel import DataParallel
 from dance.gan.algorithms.acgan.discriminators import SyncedDiscriminators
 from dance.gan.algorithms.base import Algorithm
+from dance.gan.attached.sectors import Sectors
 from dance.gan.config import RunConfig
 from dance.gan.config.simulation import ABSORB, FEEDBACK, GENERATE
 from dance.gan.models.losses import Weighting, loss_named
@@ -73,12 +75,16 @@ class ModelParallel(Algorithm):
         self.batch_shape = (config.acgan.fake_batch_size or config.batch_size, *self.shape)
         for g in self.generators.values():
             g.batch_size = self.batch_shape[0]
+            if config.acgan.sectors:
+                weights = dict.fromkeys(network.all_d_ids, 1.0)  # a lost node keeps its sector
+                g.noise_sources = {node: Sectors(node, weights).randn for node in weights}
         for d in self.discriminators.values():
             d.fakes_of_one = self.batch_shape[0]
         self.controller: Controller | None = None
         if config.follows_recipes:
             self.controller = Controller(config, network, math.prod(self.shape), len(start.theta))
-        self.team = SyncedDiscriminators(config, network, self.discriminators, start)
+        aggregates = not config.acgan.sectors
+        self.team = SyncedDiscriminators(config, network, self.discriminators, start, aggregates=aggregates)
         self._set_period()
         self.weighting: Weighting | None = None
         self.shares = dict(zip(network.all_d_ids, map(len, parts), strict=True))
