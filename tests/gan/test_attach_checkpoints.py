@@ -7,6 +7,7 @@ import os
 import shutil
 import signal
 import sys
+from contextlib import suppress
 from functools import partial
 
 import faults
@@ -232,6 +233,56 @@ def train_alone(folder, epochs, after_step=lambda g: None):
             after_step(g)
     gan.close()
     return resumed_steps
+
+
+def end_oddly(rank, form, folder, ending):
+    """Returns the epoch and step that were resumed, and the steps that the discriminator had kept."""
+    _, d, *_ = networks = make_counters()
+    gan = attach(*networks, codec="none", every=1, checkpoints=folder, **FORMS[form])
+    resumed = gan.epoch, gan.stats()["steps"], read_count(d)
+    try:
+        for epoch in range(gan.epoch, 1 if (ending, rank) == ("early stop at rank 0", 0) else 2):
+            with suppress(KeyboardInterrupt):
+                for batch in gan.batches(range(STEPS)):
+                    if (ending, epoch, batch) == ("caught Ctrl-C", 1, 2):
+                        raise KeyboardInterrupt
+                    if (ending, epoch, batch, rank) == ("exception at rank 0", 1, 2, 0):
+                        raise MemoryError
+                    count_step(*networks)
+        d.bias.data.zero_()  # as if other weights were loaded for export
+    finally:
+        gan.close()
+    return resumed
+
+
+def end_oddly_and_resume(rank, form, folder, ending):
+    with suppress(MemoryError, PeerError):
+        end_oddly(rank, form, folder, ending)
+    return end_oddly(rank, form, folder, "plain")
+
+
+@pytest.mark.parametrize(
+    ("form", "ending", "step"),
+    [
+        ("main-site", "exception at rank 0", 6),
+        ("main-site", "early stop at rank 0", 4),
+        ("main-site", "caught Ctrl-C", 6),
+        ("data-parallel", "caught Ctrl-C", 6),
+        ("data-parallel", "plain", 8),
+    ],
+)
+def test_a_checkpoint_has_what_was_trained_however_the_script_ends(form, ending, step, tmp_path):
+    assert run_ranks(end_oddly_and_resume, 2, form, tmp_path, ending) == [(step // STEPS, step, step)] * 2
+
+
+def test_an_epoch_is_saved_before_the_script_validates(tmp_path):
+    gan = attach(*(networks := make_counters()), checkpoints=tmp_path)
+    for _ in gan.batches(range(STEPS)):
+        count_step(*networks)
+    assert train_alone(tmp_path, 0) == STEPS
+    with pytest.warns(UserWarning, match="validation loader"):
+        list(gan.batches([0]))
+    gan.close()
 
 
 def test_a_damaged_checkpoint_is_skipped_and_the_last_one_is_not_overwritten(tmp_path):

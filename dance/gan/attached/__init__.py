@@ -46,7 +46,7 @@ from dance.gan.attached.habits import InputWatch
 from dance.gan.attached.links import Links
 from dance.gan.attached.main_site import MainSite
 from dance.gan.attached.network import Network, init_default_group
-from dance.gan.attached.role import AVERAGE_EVERY, MAIN, OTHER_LAYOUT, Position, Progress, Role, Side
+from dance.gan.attached.role import AVERAGE_EVERY, LOG, MAIN, OTHER_LAYOUT, Position, Progress, Role, Side
 from dance.gan.attached.site import Site, SiteOptions
 from dance.gan.attached.start import Start, Status, meet
 from dance.gan.attached.watch import ScriptWatch
@@ -239,6 +239,11 @@ def _resume(
             )
         progress.epoch = role.run_epoch
     if saver is not None:
+        if isinstance(role, (GNode, MainSite)) and saver.position.step < progress.step - 1:
+            LOG.warning(
+                f"dance.gan: the generator was last saved at step {saver.position.step}; the run continues "
+                f"at step {progress.step}, which the sites had reached"
+            )
         saver.load_role(role, is_exact=start.is_exact)
     # A site that returns to gossiping peers is better off with their newer discriminator.
     keeps_discriminator = not start.is_exact and (role.sectors.is_used or not role.has_joined)

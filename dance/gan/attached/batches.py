@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 import warnings
 from collections.abc import Callable, Generator, Iterator
@@ -17,6 +18,7 @@ from dance.errors import PeerError
 _UNSIZED = "unsized"
 _POLL_S = 0.05
 _WAIT_S = 600.0
+_CHANGE_S = 3.0  # for the other loaders to change in the same epoch as this one
 _T = TypeVar("_T")
 
 
@@ -69,13 +71,18 @@ class LoaderLengths:
         self._members = members
         self._notes = _GroupNotes(rank) if members is None else members.notes()
         self._texts: dict[int, str] = {}  # they outlast a restart of the store
+        self._changed_epoch = 0
+        self._changed_s = -math.inf
         self._notes.set(f"loader/{rank}", "")  # an earlier run may have used this store
 
-    def publish(self, length: int | None) -> None:
+    def publish(self, epoch: int, length: int | None) -> None:
         text = _UNSIZED if length is None else str(length)
         if self._texts.get(self._rank) != text:
+            if self._rank in self._texts:
+                self._changed_epoch = epoch
+                self._changed_s = time.monotonic()
             with suppress(RuntimeError):  # training does not depend on the store
-                self._notes.set(f"loader/{self._rank}", text)
+                self._notes.set(f"loader/{self._rank}", f"{epoch} {text}")
                 self._texts[self._rank] = text
 
     def find_longest(self, ranks: tuple[int, ...]) -> int:
@@ -93,10 +100,12 @@ class LoaderLengths:
     def _wait_for(self, rank: int) -> str:
         deadline_s = time.monotonic() + _WAIT_S
         while time.monotonic() < deadline_s:
+            is_current = time.monotonic() > self._changed_s + _CHANGE_S
             with suppress(RuntimeError):
-                if text := self._notes.get(f"loader/{rank}"):
-                    self._texts[rank] = text
-            if rank in self._texts:
+                if note := self._notes.get(f"loader/{rank}"):
+                    epoch, self._texts[rank] = note.split()
+                    is_current = is_current or int(epoch) >= self._changed_epoch
+            if rank in self._texts and is_current:
                 return self._texts[rank]
             if self._members is not None and rank not in self._members.alive():
                 return "0"

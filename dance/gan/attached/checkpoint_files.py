@@ -10,7 +10,7 @@ import json
 import os
 from collections.abc import Mapping
 from contextlib import suppress
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, field
 from pathlib import Path
 from typing import Any
 
@@ -31,11 +31,11 @@ class Checkpoint:
     settings: Mapping[str, object]
     exact_nodes: list[int]  # empty unless ``role`` is the role's whole state
     role: Mapping[str, Any]  # at least the tensors and optimizers that this rank trains
-    param_groups: list[list[dict[str, object]]]  # of all optimizers, that of a remote generator too
     sectors: SectorState
-    random: Mapping[str, Any]
-    objects: Mapping[str, object]  # the states of those that the script has registered
-    schedule_units: dict[str, str]  # whether a registered scheduler advances per "epoch" or per "step"
+    param_groups: list[list[dict[str, object]]] = field(default_factory=list)  # a remote generator's too
+    random: Mapping[str, Any] = field(default_factory=dict)
+    objects: Mapping[str, object] = field(default_factory=dict)  # the states of the registered ones
+    schedule_units: dict[str, str] = field(default_factory=dict)  # by scheduler: "epoch" or "step"
 
 
 class CheckpointFiles:

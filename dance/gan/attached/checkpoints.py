@@ -12,11 +12,14 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Any, Protocol, runtime_checkable
 
 from torch.optim import Optimizer
 from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 
+from dance.base.packing import pack
 from dance.errors import DanceError
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
 from dance.gan.attached.modes import read_hyperparameters
@@ -84,11 +87,14 @@ class Checkpoints:
             role.load_state_dict(self._resumed.role)
         for optimizer, groups in zip(self._optimizers, self._resumed.param_groups, strict=True):
             _set_hyperparameters(optimizer, groups)
-        LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}")
+        contents = ", ".join(["networks", "optimizers", *self._resumed.objects])
+        LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
         if self._has_begun:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
+        for name, target in objects.items():
+            pack(target.state_dict(), f"attach: the state of {name}")  # raises now, not after an epoch
         self._objects.update(objects)
         if self._resumed is None:
             return
@@ -113,6 +119,11 @@ class Checkpoints:
             )
         checkpoint, self._resumed = self._resumed, None
         if checkpoint is None:
+            if position.step and self._objects:
+                LOG.warning(
+                    f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
+                    f"these start anew: {', '.join(self._objects)}"
+                )
             return
         set_random_state(checkpoint.random, self._side.trained()[0].device)
         for optimizer, groups in zip(self._optimizers, checkpoint.param_groups, strict=True):
@@ -134,15 +145,27 @@ class Checkpoints:
         return time.monotonic() >= self._saved_s + INTERVAL_S
 
     def save(self, role: Role, position: Position, *, is_exact: bool) -> None:
-        """Saves unless nothing was trained since the last time. A full disk does not end the run."""
-        is_newer = (position.step, position.epoch) > (self.position.step, self.position.epoch)
-        if not self._has_begun or not is_newer or position.step == 0:
-            return
+        self._write(position, partial(self._collect, role, position, is_exact))
+
+    def update(self, position: Position) -> None:
+        """Saves the networks of the newest checkpoint again, with today's state of the script."""
+        # A loop that the script has left was saved before its last batch was counted.
+        if self.position.step > 0 and position.step <= self.position.step + self.position.is_interrupted:
+            self._write(position, self._read_back)
+
+    def _read_back(self) -> Checkpoint:
+        checkpoint = self._files.read_newest()
+        if checkpoint is None or checkpoint.position != self.position:
+            raise DanceError("the newest checkpoint has been removed")
+        return checkpoint
+
+    def _write(self, position: Position, collect: Callable[[], Checkpoint]) -> None:
+        """A full disk does not end the run."""
         self._is_saving = True
         try:
-            self._files.write(self._collect(role, position, is_exact))
+            self._files.write(self._add_script_state(collect(), position))
             self.position = position
-        except DanceError as error:
+        except (DanceError, ValueError) as error:
             kept = f"that of step {self.position.step} stays" if self.position.step else "there is none yet"
             LOG.warning(f"dance.gan: no checkpoint of step {position.step}: {error}; {kept}")
         finally:
@@ -153,27 +176,34 @@ class Checkpoints:
     def _collect(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
         if any(parameter.isnan().any() for parameter in self._side.trained()):
             raise DanceError("the weights have NaN")
-        for name, scheduler in self._find_schedulers().items():
-            self._note_unit(name, scheduler, position, is_exact)
         return Checkpoint(
             position=position,
             settings=self._settings,
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
             role=role.state_dict() if is_exact else self._side.state_dict(),
-            param_groups=[read_hyperparameters(optimizer) for optimizer in self._optimizers],
             sectors=role.sectors.state_dict(),
+        )
+
+    def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:
+        for name, scheduler in self._find_schedulers().items():
+            self._note_unit(name, scheduler, position)
+        return replace(
+            checkpoint,
+            position=position,
+            param_groups=[read_hyperparameters(optimizer) for optimizer in self._optimizers],
             random=random_state(self._side.trained()[0].device),
             objects={name: target.state_dict() for name, target in self._objects.items()},
             schedule_units=self._schedule_units,
         )
 
-    def _note_unit(self, name: str, scheduler: LRScheduler, position: Position, is_exact: bool) -> None:
+    def _note_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
         count = getattr(scheduler, "last_epoch", 0)
+        is_between_epochs = position.batch == 0
         if count == position.step:
             self._schedule_units[name] = "step"
-        elif count == position.epoch > 0:
+        elif count == position.epoch or (is_between_epochs and count == position.epoch - 1):
             self._schedule_units[name] = "epoch"
-        elif is_exact:
+        elif is_between_epochs:
             self._schedule_units.pop(name, None)
 
     def save_on_sigterm(self, save_now: Callable[[], None]) -> None:

@@ -121,8 +121,6 @@ class Worker(Role):
         )
         self._local = self._make_local()
         self._has_begun = False
-        if not self._local.round:
-            self._warn_if_resumed_weights_differ()
         self._assign()
         for index, constant in enumerate(constants):
             constant.data.copy_(self._shared.get_buffer(f"constant_{index}"))
@@ -141,15 +139,6 @@ class Worker(Role):
         self._remote: RemoteBytes | None = RemoteBytes(g, d, codecs)  # until the layouts are compared
         if self._local.round:
             self._join()
-
-    def _warn_if_resumed_weights_differ(self) -> None:
-        has_trained = any(_has_stepped(optimizer) for optimizer in self.side.optimizers)
-        if has_trained and weights.learned(self.side.trained(), self._shared.weights.data).any():
-            warnings.warn(
-                f"attach: rank {self._node} has trained weights, but all ranks start from those of rank 0, "
-                "which differ. If rank 0 has not resumed too, stop now and load the same checkpoint there",
-                stacklevel=4,
-            )
 
     def _statistics(self) -> list[Tensor]:
         return [getattr(module, name) for module, name in self._buffers]
@@ -368,11 +357,6 @@ def _find_statistics(side: Side) -> list[tuple[nn.Module, str]]:
             if buffer.is_floating_point() and buffer.isfinite().all():
                 statistics.append((layer, name))
     return statistics
-
-
-def _has_stepped(optimizer: Optimizer) -> bool:
-    # Adagrad has a state before its first step, and SGD's state has no count.
-    return any(state.get("step", 1) > 0 for state in optimizer.state.values() if state)
 
 
 def _world_size() -> int:

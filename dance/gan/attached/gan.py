@@ -17,7 +17,12 @@ from torch.optim.optimizer import register_optimizer_step_pre_hook
 from dance.errors import PeerError
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.checkpoints import Checkpoints, Stateful
-from dance.gan.attached.habits import warn_about_repeated_epochs, warn_main_skips_loop, warn_trains_alone
+from dance.gan.attached.habits import (
+    warn_about_idle_loop,
+    warn_about_repeated_epochs,
+    warn_main_skips_loop,
+    warn_trains_alone,
+)
 from dance.gan.attached.loop import Loop
 from dance.gan.attached.report import Report
 from dance.gan.attached.role import LOG, MAIN, Role, random_state, set_random_state
@@ -62,6 +67,7 @@ class AttachedGan:
         self._is_alone = type(role) is Role
         self._report: Report | None = None
         self._is_closed = False
+        self._has_stepped = False  # in this epoch
         self._has_warned_about_main = False
         self._checks_for_loop = layout == "data-parallel" and not self._is_alone
         self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
@@ -132,7 +138,7 @@ class AttachedGan:
         """
         length = 0 if loader is None else _length(loader)
         if self._lengths is not None and not self._is_closed:
-            self._lengths.publish(length if self._role.takes_data else 0)
+            self._lengths.publish(self._loop.epoch, length if self._role.takes_data else 0)
         return Batches(self._run_epoch(loader, length), partial(self._count_batches, length))
 
     def _count_batches(self, length: int | None) -> int:
@@ -161,7 +167,10 @@ class AttachedGan:
             loader = ()
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
+        self._has_stepped = False
         yield from self._loop.run(loader, length, self._weight_of(loader, length))
+        if self._checkpoints is not None and self.has_data and not self._has_stepped:
+            warn_about_idle_loop()
 
     def _weight_of(self, loader: Iterable[Any], length: int | None) -> float:
         if length == 0:
@@ -175,6 +184,7 @@ class AttachedGan:
     def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
         side = self._role.side
         if optimizer in side.optimizers:
+            self._has_stepped = True
             if self._report is not None:  # rank 0 steps its optimizer even if it has no data
                 self._report.log_if_due()
             if not self._role.takes_data:
@@ -275,7 +285,9 @@ class AttachedGan:
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""
-        self._close(failed=False, is_unwinding=sys.exc_info()[0] not in (None, SystemExit))
+        _, error, _ = sys.exc_info()  # as in a `finally` block
+        is_clean_exit = isinstance(error, SystemExit) and not error.code
+        self._close(failed=error is not None and not is_clean_exit)
 
     def _leave(self) -> None:
         error = getattr(sys, "last_value", None)  # which an uncaught exception sets
@@ -291,24 +303,18 @@ class AttachedGan:
         with suppress(PeerError):
             self._close(failed=error is not None)
 
-    def _close(self, *, failed: bool, is_unwinding: bool = False) -> None:
+    def _close(self, *, failed: bool) -> None:
         if self._is_closed:
             return
         self._is_closed = True
         atexit.unregister(self._leave)
         self._hook.remove()
-        try:
-            if failed or is_unwinding:
-                self._loop.save_networks()
-            if not failed:
-                self._loop.finish()
-            if not failed and not is_unwinding:
-                self._loop.save_all()
-        finally:
-            self._watch.close()
-            if self._checkpoints is not None:
-                self._checkpoints.close()
-            self._role.close(failed=failed or self._loop.in_epoch)
+        with self._watch.announce_leaving():
+            try:
+                self._loop.close(failed=failed)
+            finally:
+                self._watch.close()
+                self._role.close(failed=failed or self._loop.in_epoch)
         if self._report is not None:
             self._report.log_total()
 

@@ -61,7 +61,7 @@ class InputWatch:
 
 
 class IdleEpochs:
-    """Ends the loop of a rank without data that waits for a counter of steps."""
+    """Ends the loop of a rank that waits for a counter of steps which no longer advances."""
 
     def __init__(self) -> None:
         self._step = -1
@@ -77,7 +77,7 @@ class IdleEpochs:
         self._count += 1
         if self._count > _MAX_IDLE_EPOCHS and time.monotonic() - self._since_s >= _MAX_IDLE_S:
             raise RuntimeError(
-                f"attach: the scripts of all sites have ended after {step} steps, but this rank keeps "
+                f"attach: the scripts of its peers have ended after {step} steps, but this rank keeps "
                 f"calling gan.batches. {COUNT_STEPS}"
             )
 
@@ -155,4 +155,12 @@ def warn_about_repeated_epochs(epoch: int) -> None:
         f"attach: the run has resumed in epoch {epoch}, but the script has not read gan.epoch; loop over "
         "range(gan.epoch, epochs), or it trains all its epochs once more",
         stacklevel=5,
+    )
+
+
+def warn_about_idle_loop() -> None:
+    warnings.warn(
+        "attach: this loop over gan.batches has trained nothing, but counts in gan.epoch, so a resumed run "
+        "would end early; loop over a validation loader directly",
+        stacklevel=4,
     )

@@ -33,7 +33,9 @@ class Loop:
         self._first_step: int | None = None  # of the running epoch
         self._left_at: Position | None = None  # if the script has left its last loop early
         self._must_tell_leave = False
-        self._has_ended_epoch = False
+        self._ended_at: Position | None = None  # after the last epoch, if it had steps
+        self._break_batch: int | None = None  # at which the script has last left a loop
+        self._break_ends_epoch = False
         if checkpoints is not None:
             checkpoints.save_on_sigterm(self.save_networks)
 
@@ -48,7 +50,7 @@ class Loop:
             self.finish()
             if self._checkpoints is not None:
                 self._checkpoints.begin(self._locate())
-            self.save_all()
+            self._save_epoch()  # again, since the script has stepped its schedulers and drawn samples
             until = self._begin(length, weight)
             if until is not None:
                 yield from self._run_epoch(loader, length, until)
@@ -59,11 +61,12 @@ class Loop:
     def _begin(self, length: int | None, weight: float) -> int | None:
         """Returns the step up to which the epoch lasts at least, or None if it is over for this rank."""
         self.has_data = False
+        self._ended_at = None
         self._first_step = self._progress.step - self._resumed_batches
         remaining = max(1, length - self._resumed_batches) if length else 0
         self._resumed_batches = 0
         is_late = self._progress.epoch < self._role.run_epoch
-        if not weight and not is_late:
+        if not is_late:
             self._watch.idle_epochs.check(self._progress.step)
         first_step = self._progress.step
         try:
@@ -113,7 +116,7 @@ class Loop:
                     yield batch
                 except GeneratorExit:
                     if self.in_body and progress.epoch == epoch:
-                        self._leave_loop()
+                        self._leave_loop(is_sized=length is not None)
                     raise
                 if progress.epoch != epoch:
                     return
@@ -126,10 +129,13 @@ class Loop:
         self.has_data = True
         self._watch.enter_body(batch)
 
-    def _leave_loop(self) -> None:
+    def _leave_loop(self, *, is_sized: bool) -> None:
         """Follows a `break` or an exception. If the other sites go on, `finish` follows them later."""
-        self._left_at = self._locate()
         self.save_networks()
+        self._left_at = self._locate()
+        # A `break` looks like a caught Ctrl-C, unless it recurs or the loader may be endless.
+        self._break_ends_epoch = not is_sized or self._left_at.batch == self._break_batch
+        self._break_batch = self._left_at.batch
         self.in_body = False
         self._watch.leave_body()
         self._progress.step += 1
@@ -141,9 +147,26 @@ class Loop:
 
     def _end_epoch(self) -> None:
         self.in_epoch = False
-        self._has_ended_epoch = True
+        had_steps = self._progress.step != self._first_step
         self._first_step = None
         self._progress.epoch += 1
+        if had_steps:
+            self._ended_at = Position(self._progress.epoch, self._progress.step, has_data=self.has_data)
+        if self._left_at is None:
+            self._save_epoch()
+
+    def close(self, *, failed: bool) -> None:
+        try:
+            if failed:
+                self.save_networks()
+                return
+            is_unfinished = self._left_at is not None and not self._break_ends_epoch
+            self.finish()
+            if not is_unfinished:
+                self._save_objects()
+        finally:
+            if self._checkpoints is not None:
+                self._checkpoints.close()
 
     def finish(self) -> None:
         """Follows the other sites to the end of an epoch that this one has left."""
@@ -165,14 +188,22 @@ class Loop:
         batch = self._resumed_batches if self._first_step is None else step - self._first_step
         return Position(self._progress.epoch, step, batch, self.in_body, self.has_data)
 
-    def save_all(self) -> None:
-        """Saves between two epochs, after the script's schedulers have stepped."""
-        if self._checkpoints is not None and self._has_ended_epoch:
-            self._checkpoints.save(self._role, self._locate(), is_exact=True)
+    def _save_epoch(self) -> None:
+        if self._checkpoints is not None and self._ended_at is not None:
+            self._checkpoints.save(self._role, self._ended_at, is_exact=True)
+
+    def _save_objects(self) -> None:
+        """After its last epoch a script may change the networks for export, so the saved ones stay."""
+        if self._checkpoints is not None and self._ended_at is not None:
+            self._checkpoints.update(self._ended_at)
 
     def save_networks(self) -> None:
         """Saves at any time."""
-        if self._checkpoints is not None:
+        if self._checkpoints is None:
+            return
+        if self._first_step is None and self._left_at is None:
+            self._save_objects()
+        elif self._locate().step > self._checkpoints.position.step:
             self._checkpoints.save(self._role, self._locate(), is_exact=False)
 
     def save_if_due(self) -> None:

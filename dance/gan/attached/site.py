@@ -34,7 +34,7 @@ from dance.gan.attached.protocol import (
     encode_requests,
 )
 from dance.gan.attached.remote import RemoteGenerator
-from dance.gan.attached.role import MAIN, OTHER_LAYOUT, Progress, Role, Side
+from dance.gan.attached.role import LOG, MAIN, OTHER_LAYOUT, Progress, Role, Side
 
 _IN_EPOCH: WeakSet[Site] = WeakSet()  # rank 0 serves only the generator whose loop it is in
 _T = TypeVar("_T")
@@ -76,6 +76,7 @@ class Site(Role):
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
         self._has_begun = False  # an epoch
+        self._has_main_ended = False
         self._has_asked = False  # in this batch
         self._is_waiting = False  # for a reply
         self._main_has_data = options.main_has_data
@@ -168,6 +169,9 @@ class Site(Role):
             return None
         [answer] = self._exchange(Begin(length, float(weight), self.progress.step, noise_digest()))
         if answer is None:
+            if not self._has_main_ended:
+                LOG.warning("dance.gan: the script of rank 0 has ended, so gan.batches yields nothing more")
+            self._has_main_ended = True
             return None
         return decode_answer(EpochPlan, answer)
 
