@@ -14,6 +14,7 @@ store_logging  suppresses C++ stack traces of calls to a lost store
 from dance.errors import needed_by
 
 with needed_by(__name__):
+    from dance.distributed.lifetime import interrupt as interrupt
     from dance.distributed.members.connection import Meeting as Meeting
     from dance.distributed.members.connection import Notes as Notes
     from dance.distributed.members.connection import listens as listens

@@ -309,12 +309,11 @@ class AttachedGan:
         self._is_closed = True
         atexit.unregister(self._leave)
         self._hook.remove()
-        with self._watch.announce_leaving():
-            try:
-                self._loop.close(failed=failed)
-            finally:
-                self._watch.close()
-                self._role.close(failed=failed or self._loop.in_epoch)
+        try:
+            self._loop.close(failed=failed)
+        finally:
+            self._watch.close()
+            self._role.close(failed=failed or self._loop.in_epoch)
         if self._report is not None:
             self._report.log_total()
 

@@ -161,7 +161,9 @@ class Loop:
                 self.save_networks()
                 return
             is_unfinished = self._left_at is not None and not self._break_ends_epoch
-            self.finish()
+            if self.in_epoch:
+                with self._watch.announce_leaving():
+                    self.finish()
             if not is_unfinished:
                 self._save_objects()
         finally:

@@ -165,12 +165,11 @@ class Site(Role):
         return plan.until_step
 
     def _ask_for_plan(self, length: int, weight: float) -> EpochPlan | None:
-        if self.progress.epoch < self.run_epoch:
+        if self.progress.epoch < self.run_epoch or self._has_main_ended:
             return None
         [answer] = self._exchange(Begin(length, float(weight), self.progress.step, noise_digest()))
         if answer is None:
-            if not self._has_main_ended:
-                LOG.warning("dance.gan: the script of rank 0 has ended, so gan.batches yields nothing more")
+            LOG.warning("dance.gan: the script of rank 0 has ended, so gan.batches yields nothing more")
             self._has_main_ended = True
             return None
         return decode_answer(EpochPlan, answer)

@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
 
-from dance.distributed import lifetime
+from dance.distributed.members import interrupt, without_store_logging
 from dance.distributed.torch_internals import collectives_so_far, default_group, store_of
 from dance.gan.attached.role import GIVE_MAIN_DATA, LOG
 
@@ -80,7 +80,7 @@ class CollectiveWatch:
             return
         LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
         self._stopped.set()
-        lifetime.interrupt(default_group())
+        interrupt(default_group())
 
 
 def _has_peer_left() -> bool:
@@ -90,7 +90,7 @@ def _has_peer_left() -> bool:
 
 
 def _set_note(text: str) -> None:
-    with suppress(ValueError, RuntimeError):
+    with suppress(ValueError, RuntimeError), without_store_logging():
         store_of().set(_LEFT_KEY, text)
 
 
