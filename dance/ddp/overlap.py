@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Callable, Sequence
 from typing import Any
 
@@ -19,8 +20,10 @@ from dance.distributed.toolkit import (
     Transport,
     group_and_state,
     is_staged,
+    path_of,
     submit,
 )
+from dance.plan import CHUNK_NUMEL
 
 _RESIDUALS_LOCK = threading.Lock()
 
@@ -54,6 +57,9 @@ def _may_overlap(request: Request, group: dist.ProcessGroup) -> bool:
 class _OverlappingExecution(Execution):
     """Sends on a channel of the group. The group's thread only waits for that, so calls end in order."""
 
+    _own_s = 0.0
+    _latency_s = 0.0
+
     def start(
         self,
         group: dist.ProcessGroup,
@@ -64,19 +70,30 @@ class _OverlappingExecution(Execution):
         held: object = None,
     ) -> None:
         has_policy = any(hasattr(bundle.codec, "choose") for bundle in self.request.inputs)
-        if has_policy or not self.over_wire:  # a policy must time each call alone
+        # Chunks of several calls would alternate on the wire, and a policy would take that for a slow link.
+        if not self.over_wire or (has_policy and self.stats.numel > CHUNK_NUMEL):
             super().start(group, call, body, inputs=inputs, held=held)
             return
 
         def send(transport: Transport) -> Any:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
-            return body(transport)
+            start_s = time.monotonic()
+            event = body(transport)
+            self._own_s = time.monotonic() - start_s
+            return event
 
+        if has_policy and (path := path_of(group)) is not None:
+            self._latency_s = path.round_trip_s * (1.5 if self.state.world > 2 else 1.0)
         gloo = self.select(group, call)
         assert isinstance(gloo, Gloo)
         future = gloo.run_on_channel(send)
         super().start(group, call, lambda _: future.result(), held=held)
+
+    def _end(self, error: BaseException | None, event: Any = None) -> None:
+        if self._latency_s:  # a policy is told what the call would have taken alone
+            self.stats.seconds = min(self._own_s, self.stats.seconds + self._latency_s)
+        super()._end(error, event)
 
     def _buffer(self, k: int, step: int, inputs: Sequence[Any]) -> EncodeBuffer:
         with _RESIDUALS_LOCK:  # looking a residual up may regroup the others

@@ -124,7 +124,7 @@ def policies_get_the_largest_figures(rank: int, group: Any) -> None:
 
 
 def training_keeps_its_bits(rank: int, group: Any) -> None:
-    def train(ranks: Any, method: str) -> torch.Tensor:
+    def train(ranks: Any, method: Any) -> torch.Tensor:
         torch.manual_seed(rank)
         model = torch.nn.Sequential(*(torch.nn.Linear(40, 40) for _ in range(12)))
         optimizer = torch.optim.SGD(model.parameters(), lr=0.1)
@@ -140,7 +140,7 @@ def training_keeps_its_bits(rank: int, group: Any) -> None:
             optimizer.step()
         return parameters_to_vector(model.parameters())
 
-    for method in ("local", "none", "eden:bits=2", "powersgd:rank=2"):
+    for method in ("local", "none", "eden:bits=2", "powersgd:rank=2", dance.policy.Fixed("int4")):
         assert torch.equal(train(None, method), train(group, method)), method
 
 
