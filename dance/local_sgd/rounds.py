@@ -13,6 +13,7 @@ from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import Spans
+from dance.local_sgd.waiting import check_waiting
 
 _PATIENCE_S = 10.0  # a rank that has waited less in all gets no warning about it
 
@@ -47,8 +48,6 @@ class Rounds:
         else:
             self.average()
         if self.costs.waited_s > _PATIENCE_S and not (self.checks.told_waiting or self.checks.automatic):
-            from dance.local_sgd.waiting import check_waiting
-
             self.checks.told_waiting = check_waiting(schedule, self.shared, self.costs)
         return True
 
