@@ -285,6 +285,21 @@ def test_an_epoch_is_saved_before_the_script_validates(tmp_path):
     gan.close()
 
 
+def test_a_repeated_batch_does_not_overrun_the_schedule(tmp_path):
+    for is_interrupted in (True, False):
+        gan = attach(*(networks := make_counters()), checkpoints=tmp_path)
+        schedule = OneCycleLR(networks[2], RATE, total_steps=STEPS)
+        gan.register_for_checkpointing(schedule=schedule)
+        with suppress(KeyboardInterrupt):
+            for batch in gan.batches(range(STEPS)):
+                count_step(*networks)
+                schedule.step()
+                if is_interrupted and batch == 2:
+                    raise KeyboardInterrupt
+        gan.close()
+    assert schedule.last_epoch == STEPS
+
+
 def test_a_damaged_checkpoint_is_skipped_and_the_last_one_is_not_overwritten(tmp_path):
     train_alone(tmp_path, 2)
     older, newer = sorted(tmp_path.glob("*/*.safetensors"))

@@ -130,8 +130,9 @@ class Checkpoints:
             if optimizer in scheduled:  # a new scheduler sets the initial rate
                 _set_hyperparameters(optimizer, groups)
         for name, scheduler in schedulers.items():
-            counts = {"epoch": position.epoch, "step": position.step}
-            _advance(scheduler, counts.get(self._schedule_units.get(name, ""), 0))
+            unit = self._schedule_units.get(name)
+            if unit is not None:
+                _move_to(scheduler, position.step if unit == "step" else position.epoch)
 
     def _find_schedulers(self) -> dict[str, LRScheduler]:
         schedulers = {}
@@ -199,7 +200,7 @@ class Checkpoints:
     def _note_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
         count = getattr(scheduler, "last_epoch", 0)
         is_between_epochs = position.batch == 0
-        if count == position.step:
+        if count in (position.step, position.step + position.is_interrupted):
             self._schedule_units[name] = "step"
         elif count == position.epoch or (is_between_epochs and count == position.epoch - 1):
             self._schedule_units[name] = "epoch"
@@ -239,11 +240,13 @@ def _set_hyperparameters(optimizer: Optimizer, saved_groups: list[dict[str, obje
         group.update(saved_group)
 
 
-def _advance(scheduler: LRScheduler, count: int) -> None:
+def _move_to(scheduler: LRScheduler, count: int) -> None:
     """Steps the scheduler of a rank whose checkpoint is older than the run, until it has ``count`` steps."""
-    if isinstance(scheduler, ReduceLROnPlateau):
+    if isinstance(scheduler, ReduceLROnPlateau) or not hasattr(scheduler, "last_epoch"):
         return
+    if scheduler.last_epoch == count + 1:  # it has stepped in the interrupted batch, which is repeated
+        scheduler.last_epoch = count
     with warnings.catch_warnings():
         warnings.simplefilter("ignore")  # the optimizer has not stepped yet
-        for _ in range(getattr(scheduler, "last_epoch", count), count):
+        for _ in range(scheduler.last_epoch, count):
             scheduler.step()
