@@ -68,6 +68,7 @@ def attach(
     members: Members | None = None,
     main_has_data: bool = False,
     checkpoints: str | os.PathLike[str] | None = None,
+    extra_steps: int = 0,
 ) -> AttachedGan:
     """Trains a GAN over sites, in the script's own loop. Every rank calls it, just before that loop.
 
@@ -96,6 +97,8 @@ def attach(
             layout it always is if it has a loader.
         checkpoints: A folder, shared or local, in which this rank saves after every epoch, every five
             minutes, and when the script fails or is stopped. A run resumes from it, at `AttachedGan.epoch`.
+        extra_steps: In the data parallel layout, the most batches that a site trains on while a round waits
+            for a slower site or link. They come in addition to the epoch's. Results then depend on timing.
 
     Returns:
         The object whose `AttachedGan.batches` wraps the loader.
@@ -115,6 +118,7 @@ def attach(
     g = _make_side("generator", generator, g_optimizer)
     d = _make_side("discriminator", discriminator, d_optimizer)
     _check_arguments(layout, every, weight)
+    _check_extra_steps(extra_steps, layout)
     codecs = Codecs(codec)
     progress = Progress()
     is_remote = layout == "model-parallel"
@@ -138,6 +142,7 @@ def attach(
         "main_has_data": options.main_has_data,
         "codec": str(codecs),
         "every": interval,
+        "extra_steps": extra_steps,
     }
     settings.update(_describe_tensors(g + d))
 
@@ -158,7 +163,7 @@ def attach(
         elif is_remote:
             role = _start_model_parallel(g, d, progress, Network(members, settings), codecs, options=options)
         else:
-            role = Worker(g, d, progress, members, codecs=codecs, every=interval)
+            role = Worker(g, d, progress, members, codecs=codecs, every=interval, extra_steps=extra_steps)
     _resume(role, start, saver, resumed_discriminator, interval)
 
     if rank == MAIN and not is_alone:  # it may take no steps of its own, but schedulers run there, too
@@ -311,6 +316,13 @@ def _check_arguments(layout: str, every: int | None, weight: float | str) -> Non
         raise ValueError(f"attach: expected `every` to be a number of batches, at least 1, got {every!r}")
     if weight != "data" and (isinstance(weight, str) or not 0 < weight < math.inf):
         raise ValueError(f'attach: expected a weight above 0 or "data", got {weight!r}')
+
+
+def _check_extra_steps(extra_steps: int, layout: str) -> None:
+    if isinstance(extra_steps, bool) or not isinstance(extra_steps, int) or extra_steps < 0:
+        raise ValueError(f"attach: expected extra_steps to be a number of batches, got {extra_steps!r}")
+    if extra_steps and layout != "data-parallel":
+        raise ValueError(f"attach: a site cannot take extra_steps without the generator; {OTHER_LAYOUT}")
 
 
 def _check_one_generator(g: Side, d: Side) -> None:

@@ -3,14 +3,19 @@
 `LocalSGD` sees a stand-in for the networks, to which each site adds its weighted progress. The stand-in's
 buffers also carry a row for each rank, with its place in the epoch. So all that ranks must agree on arrives
 with the round, or not at all, and a returning site gets it with the weights.
+
+With ``extra_steps`` a thread averages the stand-in, while the networks themselves train on.
 """
 
 from __future__ import annotations
 
 import os
+import threading
 import time
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from concurrent.futures import Future
+from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -37,6 +42,7 @@ from dance.gan.attached.role import LOG, MAIN, Progress, Role, Side
 from dance.local_sgd import LocalSGD
 
 _DIGIT = 4096  # a number is two float32 digits, which a mean over the ranks leaves recognizable
+_UNSENT = "local_sgd: after sync"  # a warning about residuals, which follow in the next round
 
 
 class Row(NamedTuple):
@@ -52,6 +58,17 @@ class Row(NamedTuple):
     """The `noise_digest` in an epoch's first round, and in the others the milliseconds waited so far."""
 
 
+@dataclass
+class RoundInFlight:
+    """A round that a thread runs, and the ``trained`` tensors and ``statistics`` as they were sent."""
+
+    future: Future[None]
+    trained: Tensor
+    statistics: Tensor
+    bytes_before: int
+    extra_taken: int = 0
+
+
 class SharedState(nn.Module):
     """The stand-in that `LocalSGD` averages."""
 
@@ -59,6 +76,8 @@ class SharedState(nn.Module):
     rows: Tensor
     """For each rank: its sector's weight as the sender knows it, a 1, and then the digits of its `Row`."""
     sketches: Tensor
+    paces: Tensor
+    """Only with ``extra_steps``: the batches that each rank takes for a counted one."""
 
     def __init__(
         self, parameters: list[Tensor], statistics: list[Tensor], constants: list[Tensor], world_size: int
@@ -98,17 +117,32 @@ class Worker(Role):
     """A rank of the data parallel layout; one without data follows the others and has weight 0."""
 
     def __init__(
-        self, g: Side, d: Side, progress: Progress, members: Members | None, *, codecs: Codecs, every: int
+        self,
+        g: Side,
+        d: Side,
+        progress: Progress,
+        members: Members | None,
+        *,
+        codecs: Codecs,
+        every: int,
+        extra_steps: int = 0,
     ) -> None:
         super().__init__(g + d, progress)
         self._generators = g
         self._every = every
+        self._extra_steps = extra_steps
+        self._in_flight: RoundInFlight | None = None
+        self._extra_taken = 0
+        self._pace = 1.0
+        self.is_late = False
         self._node = dist.get_rank() if members is None else members.node
         self._buffers = _find_statistics(self.side)
         averaged_ids = {id(tensor) for tensor in self.side.trained() + self._statistics()}
         constants = [tensor for tensor in self.side.tensors() if id(tensor) not in averaged_ids]
         world_size = dist.get_world_size() if members is None else _world_size()
         self._shared = SharedState(self.side.trained(), self._statistics(), constants, world_size)
+        if extra_steps:
+            self._shared.register_buffer("paces", self._shared.weights.new_zeros(world_size))
         self._group = new_gloo_group() if members is None else None
         self._make_local = partial(
             LocalSGD,
@@ -223,14 +257,32 @@ class Worker(Role):
 
     def leave(self) -> bool:
         self._was_done = False
-        return self.is_over(True)
+        return self._advance(done=True, may_train_on=False)
 
     def is_over(self, done: bool) -> bool:
-        self._steps_since_round += 1
+        has_peers = self._weight > 0 and self._lone_site is None
+        return self._advance(
+            done=done, may_train_on=self._extra_steps > 0 and has_peers and not self._was_done
+        )
+
+    def _advance(self, *, done: bool, may_train_on: bool) -> bool:
+        flight = self._in_flight
+        if flight is None:
+            self._steps_since_round += 1
+        elif may_train_on and not flight.future.done() and flight.extra_taken < self._extra_steps:
+            self._begin_extra_step(flight)
+            return False
+        else:
+            self._land(flight)
+            may_train_on = False  # if the epoch is done, a last round leaves all with the same networks
         if self.progress.epoch < self.run_epoch:
             return True
         has_just_finished = done and not self._was_done
         if self._weight and self._steps_since_round < self._every and not has_just_finished:
+            return False
+        if may_train_on:
+            self._in_flight = self._launch()
+            self._begin_extra_step(self._in_flight)
             return False
         is_over = self._run_round(done)
         self._was_done = done
@@ -241,16 +293,51 @@ class Worker(Role):
 
     def _run_round(self, done: bool) -> bool:
         """Averages the networks; returns whether all ranks are done with the epoch."""
-        progress = self.progress
-        step_before = self._step_of_round
         bytes_before = self._local.bytes_sent
+        self._prepare_round(done)
+        self._wait_for(self._sync)
+        return self._end_round(bytes_before)
+
+    def _launch(self) -> RoundInFlight:
+        """Starts a round in a thread. It cannot end the epoch, because this rank is not done in it."""
+        bytes_before = self._local.bytes_sent
+        self._prepare_round(done=False)
+        trained = weights.flattened(self.side.trained())
+        statistics = weights.flattened(self._statistics())
+        warnings.filterwarnings("ignore", _UNSENT, module=__name__)  # a thread cannot catch warnings
+        return RoundInFlight(_run_in_thread(self._local.sync), trained, statistics, bytes_before)
+
+    def _begin_extra_step(self, flight: RoundInFlight) -> None:
+        self.is_late = True
+        flight.extra_taken += 1
+        self._extra_taken += 1
+        self.progress.step -= 1  # the loop counts every batch
+
+    def _land(self, flight: RoundInFlight) -> None:
+        """Ends the round in flight, and keeps what the networks have learned since it began."""
+        self._in_flight = None
+        self.is_late = False
+        self._wait_for(flight.future.result)
+        weight_change = weights.learned(self.side.trained(), flight.trained)
+        statistics_change = weights.learned(self._statistics(), flight.statistics)
+        self._end_round(flight.bytes_before)
+        if weights.is_sound(self.side, self._node, weight_change, statistics_change):
+            # Running statistics start from the mean: with their change added, a variance could be negative.
+            weights.assign(self.side.trained(), self._shared.weights.data + weight_change)
+        self._pace = 1.0 + flight.extra_taken / max(1, self._steps_since_round)
+        self._steps_since_round = 0
+
+    def _prepare_round(self, done: bool) -> None:
+        progress = self.progress
         if self._lone_site is None:
             self._add_progress()
         nbytes = 0 if self._remote is None else self._remote.nbytes // max(1, self._steps_since_round)
         wait_ms = round(1000 * self._wait_s)
-        rows = self._average(
-            Row(progress.epoch, progress.step, self._until, done, nbytes, self._weight, wait_ms)
-        )
+        self._write_row(Row(progress.epoch, progress.step, self._until, done, nbytes, self._weight, wait_ms))
+
+    def _end_round(self, bytes_before: int) -> bool:
+        step_before = self._step_of_round
+        rows = self._read_rows()
         is_over = all(row.done for row in rows.values())
         sites = [rank for rank, row in rows.items() if row.weight]
         self.site_waits = {site: rows[site].note / 1000 for site in sites}
@@ -295,14 +382,29 @@ class Worker(Role):
 
     def _average(self, row: Row | None) -> dict[int, Row]:
         """Runs a round with this rank's ``row``, and returns the rows of all ranks that gave one."""
+        self._write_row(row)
+        self._wait_for(self._sync)
+        return self._read_rows()
+
+    def _write_row(self, row: Row | None) -> None:
         self._shared.rows.zero_()
         if row is not None:
             self._shared.write_row(self._node, row, self.sectors.weights)
-        start_s = time.monotonic()
+        if self._extra_steps:
+            self._shared.paces.zero_()
+            self._shared.paces[self._node] = self._pace
+
+    def _sync(self) -> None:
         with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", "local_sgd: after sync")  # residuals follow in the next round
+            warnings.filterwarnings("ignore", _UNSENT)
             self._local.sync()
+
+    def _wait_for(self, action: Callable[[], None]) -> None:
+        start_s = time.monotonic()
+        action()
         self._wait_s += time.monotonic() - start_s
+
+    def _read_rows(self) -> dict[int, Row]:
         if self._local.codec == "auto":
             decisions = dd.policy(self._group, feedback=True).log
             if decisions:
@@ -312,10 +414,17 @@ class Worker(Role):
         site_weights = {rank: rows[rank].weight for rank in rows if rows[rank].weight}
         if site_weights:
             self.sectors.set_weights(site_weights)
-            self._factor = len(self._nodes) * self._weight / sum(site_weights.values())
+            self._factor = self._find_factor(site_weights)
             self._step_of_round = max(rows[site].step for site in site_weights)
             self.progress.step = self._step_of_round
         return rows
+
+    def _find_factor(self, site_weights: Mapping[int, float]) -> float:
+        """A site's change is divided by its pace, as in `LocalSGD`, so that fast sites do not count more."""
+        if not self._extra_steps or self._node not in site_weights:
+            return len(self._nodes) * self._weight / sum(site_weights.values())
+        shares = {site: weight / float(self._shared.paces[site]) for site, weight in site_weights.items()}
+        return len(self._nodes) * shares[self._node] / sum(shares.values())
 
     def notice(self, optimizer: Optimizer) -> None:
         if not self._has_warned:
@@ -333,13 +442,15 @@ class Worker(Role):
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
         if not self.has_joined:
-            self._shared.load_state_dict(state["shared"])
+            self._shared.load_state_dict(state["shared"], strict=False)  # with or without paces
             self._local.load_state_dict(state["local"])
             self._skew.rounds = state["rounds"]
 
     def stats(self) -> dict[str, Any]:
         local = self._local
         stats = {"bytes_sent": local.bytes_sent, "raw_bytes": local.raw_bytes, "wait_s": self._wait_s}
+        if self._extra_steps:
+            stats["extra_steps"] = self._extra_taken
         return {**stats, "codecs": {MODEL: self._codec}, "nodes": self._nodes, "skew": self._skew.value}
 
     def close(self, *, failed: bool) -> None:
@@ -357,6 +468,22 @@ def _find_statistics(side: Side) -> list[tuple[nn.Module, str]]:
             if buffer.is_floating_point() and buffer.isfinite().all():
                 statistics.append((layer, name))
     return statistics
+
+
+def _run_in_thread(action: Callable[[], None]) -> Future[None]:
+    """Unlike the thread of an executor, this one does not keep a failed script from ending."""
+    future: Future[None] = Future()
+
+    def run() -> None:
+        try:
+            action()
+        except BaseException as error:
+            future.set_exception(error)
+        else:
+            future.set_result(None)
+
+    threading.Thread(target=run, name="dance-gan-round", daemon=True).start()
+    return future
 
 
 def _world_size() -> int:
