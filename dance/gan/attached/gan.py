@@ -14,6 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
+from dance.distributed.toolkit import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.checkpoints import Checkpoints, Stateful
@@ -90,6 +91,11 @@ class AttachedGan:
     def has_data(self) -> bool:
         """Whether the latest loop over `batches` has yielded a batch here; log its losses only then."""
         return self._loop.has_data
+
+    @property
+    def is_late(self) -> bool:
+        """Whether this batch is one of the ``extra_steps``; do not count it, or step a scheduler after it."""
+        return self._role.is_late
 
     @property
     def epoch(self) -> int:
@@ -278,10 +284,11 @@ class AttachedGan:
             compression), ``wait_s`` (seconds spent waiting for peers) and ``codecs`` (the last one for each
             kind of tensor). The model parallel layout adds ``bytes_received``, ``messages_sent`` and
             ``links``: for each peer, the estimated ``mbps`` towards it and the ``codecs``. The data parallel
-            layout adds ``skew``, once it is measured.
+            layout adds ``skew``, once it is measured. ``link_mbps``, ``link_is_lower_bound``,
+            ``round_trip_s`` and ``packet_loss`` describe the connections to other machines, or are None.
         """
         self._must_read_epoch = False  # the script may count steps instead
-        return {"steps": self._progress.step, **self._role.stats()}
+        return {"steps": self._progress.step, **self._role.stats(), **link_stats(None)}
 
     def close(self) -> None:
         """Waits for the other ranks' last requests and leaves the run. The end of the script does so, too."""

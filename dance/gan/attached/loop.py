@@ -65,8 +65,8 @@ class Loop:
         self._first_step = self._progress.step - self._resumed_batches
         remaining = max(1, length - self._resumed_batches) if length else 0
         self._resumed_batches = 0
-        is_late = self._progress.epoch < self._role.run_epoch
-        if not is_late:
+        is_skipped = self._progress.epoch < self._role.run_epoch
+        if not is_skipped:
             self._watch.idle_epochs.check(self._progress.step)
         first_step = self._progress.step
         try:

@@ -115,6 +115,7 @@ class Role:
     """The part that a rank plays in a layout. This base class trains alone, in a single process."""
 
     takes_data = True
+    is_late = False
 
     def __init__(self, side: Side, progress: Progress) -> None:
         self.side = side
