@@ -45,7 +45,8 @@ def _estimate(
         ([100] * 8, 0.05, 100, False),
         ([100] * 8, 0.0, 100, True),  # a window or a buffer is the limit
         ([2, 4, 8, 16, 32], 0.05, 32, True),  # slow start
-        ([100] * 20 + [10] * 4, 0.05, 10, False),
+        ([100] * 20 + [10] * 4, 0.05, 10, True),
+        ([100] * 20 + [10] * 64, 0.05, 10, False),
         ([10] * 20 + [40, 80], 0.05, 80, True),
         ([100] * 8 + [10, 190], 0.0, 100, True),  # late acknowledgements
     ],

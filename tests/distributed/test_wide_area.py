@@ -30,6 +30,7 @@ from benchmarks.wide_area import launch
 from dance.base.tcp.monitor import Monitor
 from dance.distributed import connections
 from dance.distributed.members import Members
+from dance.distributed.torch_internals import store_of
 from dance.integrations import report
 from dance.local_sgd import LocalSGD, rounds
 
@@ -105,7 +106,7 @@ ENTRY_POINTS: dict[str, Callable[[nn.Module], object]] = {
     "powersgd": partial(_hook, "powersgd"),
     "local SGD": _local_sgd,
     "sites": partial(_local_sgd, group=[[0], [1, 2]]),
-    "members": lambda model: _local_sgd(model, members=Members.from_env()),
+    "members": lambda model: _local_sgd(model, members=Members(store_of(), dist.get_rank(), range(3))),
     "gossip": _gossip,
     "compress_all": partial(_any_program, torch.float32),
     "compress_all, integers": partial(_any_program, torch.int64),
@@ -115,8 +116,7 @@ ENTRY_POINTS: dict[str, Callable[[nn.Module], object]] = {
 
 
 def _use(name: str, rank: int, bed: Testbed) -> tuple[str, float]:
-    if name != "members":
-        dist.init_process_group("gloo")
+    dist.init_process_group("gloo")
     bed.kept = ENTRY_POINTS[name](nn.Linear(300, 300))  # its groups stay open
     return _algorithms("not", "dst", bed.address(rank))[0], connections.link_stats(None)["round_trip_s"]
 

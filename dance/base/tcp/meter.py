@@ -146,7 +146,8 @@ class PathMeter:
                 full_mbps = mean(rates[start:end])
                 reached_mbps = _reached_mbps(windows[start:])
                 if reached_mbps < _STEADY * full_mbps and max(rates[start:]) < _STEADY**2 * full_mbps:
-                    return full_mbps, False
+                    # If it was faster a moment ago, other traffic may be passing.
+                    return full_mbps, _reached_mbps(windows) > _STEADY * full_mbps
                 return reached_mbps, True
         return _reached_mbps(windows), True
 
