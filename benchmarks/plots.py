@@ -23,6 +23,7 @@ from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
 from benchmarks.targets import NOTHING_SENT
+from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"
 IMAGES = Path(__file__).parents[1] / "docs" / "images"
@@ -134,7 +135,32 @@ def gan_by_bytes(results: Path) -> Figure:
     return figure
 
 
-PLOTS: Sequence[Callable[[Path], Figure]] = (kernels, time_by_link, quality_by_bytes, gan_by_bytes)
+def wide_area(results: Path) -> Figure:
+    """Returns bars of the share of time in which each method trains, with the range of the runs."""
+    stored = _read(results / "wide_area_training.json")
+    figure = _figure("Share of the time spent training: 82 million parameters, 100 Mbit/s", stored, 2.9)
+    methods = ["dance", "PowerSGD with BBR", "PowerSGD", "DDP"]
+    by_link = _grouped(stored["records"], "link")
+    for axes, link in zip(figure.subplots(1, len(by_link), sharey=True), by_link, strict=True):
+        by_method = _grouped(by_link[link], "method")
+        for position, method in enumerate(methods):
+            shares = [100 * record["share"] for record in by_method[method]]
+            if not shares:
+                axes.text(3, position, "not measured", va="center", color=OTHERS[2])
+                continue
+            share = statistics.median(shares)
+            axes.barh(position, share, color=OURS[0] if method == "dance" else OTHERS[2])
+            axes.hlines(position, min(shares), max(shares), color="black")
+            axes.text(max(shares) + 3, position, f"{share:.{int(share < 1)}f} %", va="center")
+        profile = PROFILES[link]
+        title = f"{1e3 * profile.round_trip_s:.0f} ms round trip, {100 * profile.loss:g} % loss"
+        axes.set_title(title if profile.loss else "no delay, no loss")
+        axes.set(xlim=(0, 125), xticks=(0, 50, 100), ylim=(len(methods) - 0.5, -0.5))
+        axes.set_yticks(range(len(methods)), methods)
+    return figure
+
+
+PLOTS: Sequence[Callable[[Path], Figure]] = (kernels, time_by_link, quality_by_bytes, gan_by_bytes, wide_area)
 
 
 def _by_bytes(axes: Axes, methods: Mapping[str, Sequence[Stored]], measure: str) -> None:

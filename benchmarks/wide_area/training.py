@@ -3,7 +3,8 @@
 The model has the 82 million parameters of distilgpt2, and a sleep of 3.5 s stands for a step. dance has the
 README's settings. PowerSGD is PyTorch's hook, with rank 4 and one bucket; it sends about as many bytes. DDP
 would need up to half an hour per step, so its model and its sleep are 1/64 as large. Neither rival overlaps
-its traffic with the step. Cells have the median, the least and the greatest of the runs.
+its traffic with the step, and PowerSGD's arithmetic, which a GPU would shorten, counts as lost time.
+Cells have the median, the least and the greatest of the runs.
 """
 
 from __future__ import annotations
