@@ -125,13 +125,15 @@ def quality_by_bytes(results: Path) -> Figure:
 
 
 def gan_by_bytes(results: Path) -> Figure:
-    """Returns the KID of each method of training a GAN over the bytes of a site."""
+    """Returns the KID and the FID of each method of training a GAN over the bytes of a site."""
     stored = _read(results / "own_gan.json")
     figure = _figure("A DCGAN at four sites: quality by bytes", stored, 4.2)
-    axes = figure.subplots()
-    methods = _grouped([each for each in stored["records"] if not each["method"].endswith("alone")], "method")
-    _by_bytes(axes, methods, "kid")
-    axes.set(xlabel="MB per site", ylabel="KID (lower is better)", ylim=(0, None))
+    methods = _grouped(_grouped(stored["records"], "study")["classes"], "method")
+    panels = figure.subplots(1, 2)
+    for axes, measure in zip(panels, ("kid", "fid"), strict=True):
+        _by_bytes(axes, methods, measure)
+        axes.set(xlabel="MB per site", ylabel=f"{measure.upper()} (lower is better)", ylim=(0, None))
+    panels[0].get_legend().remove()
     return figure
 
 

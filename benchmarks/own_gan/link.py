@@ -22,13 +22,15 @@ import torch.distributed as dist
 import dance
 from benchmarks.findings import RESULTS, findings, say
 from benchmarks.markdown import heading, table, write_page
-from benchmarks.own_gan.dcgan import SITES, Gan, batches
+from benchmarks.own_gan.networks import Gan
+from benchmarks.own_gan.tasks import Task
 from benchmarks.testbed.namespaces import Testbed
 from benchmarks.testbed.ranks import end_on_sigterm
 from benchmarks.testbed.trial import Parent, at_rank, trial
 from dance.cli.parsing import parse
 
 MODULE = "benchmarks.own_gan.link"
+TASK = Task()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,16 +53,17 @@ def measure(work: dict[str, Any], parent: Parent) -> None:
     """At every rank. The G-Node notes the time of each step, and the sites stop by the clock."""
     rank, seconds = dist.get_rank(), work["phase_s"] * len(work["mbps"])
     warnings.filterwarnings("ignore", "attach: the discriminator has BatchNorm")
+    examples = TASK.divide()[rank - 1]
     for codec in work["codecs"] * work["turns"]:
-        nets, times = Gan(0), list[float]()
+        nets, times = Gan(TASK, 0), list[float]()
         nets.g_adam.register_step_post_hook(lambda *_, times=times: times.append(time.monotonic()))
         gan = dance.gan.attach(nets.g, nets.d, nets.g_adam, nets.d_adam, codec=codec)
-        for real in gan.batches(batches(rank - 1, 2) if rank else None):  # first calls are slow
+        for real in gan.batches(examples.draw_batches(2) if rank else None):  # first calls are slow
             nets.step(real)
         parent.ask({})
         dist.barrier()
         start_s = time.monotonic()
-        for real in gan.batches(batches(rank - 1, 10**9) if rank else None):
+        for real in gan.batches(examples.draw_batches(10**9) if rank else None):
             nets.step(real)
             if time.monotonic() > start_s + seconds:
                 break
@@ -75,7 +78,7 @@ def main() -> int:
     work = {**asdict(config), "out": None}
     with (
         findings(MODULE, config.out) as found,
-        Testbed(SITES + 1, rate_mbps=config.mbps[0]) as bed,
+        Testbed(TASK.sites + 1, rate_mbps=config.mbps[0]) as bed,
         trial(MODULE, bed, work, timeout_s=3600) as records,
     ):
         for record in records:
