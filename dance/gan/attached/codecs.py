@@ -8,6 +8,7 @@ from typing import TypeAlias
 from dance.bandwidth import LinkInfo
 from dance.codecs import Codec, Like, Uncompressed
 from dance.codecs import codec as to_codec
+from dance.distributed.toolkit import path_of
 from dance.policy import Auto, Send
 
 Setting: TypeAlias = "Like | Mapping[str, Like]"
@@ -24,6 +25,7 @@ MODEL = "model"  # the kind of the data parallel layout, for which LocalSGD make
 _COARSEST_FOR_MODEL = "eden:bits=3"
 _KINDS = (*SAFE, MODEL)
 _SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
+_PACING = 0.4  # round trips over which TCP spreads even a short message, so that fewer bits gain nothing
 _NUMEL = 1 << 16  # at which the sizes of codecs are compared
 
 
@@ -59,6 +61,9 @@ class Codecs:
             return self.coarsest(kind)
         target = str(list(links))
         budget_s = _SHARE * step_s
+        path = path_of(None)
+        if path is not None and path.is_distant:
+            budget_s = max(budget_s, _PACING * path.round_trip_s)
         send = Send(kind=kind, round=step, numel=numel, target=target, links=estimates, budget_s=budget_s)
         return self._policy.choose(send)
 
