@@ -1,15 +1,16 @@
 """Byte messages of any length between the nodes of a gloo group, at the latency of one crossing.
 
 `ProcessGroupExchange` needs the shapes of its packets in advance, and asks for a payload after its header has
-arrived. Here the receives of the next message are always posted, so a request and its answer take one round
-trip. gloo accepts a message that is shorter than its receive; the rest of a longer one is asked for once, and
-both ends then enlarge the receive. The time between a message's length and its last byte measures the link.
+arrived. Here the receives of the next messages are always posted, so a request and its answer take one round
+trip. gloo accepts a message that is shorter than its receive; the rest of a longer one is asked for, and
+both ends enlarge later receives. The time between a message's length and its last byte measures the link.
 """
 
 from __future__ import annotations
 
 import threading
 import time
+from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
@@ -28,6 +29,7 @@ from dance.errors import PeerError
 MOST_NBYTES = 1 << 30
 _FIRST_ROOM = 1 << 18
 _LENGTH, _BODY, _REST = range(16, 19)  # tags
+_AHEAD = 3  # posted receives: a GAN's feedback, gossip and next call leave without waiting for each other
 _UNREAD = 4  # messages of a peer that are kept until they are read
 _MEASURED = 1 << 10  # the time of shorter messages says nothing about a link's rate
 _FOREVER = timedelta(days=365)  # a timeout in gloo would close all connections, so `receive` keeps the time
@@ -46,7 +48,8 @@ class Channels:
         self._node = nodes[group.rank()]
         self._ranks = {peer: nodes.index(peer) for peer in peers}
         self._timeout_s = timeout_of(group).total_seconds()
-        self._rooms = dict.fromkeys(self._ranks, _FIRST_ROOM)  # the length of each peer's next receive
+        # The lengths of each peer's posted receives.
+        self._rooms = {peer: deque([_FIRST_ROOM] * _AHEAD) for peer in self._ranks}
         self._closed = False
         self._inboxes: dict[int, Queue[Any]] = {peer: Queue(_UNREAD) for peer in self._ranks}
         self._sending: dict[int, SimpleQueue[Any]] = {peer: SimpleQueue() for peer in self._ranks}
@@ -67,11 +70,13 @@ class Channels:
         for peer, data in messages.items():
             self._post(peer, torch.tensor([len(data)], dtype=torch.int64, device="cpu"), _LENGTH)
         for peer, data in messages.items():
-            body, room = torch.frombuffer(data, dtype=torch.uint8), self._rooms[peer]
+            body = torch.frombuffer(data, dtype=torch.uint8)
+            rooms = self._rooms[peer]
+            rooms.append(_grow(rooms[-1], len(data)))
+            room = rooms.popleft()
             self._post(peer, body[:room], _BODY)
             if len(data) > room:
                 self._post(peer, body[room:], _REST)
-                self._rooms[peer] = _room_after(len(data))
 
     def has_arrived(self, peer: int) -> bool:
         """Returns whether `receive` would return or raise without waiting."""
@@ -123,11 +128,12 @@ class Channels:
                 work.wait(_FOREVER)
 
     def _read(self, peer: int) -> None:
-        room = _FIRST_ROOM
+        last_room = _FIRST_ROOM
         try:
-            posted = self._expect(peer, room)
+            posted = deque(self._expect(peer, last_room) for _ in range(_AHEAD))
             while not self._closed:
-                (length, length_work), (body, body_work) = posted
+                (length, length_work), (body, body_work) = posted.popleft()
+                room = len(body)
                 length_work.wait(_FOREVER)
                 start_s, num_bytes = time.monotonic(), int(length)
                 if not 0 < num_bytes <= MOST_NBYTES:
@@ -137,10 +143,11 @@ class Channels:
                 body_work.wait(_FOREVER)
                 if num_bytes > room:
                     rest_work.wait(_FOREVER)
-                    body, room = torch.cat([body, rest]), _room_after(num_bytes)
+                    body = torch.cat([body, rest])
+                last_room = _grow(last_room, num_bytes)
                 arrived = body[:num_bytes], time.monotonic() - start_s
                 try:
-                    posted = self._expect(peer, room)  # before any answer can leave
+                    posted.append(self._expect(peer, last_room))  # before any answer can leave
                 finally:
                     self._deliver(peer, arrived)
         except (RuntimeError, PeerError) as error:
@@ -163,5 +170,5 @@ class Channels:
         return None
 
 
-def _room_after(num_bytes: int) -> int:
-    return min(2 * num_bytes, MOST_NBYTES)
+def _grow(room: int, num_bytes: int) -> int:
+    return room if num_bytes <= room else min(2 * num_bytes, MOST_NBYTES)
