@@ -66,6 +66,9 @@ class LocalReplica:
         self._loaded = False  # whether a snapshot was loaded since the last regrouping
         self._resets, self._reset_at = 0, 0
         self._stuck = 0  # errors since a message was last applied
+        feedback = self._shared.options.feedback
+        if feedback is not None and rounds.pending is None:
+            feedback.begin_step()  # `rebuild` reverts a step, also after a failure before the first message
 
     def step(self) -> bool:
         """Counts an inner step; returns whether a round has ended."""

@@ -25,7 +25,7 @@ import numpy as np
 import pytest
 import torch
 import torch.distributed as dist
-from processes import HANGS_S, dump_stacks, forkserver, prepare
+from processes import HANGS_S, dump_stacks, forkserver, prepare, run_ranks
 
 import dance
 from dance.distributed.members import Members
@@ -271,3 +271,26 @@ def test_local_sgd_ends_with_one_model_that_has_taken_all_steps(options: Any, tm
     assert all(torch.equal(first, each) for each in others)
     # A node that joins has not taken the earlier steps of its round, which in an automatic run may be long.
     assert first.mean().item() == pytest.approx(4 * ROUNDS, rel=0.05 if options["every"] == 4 else 0.5)
+
+
+def _lose_peer_at_once(rank: int, port: int) -> tuple[int, ...]:
+    members = Members(torch.distributed.TCPStore("127.0.0.1", port), rank, range(2), timeout_s=30.0)
+    weights = torch.zeros(3000)
+    local = LocalSGD({"w": weights}, members=members, every="auto")
+    torch.distributed.barrier()
+    if rank == 1:
+        members.close()
+        return ()
+    local._replica.recovery.changed = lambda: False  # the loss shows only when an operation fails
+    local._rounds.tuner.limits_are_new = True  # so that the first operation is no message
+    local._rounds.tuner._other_limits = True
+    while not local.step():
+        weights += 1.0
+    nodes = local.nodes
+    local.close()
+    return nodes
+
+
+def test_local_sgd_survives_a_loss_before_its_first_message() -> None:
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    assert run_ranks(_lose_peer_at_once, 2, store.port)[0] == (0,)
