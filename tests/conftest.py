@@ -18,6 +18,8 @@ sys.path += [str(Path(__file__).parent / name) for name in ("ddp", "distributed"
 
 # TRL reports its use from a background thread, which tests that count TCP bytes would see.
 os.environ["HF_HUB_DISABLE_TELEMETRY"] = "1"
+# TCPStore looks up host names, and one lost DNS query would use up the time that a member has to connect.
+os.environ.setdefault("RES_OPTIONS", "timeout:1 attempts:1")
 
 import processes  # noqa: E402
 
