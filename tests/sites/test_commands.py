@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import json
 import os
+import secrets
 import signal
 import socket
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 import numpy as np
@@ -26,12 +27,19 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 PROGRAMS = str(Path(__file__).with_name("joined_programs.py"))
 
 
+def find_free_port() -> int:
+    """Returns a port below Linux's usual ephemeral range, from which other tests take theirs at any time."""
+    while True:
+        port = 20_000 + secrets.randbelow(10_000)
+        with suppress(OSError), socket.create_server(("127.0.0.1", port)):
+            return port
+
+
 class Sites:
     """Starts commands in the current folder, which has a log for each name."""
 
     def __init__(self, stack: ExitStack) -> None:
-        with socket.create_server(("127.0.0.1", 0)) as probe:
-            self.address = f"127.0.0.1:{probe.getsockname()[1]}"
+        self.address = f"127.0.0.1:{find_free_port()}"
         self._stack = stack
         self.running: dict[str, subprocess.Popen[bytes]] = {}
 

@@ -89,6 +89,7 @@ def _forked(function: Callable[..., Any], args: Any, world: int, site: int) -> l
 
 
 def _main(function: Callable[..., Any], args: Any, rank: int, world: int, site: int, folder: Path) -> None:
+    torch.set_num_threads(1)  # renews torch's pool after the fork, before threads that load weights use it
     os.chdir(folder)
     log = os.open(f"log{rank}", os.O_WRONLY | os.O_CREAT | os.O_APPEND)
     for stream in (1, 2):
