@@ -178,7 +178,7 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
         return made
 
     def __getstate__(self) -> dict[str, Any]:
-        return {name: each for name, each in vars(self).items() if name not in ("begin_pass", "extension")}
+        return {name: value for name, value in vars(self).items() if name not in ("begin_pass", "extension")}
 
     def __iter__(self) -> Iterator[Any]:
         self.evaluates, other = self.begin_pass()
