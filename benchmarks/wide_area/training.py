@@ -24,7 +24,7 @@ from torch.distributed.algorithms.ddp_comm_hooks import default_hooks, powerSGD_
 from benchmarks import markdown
 from benchmarks.testbed.profiles import PROFILES
 from benchmarks.wide_area import launch
-from dance.distributed.toolkit import watch_connections
+from dance.distributed.connections import watch_connections
 from dance.local_sgd import LocalSGD
 
 STEP_S = 3.5

@@ -20,16 +20,10 @@ from dance.ddp.overlap import submit_bucket
 from dance.ddp.parameters import ddp_in
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.ddp.state import NONE, Algorithm, CompressionState
-from dance.distributed.toolkit import (
-    Bundle,
-    Request,
-    Residual,
-    add_keeping_rounding_error,
-    check_same,
-    common_seed,
-    group_and_state,
-    is_used_up,
-)
+from dance.distributed.group import group_and_state
+from dance.distributed.request import Bundle, Request
+from dance.distributed.residuals import Residual, add_keeping_rounding_error, is_used_up
+from dance.distributed.settings_check import check_same, common_seed
 
 _UNCOMPRESSED = "with the left factors"
 _SMALL = 1 << 14  # elements; larger matrices are reduced one by one

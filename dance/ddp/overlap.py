@@ -10,19 +10,15 @@ from typing import Any
 import torch.distributed as dist
 
 from dance.distributed import Work
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.connections import path_of
+from dance.distributed.execution import Execution, submit
+from dance.distributed.gloo.transport import Gloo
+from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import Sites, hierarchy_of
-from dance.distributed.toolkit import (
-    CallId,
-    EncodeBuffer,
-    Execution,
-    Gloo,
-    Request,
-    Transport,
-    group_and_state,
-    is_staged,
-    path_of,
-    submit,
-)
+from dance.distributed.request import CallId, Request
+from dance.distributed.staging import is_staged
+from dance.distributed.transport import Transport
 from dance.plan import CHUNK_NUMEL
 
 _RESIDUALS_LOCK = threading.Lock()

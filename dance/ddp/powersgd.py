@@ -35,16 +35,13 @@ from dance.codecs.packet import derive_seed
 from dance.ddp.parameters import GroupRef
 from dance.ddp.powersgd_settings import PowerSGD as PowerSGD
 from dance.ddp.stacks import Stacks
+from dance.distributed.execution import submit
+from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import Sites, place_between_sites
-from dance.distributed.toolkit import (
-    Download,
-    Request,
-    Spikes,
-    group_and_state,
-    one_bundle,
-    submit,
-    working_device,
-)
+from dance.distributed.request import Request, one_bundle
+from dance.distributed.residuals import Spikes
+from dance.distributed.staging import working_device
+from dance.distributed.streams import Download
 from dance.plan import plan
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache

@@ -26,8 +26,10 @@ from dance.ddp.buckets import Layout, strides_in_bucket
 from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_parameters
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.distributed import CallStats, Work
+from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, sites_of
-from dance.distributed.toolkit import NonFiniteCalls, Totals, codec_in_words, link_stats
+from dance.distributed.settings_check import codec_in_words
+from dance.distributed.work import NonFiniteCalls, Totals
 
 NONE = to_codec("none")
 

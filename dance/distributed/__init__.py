@@ -13,7 +13,7 @@ ARCHITECTURE.md follows that call through these modules:
 
 `gathers` and `pairwise` have the other public collectives, and `group` the state of a process group. `nccl`,
 `two_level`, `policies` and `residuals` are imported by the first call that needs them.
-Training methods build on `toolkit`.
+Training methods pass a `Request` to `execution.submit`, or start an `Execution` with buffers of their own.
 
 CONTRIBUTING.md says what a new collective needs.
 """

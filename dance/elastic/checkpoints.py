@@ -24,7 +24,8 @@ from dance.base.files import make_folder, writing
 from dance.base.packing import pack, unpack
 from dance.base.snapshot import AllRanks, HasRankState, broadcast_bytes, rank_and_world, restored
 from dance.base.store import CheckpointStore, Part, all_parts, digest_of, read_verified
-from dance.distributed.toolkit import gather_over, gather_settings, group_and_state
+from dance.distributed.group import group_and_state
+from dance.distributed.settings_check import gather_over, gather_settings
 from dance.elastic.shards import cut, has_pieces, join, like_those_of, retyped
 from dance.errors import DanceError
 

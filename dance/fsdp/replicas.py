@@ -9,7 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import torch_reduce_scatter
+from dance.distributed.direct import torch_reduce_scatter
 from dance.fsdp.message import GradientMessage
 
 

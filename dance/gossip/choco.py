@@ -17,7 +17,7 @@ from dance.codecs import codec as to_codec
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.toolkit import check_same, gather_over, gather_settings
+from dance.distributed.settings_check import check_same, gather_over, gather_settings
 from dance.gossip.node import GossipNode
 from dance.gossip.replica import GossipReplica, found_members, guard
 from dance.gossip.step_size import GossipOptions

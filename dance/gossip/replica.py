@@ -27,7 +27,7 @@ from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.members import Members, OutlierError, SpareStores, outliers, size_of
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
-from dance.distributed.toolkit import NETWORK
+from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, store_of
 from dance.errors import NonFiniteError, PeerError
 from dance.gossip.node import GossipNode

@@ -9,7 +9,8 @@ from typing import Any
 
 import torch
 
-from dance.distributed.toolkit import codec_in_words, link_stats
+from dance.distributed.connections import link_stats
+from dance.distributed.settings_check import codec_in_words
 from dance.fsdp import Compression
 from dance.local_sgd import LocalSGD
 

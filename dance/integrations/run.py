@@ -17,7 +17,7 @@ import dance.fsdp
 from dance.base.snapshot import rank_and_world
 from dance.ddp.parameters import ddp_in
 from dance.distributed.model_tensors import ModelTensors
-from dance.distributed.toolkit import gather_over, gather_settings
+from dance.distributed.settings_check import gather_over, gather_settings
 from dance.distributed.torch_internals import PrefixStore, collectives_so_far, store_of
 from dance.integrations import report, sharded
 from dance.integrations.agreement import Interruptions, Meetings

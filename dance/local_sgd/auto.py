@@ -13,7 +13,9 @@ import dance.distributed as dd
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeeds
-from dance.distributed.toolkit import gather_nbytes, group_and_state, keep_pace
+from dance.distributed.group import group_and_state
+from dance.distributed.settings_check import gather_nbytes
+from dance.distributed.streams import keep_pace
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.choice import Choice
 from dance.local_sgd.limits import Limits

@@ -17,7 +17,7 @@ from dance.bandwidth import LinkInfo
 from dance.codecs import HEADER_NBYTES, Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import Speed
-from dance.distributed.toolkit import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
+from dance.distributed.gloo.wire import RECEIVE_FRAMING_NBYTES, SEND_FRAMING_NBYTES
 from dance.local_sgd.arguments import LONGEST
 from dance.plan import adds_again, for_two_hops, plan
 from dance.policy.candidates import relative_error

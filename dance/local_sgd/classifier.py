@@ -15,7 +15,9 @@ from torch.nn.functional import one_hot
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.toolkit import Request, one_bundle, submit, working_device
+from dance.distributed.execution import submit
+from dance.distributed.request import Request, one_bundle
+from dance.distributed.staging import working_device
 
 _RIDGE = 1e-3  # added to the eigenvalues of the correlations, whose mean is 1
 

@@ -18,7 +18,10 @@ import torch.distributed as dist
 
 import dance.distributed as dd
 from dance.codecs import Codec
-from dance.distributed.toolkit import gather_nbytes, group_and_state, keep_pace, upload, working_device
+from dance.distributed.group import group_and_state
+from dance.distributed.settings_check import gather_nbytes
+from dance.distributed.staging import working_device
+from dance.distributed.streams import keep_pace, upload
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.message import Message
 from dance.local_sgd.rounds import Rounds

@@ -22,7 +22,7 @@ from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.model_tensors import ModelTensors, Parameters
-from dance.distributed.toolkit import codec_in_words
+from dance.distributed.settings_check import codec_in_words
 from dance.local_sgd import arguments
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.extra_steps import ExtraStepRounds

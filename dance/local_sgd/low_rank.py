@@ -13,7 +13,8 @@ from itertools import pairwise
 
 import torch
 
-from dance.distributed.toolkit import EncodeBuffer, placeholder, upload
+from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.streams import upload
 from dance.local_sgd.update import Derived, Segment
 from dance.local_sgd.vectors import Spans, cut
 from dance.plan import CHUNK_NUMEL, Span

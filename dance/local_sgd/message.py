@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import torch
 
 import dance.distributed as dd
-from dance.distributed.toolkit import capture_exception
+from dance.distributed.work import capture_exception
 from dance.errors import DanceError, NonFiniteError
 from dance.local_sgd.update import Update
 from dance.local_sgd.vectors import Spans, Vector

@@ -15,7 +15,7 @@ from dance.distributed.hierarchy import (
     process_group,
     sites_of,
 )
-from dance.distributed.toolkit import GroupGather
+from dance.distributed.settings_check import GroupGather
 from dance.local_sgd.model import TrackedModel
 
 

@@ -14,8 +14,10 @@ import torch.distributed as dist
 
 from dance.base.snapshot import restored
 from dance.codecs import DTYPES
+from dance.distributed.group import group_and_state
 from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
-from dance.distributed.toolkit import GroupGather, Pieces, by_value, gather_settings, group_and_state
+from dance.distributed.pieces import Pieces
+from dance.distributed.settings_check import GroupGather, by_value, gather_settings
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel

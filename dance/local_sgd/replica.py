@@ -16,10 +16,10 @@ from operator import itemgetter
 from typing import Any
 
 from dance.base.snapshot import rank_and_world, restored
+from dance.distributed.group import group_and_state
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import digest
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
-from dance.distributed.toolkit import group_and_state
 from dance.distributed.torch_internals import set_timeout
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import snapshot

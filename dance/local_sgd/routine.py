@@ -16,7 +16,11 @@ from weakref import WeakKeyDictionary, ref
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import Download, Execution, GroupState, Transport, torch_all_gather, upload
+from dance.distributed.direct import torch_all_gather
+from dance.distributed.execution import Execution
+from dance.distributed.group import GroupState
+from dance.distributed.streams import Download, upload
+from dance.distributed.transport import Transport
 from dance.distributed.two_level import TwoLevel
 from dance.errors import DanceError
 from dance.local_sgd.message import NOT_FINITE, Note, digest_of

@@ -12,7 +12,8 @@ import torch
 
 from dance.codecs import SPARSE, Codec, Uncompressed
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.toolkit import EXACT, EncodeBuffer, Residual
+from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.residuals import Residual
 from dance.errors import NonFiniteError
 from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey

@@ -12,8 +12,9 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, Sites, process_group
-from dance.distributed.toolkit import GroupGather, check_same, gather_settings, group_and_state
+from dance.distributed.settings_check import GroupGather, check_same, gather_settings
 from dance.distributed.torch_internals import PrefixStore, all_ddp_modules, store_of
 from dance.local_sgd import checks
 from dance.local_sgd.model import TrackedModel

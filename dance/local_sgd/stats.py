@@ -9,7 +9,8 @@ from typing import Any
 import torch
 
 from dance.codecs import Codec
-from dance.distributed.toolkit import codec_in_words, link_stats, path_of
+from dance.distributed.connections import link_stats, path_of
+from dance.distributed.settings_check import codec_in_words
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule

@@ -17,18 +17,13 @@ import torch.distributed as dist
 from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed import Work
-from dance.distributed.toolkit import (
-    NETWORK,
-    Bundle,
-    CodecLike,
-    EncodeBuffer,
-    Execution,
-    Request,
-    Transport,
-    group_and_state,
-    lent_to_threads,
-    placeholder,
-)
+from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.execution import Execution
+from dance.distributed.group import group_and_state
+from dance.distributed.request import Bundle, CodecLike, Request
+from dance.distributed.sockets import NETWORK
+from dance.distributed.staging import lent_to_threads
+from dance.distributed.transport import Transport
 from dance.errors import NonFiniteError
 from dance.local_sgd.message import NOT_FINITE, NOT_READY, Note, NotesDifferError
 from dance.local_sgd.placement import Placement

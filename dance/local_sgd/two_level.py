@@ -12,7 +12,9 @@ from dataclasses import replace
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import EncodeBuffer, Request, Transport
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.request import Request
+from dance.distributed.transport import Transport
 from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
 from dance.local_sgd.update import Derived
 

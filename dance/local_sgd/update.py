@@ -20,7 +20,9 @@ from dance.codecs.arrays import kind_of
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
-from dance.distributed.toolkit import EncodeBuffer, Pieces, in_turn, is_staged, placeholder, shaped
+from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.pieces import Pieces, shaped
+from dance.distributed.staging import in_turn, is_staged
 from dance.local_sgd.outer import steps_of
 from dance.local_sgd.vectors import Spans, Vector, count, cut, pieces_of
 from dance.plan import Span

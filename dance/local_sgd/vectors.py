@@ -7,7 +7,7 @@ from itertools import accumulate
 
 import torch
 
-from dance.distributed.toolkit import Pieces, blocks
+from dance.distributed.pieces import Pieces, blocks
 from dance.plan import Span
 
 Spans = dict[str, Span]

@@ -16,7 +16,7 @@ from dance.base.tcp.meter import PathEstimate
 from dance.base.tcp.monitor import describe_loss, remedy_for_loss
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
-from dance.distributed.toolkit import path_of
+from dance.distributed.connections import path_of
 from dance.local_sgd.message import Costs, Message
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule

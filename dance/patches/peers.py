@@ -15,7 +15,8 @@ import numpy as np
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import GroupGather, gather_settings, watch_connections
+from dance.distributed.connections import watch_connections
+from dance.distributed.settings_check import GroupGather, gather_settings
 from dance.errors import PeerError
 from dance.patches.index import Index, Version
 from dance.patches.layout import Layout

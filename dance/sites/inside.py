@@ -30,7 +30,7 @@ from dance.base.tcp.connection import tcp_sockets
 from dance.base.tcp.meter import PathEstimate
 from dance.base.write_text import digest
 from dance.distributed.members import Members
-from dance.distributed.toolkit import NETWORK
+from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import (
     PrefixStore,
     gloo_options,

@@ -16,7 +16,7 @@ from torch.nn.utils import parameters_to_vector
 import dance
 import dance.distributed as dd
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
-from dance.distributed.toolkit import group_and_state
+from dance.distributed.group import group_and_state
 from dance.distributed.torch_internals import store_of
 from dance.errors import NonFiniteError, PeerError
 from dance.local_sgd import LocalSGD

@@ -20,9 +20,9 @@ from torch import nn
 import dance
 import dance.distributed as dd
 from benchmarks.outside import peak_nbytes, tcp_bytes
+from dance.distributed.execution import submit
 from dance.distributed.pieces import Pieces
-from dance.distributed.request import one_bundle
-from dance.distributed.toolkit import Request, submit
+from dance.distributed.request import Request, one_bundle
 from dance.local_sgd import LocalSGD
 
 pytestmark = pytest.mark.processes

@@ -8,7 +8,7 @@ from typing import TypeAlias
 from dance.bandwidth import LinkInfo
 from dance.codecs import Codec, Like, Uncompressed
 from dance.codecs import codec as to_codec
-from dance.distributed.toolkit import path_of
+from dance.distributed.connections import path_of
 from dance.policy import Auto, Send
 
 Setting: TypeAlias = "Like | Mapping[str, Like]"

@@ -14,7 +14,7 @@ from torch import Tensor
 from torch.optim import Optimizer
 from torch.optim.optimizer import register_optimizer_step_pre_hook
 
-from dance.distributed.toolkit import link_stats
+from dance.distributed.connections import link_stats
 from dance.errors import PeerError
 from dance.gan.attached.batches import Batches, LoaderLengths
 from dance.gan.attached.checkpoints import Checkpoints, Stateful

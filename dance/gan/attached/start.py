@@ -16,7 +16,7 @@ import torch.distributed as dist
 from dance.base.site_names import withdrawn
 from dance.distributed.members import Group, Members
 from dance.distributed.recovery import transfer
-from dance.distributed.toolkit import check_same, gather_over, gather_settings
+from dance.distributed.settings_check import check_same, gather_over, gather_settings
 from dance.errors import PeerError
 from dance.gan.attached.network import new_gloo_group, release
 from dance.gan.attached.role import LOG, MAIN, Position, Side

@@ -31,7 +31,7 @@ from dance.data.load import load_path
 from dance.data.partitions import partition
 from dance.data.sources import names
 from dance.data.value_range import BYTES, UnclearRangeError
-from dance.distributed.toolkit import Gather, gather_settings
+from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.config.settings import refusal

@@ -16,7 +16,7 @@ import torch
 import dance
 from dance.data import ImageData
 from dance.data.sources import names
-from dance.distributed.toolkit import Gather, by_value, gather_settings
+from dance.distributed.settings_check import Gather, by_value, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of

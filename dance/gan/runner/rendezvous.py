@@ -21,7 +21,7 @@ from dance.base.site_names import withdrawn
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members, listens, without_store_logging
 from dance.distributed.recovery import AbortError, Recovery, Roster
-from dance.distributed.toolkit import gather_over
+from dance.distributed.settings_check import gather_over
 from dance.distributed.torch_internals import TCPStore
 from dance.errors import DanceError, PeerError
 from dance.gan.config import RunConfig

@@ -15,7 +15,7 @@ import torch
 
 from dance.base.store import all_parts
 from dance.data.sources import names
-from dance.distributed.toolkit import Gather, gather_settings
+from dance.distributed.settings_check import Gather, gather_settings
 from dance.errors import DanceError
 from dance.gan.config import AUTO, RunConfig, under_torchrun
 from dance.gan.config.named_settings import flat

@@ -17,7 +17,10 @@ import torch.distributed as dist
 
 from dance.codecs import Codec
 from dance.distributed import CallStats
-from dance.distributed.toolkit import MIN_BYTES, Bundle, Request, blocks, record_event, submit
+from dance.distributed.execution import submit
+from dance.distributed.pieces import blocks
+from dance.distributed.request import MIN_BYTES, Bundle, Request
+from dance.distributed.streams import record_event
 from dance.integrations.any_program.padding import clear_padding
 from dance.integrations.any_program.routes import Route
 from dance.integrations.any_program.rules import LOSSLESS, Rules

@@ -6,7 +6,7 @@ import warnings
 from contextlib import ExitStack
 
 from dance.codecs import Like
-from dance.distributed.toolkit import path_of
+from dance.distributed.connections import path_of
 from dance.integrations.any_program import operators
 from dance.integrations.any_program.link import FAST_MBPS
 from dance.integrations.any_program.routes import PROBED_MBPS

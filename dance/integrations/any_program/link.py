@@ -14,7 +14,7 @@ from contextlib import suppress
 import torch
 import torch.distributed as dist
 
-from dance.distributed.toolkit import group_and_state
+from dance.distributed.group import group_and_state
 from dance.errors import PeerError
 
 FAST_MBPS = 3000.0  # from here on `lossless` takes longer than the bytes that it saves

@@ -20,7 +20,7 @@ from dance.codecs import HEADER_NBYTES, Codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
-from dance.distributed.toolkit import record_event
+from dance.distributed.streams import record_event
 from dance.errors import FrameError, NonFiniteError
 from dance.integrations.any_program.link import Probe, in_background
 from dance.integrations.any_program.routes import Route, other_pairs

@@ -16,7 +16,8 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import DTYPES
-from dance.distributed.toolkit import MIN_BYTES, watch_connections
+from dance.distributed.connections import watch_connections
+from dance.distributed.request import MIN_BYTES
 from dance.distributed.torch_internals import intercept_batches
 from dance.integrations.any_program import collectives as c
 from dance.integrations.any_program.messages import BATCHES, Message, end_batch, start_batch

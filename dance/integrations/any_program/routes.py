@@ -11,15 +11,10 @@ import torch.distributed as dist
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.toolkit import (
-    CodecLike,
-    GroupGather,
-    check_same,
-    group_and_state,
-    has_gloo,
-    has_nccl,
-    watch_connections,
-)
+from dance.distributed.connections import watch_connections
+from dance.distributed.group import group_and_state
+from dance.distributed.request import CodecLike
+from dance.distributed.settings_check import GroupGather, check_same, has_gloo, has_nccl
 from dance.distributed.torch_internals import is_registered, store_of
 from dance.integrations.any_program.link import FAST_MBPS, Probe, in_background
 from dance.integrations.any_program.rules import LOSSLESS, Rules
