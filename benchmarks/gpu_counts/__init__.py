@@ -1,0 +1,1 @@
+"""Counts of GPU work, from the simulated device and the compiled kernels. They are not timings."""
