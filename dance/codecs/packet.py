@@ -89,7 +89,7 @@ class Packet:
         """
         self._size()
         address, num_bytes, device, _, _ = self._memory
-        found = np.empty(_native.num_values(self._spec, self.numel), np.int64)
+        indices = np.empty(_native.num_values(self._spec, self.numel), np.int64)
         host = None if device < 0 else self._to_host()
         if self.numel >= self.codec.parallel_numel:
             _native.sync_threads_with_torch(self.numel)
@@ -100,9 +100,9 @@ class Packet:
             address if host is None else _native.address(host),
             num_bytes,
             self.numel,
-            _native.address(found),
+            _native.address(indices),
         )
-        return found
+        return indices
 
     def check_finite(self) -> None:
         """Raises NonFiniteError if the input was not finite and ``nonfinite`` was "raise".
@@ -230,13 +230,13 @@ class Packet:
             raise ValueError(
                 "out: its payload is of another library than the input; use a packet of the same"
             )
-        address, num_bytes, own_device, payload, _ = self._memory
+        address, num_bytes, payload_device, payload, _ = self._memory
         capacity, buffer = self._buffer or (num_bytes, payload)
         spec, needed, _ = layout
-        if needed > capacity or device != own_device:
+        if needed > capacity or device != payload_device:
             raise ValueError(
                 f"out: expected a packet with room for {needed} payload bytes on {place_text(device)}, "
-                f"got {capacity} on {place_text(own_device)}"
+                f"got {capacity} on {place_text(payload_device)}"
             )
         read_only = isinstance(payload, np.ndarray) and not payload.flags.writeable
         if read_only or (device >= 0 and not kind.may_reuse(payload)):
@@ -304,6 +304,54 @@ class Packet:
     def __repr__(self) -> str:
         size = "" if self._flags is not None and not self.codec.fixed_size else f", nbytes={self.nbytes}"
         return f"Packet({str(self.codec)!r}, shape={self.shape}, dtype={self.dtype}{size}, seed={self.seed})"
+
+
+def wrap_payload(codec: Codec, numel: int, dtype: int, payload: Any) -> Packet:
+    """Returns a packet in the uint8 array ``payload``, to encode or receive into. Nothing is checked."""
+    kind = kind_of(payload, "payload")
+    spec = codec.layout(numel, dtype)[0]
+    packet = Packet(codec, (numel,), spec, kind, kind.payload(payload, "payload"), numel)
+    packet._dtype = dtype
+    return packet
+
+
+def with_payload(packet: Packet, payload: Any, flags: Any = None) -> Packet:
+    """Returns ``packet`` with copies, on another device, of its payload and its `kernel_flags`."""
+    kind = kind_of(payload, "payload")
+    memory = kind.payload(payload, "payload")
+    moved = Packet(packet.codec, packet.shape, packet._spec, kind, memory, packet.numel)
+    moved.seed = packet.seed
+    moved.round = packet.round
+    moved.sender = packet.sender
+    moved._dtype = packet._dtype
+    moved._bad = packet._bad
+    if flags is not None and packet._report:
+        moved._bad = kind.read_flags(flags)[0]
+    return moved
+
+
+def copy_packet(source: Packet, target: Packet) -> None:
+    """Overwrites ``target`` with ``source``, in the memory of ``target``. Both are on the CPU."""
+    layout = (source._spec, source._memory[1], source.codec.fixed_size)
+    target._reuse(source.codec, source.shape, (target._kind, source.numel, CPU), layout)
+    target._to_host()[:] = source._to_host()
+    target.seed = source.seed
+    target._dtype = source._dtype
+
+
+def is_on_gpu(packet: Packet) -> bool:
+    return packet._memory[2] != CPU
+
+
+def kernel_flags(packet: Packet) -> Any:
+    """Returns the array on the GPU in which the encode reports a non-finite input; None if it was read."""
+    return packet._flags
+
+
+def order_after_encode(packet: Packet) -> None:
+    """Makes the current stream of the packet's GPU wait for its encode."""
+    stream, _ = packet._kind.stream(packet._memory[2])
+    packet._order_behind_encode(packet._kind, stream)
 
 
 def _restored(

@@ -7,7 +7,6 @@ from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from itertools import pairwise
-from typing import Any
 
 import torch
 
@@ -42,14 +41,27 @@ def upload(values: torch.Tensor, device: torch.device) -> torch.Tensor:
     return pinned.copy_(values).to(device, non_blocking=True)
 
 
+def start_download(values: torch.Tensor) -> torch.Tensor:
+    """Enqueues a copy of a CUDA tensor to pinned memory, and returns that; read it after an event."""
+    pinned = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
+    return pinned.copy_(values, non_blocking=True)
+
+
+@contextmanager
+def use_stream(stream: torch.cuda.Stream) -> Iterator[None]:
+    """Makes ``stream`` and its GPU current. A new thread would otherwise take half a gigabyte of GPU 0."""
+    with torch.cuda.device(stream.device), torch.cuda.stream(stream):
+        yield
+
+
 class Download:
     """An asynchronous copy of a small tensor to the host, in the current stream."""
 
     def __init__(self, values: torch.Tensor) -> None:
-        self._values, self._event = values, None
+        self._values = values
+        self._event = None
         if values.is_cuda:
-            self._values = torch.empty(values.shape, dtype=values.dtype, device="cpu", pin_memory=True)
-            self._values.copy_(values, non_blocking=True)
+            self._values = start_download(values)
             self._event = record_event(values.device)
 
     def wait(self) -> torch.Tensor:
@@ -63,19 +75,22 @@ class Stopwatch:
 
     def __init__(self, device: torch.device) -> None:
         self._device = device
-        self._marks: list[Any] = []
+        self._events: list[torch.cuda.Event] = []
+        self._times_s: list[float] = []
         self.lap()
 
     def lap(self) -> None:
         """Ends a stage."""
-        on_gpu = self._device.type == "cuda"
-        self._marks.append(record_event(self._device, timed=True) if on_gpu else time.monotonic())
+        if self._device.type == "cuda":
+            self._events.append(record_event(self._device, timed=True))
+        else:
+            self._times_s.append(time.monotonic())
 
     def seconds(self) -> list[float]:
         """Returns the durations of the stages; a GPU must have passed the last one."""
         if self._device.type == "cuda":
-            return [start.elapsed_time(end) / 1e3 for start, end in pairwise(self._marks)]
-        return [end - start for start, end in pairwise(self._marks)]
+            return [start.elapsed_time(end) / 1e3 for start, end in pairwise(self._events)]
+        return [end - start for start, end in pairwise(self._times_s)]
 
 
 class Enqueued:
@@ -86,7 +101,9 @@ class Enqueued:
     """
 
     def __init__(self, device: torch.device, held: object) -> None:
-        self._stream, self._event, self._held = torch.cuda.current_stream(device), record_event(device), held
+        self._stream = torch.cuda.current_stream(device)
+        self._event = record_event(device)
+        self._held = held
         self.callbacks: deque[Callable[[], None]] = deque()
         """Called in order by `synchronize`."""
 
@@ -119,16 +136,21 @@ class SideStream:
     def entered(self, device: torch.device) -> Iterator[None]:
         """Enqueues its block in the stream of ``device``, after all work in the current stream."""
         self.collect()
-        stream = self._streams.get(device)
-        if stream is None:  # with a high priority, because the network waits for its short kernels
-            stream = self._streams[device] = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+        stream = self.stream_of(device)
         stream.wait_stream(torch.cuda.current_stream(device))
-        with torch.cuda.device(device), torch.cuda.stream(stream):
+        with use_stream(stream):
             yield
+
+    def stream_of(self, device: torch.device) -> torch.cuda.Stream:
+        if device not in self._streams:
+            # A high priority, because the network waits for its short kernels.
+            self._streams[device] = torch.cuda.Stream(device, priority=-1)  # type: ignore[no-untyped-call]
+        return self._streams[device]
 
     def enqueued(self, device: torch.device, held: object) -> Enqueued:
         """Returns a marker of the end of a call, which `collect` completes unless it is awaited first."""
-        self._underway.append(enqueued := Enqueued(device, held))
+        enqueued = Enqueued(device, held)
+        self._underway.append(enqueued)
         return enqueued
 
     def collect(self) -> None:
