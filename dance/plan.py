@@ -20,7 +20,7 @@ from dance.codecs.sparse import Dgc, TopK
 
 SHARD_ALIGN = 256  # shards and chunks start at multiples of it, so residuals stay valid if the codec changes
 CHUNK_NUMEL = 1 << 19  # 2 MiB of float32, 4 ms of int8 at 1 Gbit/s
-MAX_CHUNKS = 64  # of one shard; larger shards have larger chunks
+MAX_CHUNKS = 1 << 16  # of one shard; larger shards have larger chunks
 TWO_HOP = (TopK, Dgc)  # sparse codecs whose sums can be encoded again
 ONE_SHOT_NBYTES = 8192  # up to this packet size a second phase costs more than it saves
 

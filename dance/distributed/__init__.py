@@ -12,7 +12,7 @@ ARCHITECTURE.md follows that call through these modules:
     transport     the interface of `direct` (torch's own collectives), `gloo` (packets) and `nccl` (payloads)
 
 `gathers` and `pairwise` have the other public collectives, and `group` the state of a process group. `nccl`,
-`two_level`, `policies` and `residuals` are imported by the first call that needs them.
+`two_level` and `policies` are imported by the first call that needs them.
 Training methods pass a `Request` to `execution.submit`, or start an `Execution` with buffers of their own.
 
 CONTRIBUTING.md says what a new collective needs.

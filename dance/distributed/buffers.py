@@ -74,6 +74,13 @@ class EncodeBuffer:
     def store(self, span: Span, result: torch.Tensor) -> None:
         """Takes the result of ``span`` from its `room`; may be called on any thread."""
 
+    def store_copy(self, span: Span, values: torch.Tensor) -> None:
+        """Takes ``values`` as the result of ``span``. Like the kernels, it is invisible to autograd."""
+        result = self.room(span)
+        with torch.inference_mode():
+            result.data.copy_(values)
+        self.store(span, result)
+
     def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
         """Takes the sum of ``packets`` as the result of ``span``; ``divisor`` is 1 or the number of ranks."""
         if len(packets) == 1:
@@ -93,7 +100,9 @@ class EncodeBuffer:
             total = coding.decode(packets[0]).float()
             for packet in packets[1:]:
                 total += coding.decode(packet)
-            return out.copy_(total.div_(len(packets)) if mean else total)
+            if mean:
+                divide_exactly(total, len(packets))
+            return out.copy_(total)
 
     def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
         """Takes the decoded vectors of all ranks, in order, if this buffer `gathers` its single span."""
@@ -122,16 +131,18 @@ class EncodeBuffer:
         """Writes the elements of ``span`` to ``packet`` exactly, with ``feedback`` plus their residual; for
         this rank only. Non-finite ones are written as zeros, unless the codec keeps them.
         """
-        if self._keeps_nonfinite():
+        if self.keeps_all_bits():
             packet.payload.view(self.values.dtype).copy_(self.read(span))
         else:
             self._encode(span, packet, EXACT, 0, feedback=feedback)
 
-    def _keeps_nonfinite(self) -> bool:
+    def keeps_all_bits(self) -> bool:
+        """Returns whether a packet decodes to exactly its input, NaN and infinity included."""
         return type(self.codec) is Lossless and not self.streams and self.residual_of((0, 0)) is None
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
-        x, residual = self.read(span), self.residual_of(span) if feedback else None
+        x = self.read(span)
+        residual = self.residual_of(span) if feedback else None
         start_s = time.perf_counter()
         try:
             if residual is None:
@@ -148,7 +159,7 @@ class EncodeBuffer:
         """Encodes the sum of ``packets``, the elements of ``span`` of all ranks. The residual of ``span`` is
         added, and then holds the error of this encode.
         """
-        if self._keeps_nonfinite():
+        if self.keeps_all_bits():
             coding.encode(self.add(packets, self.values.new_empty(span[1] - span[0])), self.codec, out=packet)
             return
         residual = self.residual_of(span)
@@ -158,6 +169,22 @@ class EncodeBuffer:
             self._note_nonfinite(span[0] + error.index)
         if residual is not None:
             self.keep(span, residual, None)
+
+    def read_kernel_report(self, span: Span, packet: Packet) -> None:
+        """Records a non-finite element that a GPU found when it encoded ``span``; waits for that GPU."""
+        try:
+            packet.check_finite()
+        except NonFiniteError as error:
+            self._note_nonfinite(span[0] + error.index)
+
+    def scan_for_nonfinite(self, span: Span) -> None:
+        """Records a non-finite element of ``span`` before it is encoded."""
+        if self.keeps_all_bits():
+            return
+        values = self.read(span)
+        extremes = torch.stack(torch.aminmax(values))
+        if not extremes.isfinite().all():
+            self._note_nonfinite(span[0] + int(values.isfinite().byte().argmin()))
 
     def _note_nonfinite(self, index: int) -> None:
         if self.nonfinite_at < 0:
@@ -178,6 +205,9 @@ class ScatteredBuffer(EncodeBuffer):
         self.pieces = Pieces(tensor.detach() for tensor in tensors)
         super().__init__(codec, placeholder(self.pieces.numel, tensors[0].dtype, tensors[0].device))
 
+    def keeps_all_bits(self) -> bool:
+        return type(self.codec) is Lossless and self.residual is None
+
     def read(self, span: Span) -> torch.Tensor:
         return self.pieces.gather(span)
 
@@ -186,6 +216,14 @@ class ScatteredBuffer(EncodeBuffer):
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         self.pieces.scatter(span, result)
+
+
+def divide_exactly(values: torch.Tensor, divisor: int) -> None:
+    """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
+    if values.is_cuda and divisor & (divisor - 1):
+        values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
+    else:
+        values.div_(divisor)
 
 
 def placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

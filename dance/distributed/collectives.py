@@ -14,7 +14,7 @@ from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import remember, repeat
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle, options_of
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
 from dance.distributed.work import Work
 
 ReduceOp = dist.ReduceOp
@@ -75,7 +75,12 @@ def all_reduce(
         collective="all_reduce",
         inputs=[one_bundle(tensor, codec, key)],
         op=op,
-        **options_of(locals()),
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
     work = submit(request, group)
     if may_repeat:
@@ -121,13 +126,21 @@ def all_reduce_coalesced(
         raise ValueError("all_reduce_coalesced: feedback needs keys, a different one for each tensor")
     check_tensors("all_reduce_coalesced", *tensors)
     names = [None] * len(tensors) if keys is None else keys
-    bundles = [one_bundle(*each) for each in zip(tensors, codecs, names, strict=True)]
+    bundles = [
+        one_bundle(tensor, tensor_codec, name)
+        for tensor, tensor_codec, name in zip(tensors, codecs, names, strict=True)
+    ]
     check_op("all_reduce", op)
     request = Request(
         collective="all_reduce",
         inputs=bundles,
         op=op,
-        **options_of(locals()),
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
     return submit(request, group)
 
@@ -169,6 +182,11 @@ def reduce_scatter_tensor(
         inputs=[one_bundle(input, codec, key)],
         outputs=[output],
         op=op,
-        **options_of(locals()),
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
     return submit(request, group)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
 from typing import Any
 
@@ -10,6 +10,7 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.bypass import bypass
 from dance.distributed.gloo.exact import ExactReduction, find_combine, view_as_bytes
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
@@ -18,7 +19,7 @@ from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
 from dance.distributed.transport import Transport
 from dance.distributed.work import CallStats, Work
-from dance.plan import broadcast_sends, direct_nbytes
+from dance.plan import Span, broadcast_sends, direct_nbytes
 
 # By the names that the installed version of torch prefers: it warns about the older ones.
 torch_reduce_scatter: Any = getattr(dist, "reduce_scatter_single", dist.reduce_scatter_tensor)
@@ -33,7 +34,8 @@ class Direct(Transport):
     encodes = False
 
     def __init__(self, group: dist.ProcessGroup, stats: CallStats, device: torch.device) -> None:
-        self._group, self.stats = group, stats
+        self._group = group
+        self.stats = stats
         if device.type == "cuda":
             self.watch = Stopwatch(device)
 
@@ -43,8 +45,9 @@ class Direct(Transport):
         return other
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Any:
-        pending = self._start(request, buffers[0].values, out)
-        sent, received = self._nbytes(request, buffers[0].values)  # while the messages are in flight
+        with bypass():
+            pending = self._start(request, buffers[0].values, out)
+        sent, received = self._count_bytes(request, buffers[0].values)  # while the messages are in flight
         self.stats.bytes_sent += sent
         self.stats.raw_bytes += sent
         self.stats.bytes_received += received
@@ -67,11 +70,14 @@ class Direct(Transport):
             case "reduce_scatter":
                 return torch_reduce_scatter(out, x, op, group=group, async_op=True)
             case "all_gather":
-                return torch_all_gather(_sendable(out), _sendable(x), group=group, async_op=True)
+                return torch_all_gather(_make_sendable(out), _make_sendable(x), group=group, async_op=True)
             case "broadcast":
-                return dist.broadcast(_sendable(x), group=group, group_src=request.source, async_op=True)
-        to, of = ([stop - start for start, stop in each.values()] for each in (request.taken, request.given))
-        return dist.all_to_all_single(out, x, to, of, group=group, async_op=True)
+                return dist.broadcast(_make_sendable(x), group=group, group_src=request.source, async_op=True)
+        output_split_sizes = _split_sizes(request.taken)
+        input_split_sizes = _split_sizes(request.given)
+        return dist.all_to_all_single(
+            out, x, output_split_sizes, input_split_sizes, group=group, async_op=True
+        )
 
     def _distant_wire(self, x: torch.Tensor) -> Wire | None:
         """Returns the wire of the group if gloo would carry ``x`` between distant ranks."""
@@ -79,22 +85,24 @@ class Direct(Transport):
         over_gloo = state.over_host and (x.is_cpu or not has_nccl(self._group))
         return state.wire if over_gloo and state.wire.is_distant else None
 
-    def _nbytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:
+    def _count_bytes(self, request: Request, x: torch.Tensor) -> tuple[int, int]:
         """Returns the bytes that this rank sends and receives, which torch does not report."""
-        name, rank, world = request.collective, self._group.rank(), self._group.size()
+        name = request.collective
+        rank = self._group.rank()
+        world = self._group.size()
         if request.source is not None:
             place = (rank - request.source) % world
             return broadcast_sends(place, world) * x.nbytes, x.nbytes if place else 0
         if name == "all_to_all":
-            sent, received = (
-                sum(stop - start for peer, (start, stop) in spans.items() if peer != rank) * x.itemsize
-                for spans in (request.given, request.taken)
-            )
-            return sent, received
+            send_sizes = _split_sizes(request.given)
+            recv_sizes = _split_sizes(request.taken)
+            sent_numel = sum(send_sizes) - send_sizes[rank]
+            received_numel = sum(recv_sizes) - recv_sizes[rank]
+            return sent_numel * x.itemsize, received_numel * x.itemsize
         if name == "reduce_scatter" and (x.is_cpu or not has_nccl(self._group)):
             name = "all_reduce"  # gloo reduces the whole tensor at all ranks, and then takes a shard
-        each_way = direct_nbytes(name, x.nbytes, world)
-        return each_way, each_way
+        num_bytes = direct_nbytes(name, x.nbytes, world)
+        return num_bytes, num_bytes
 
 
 def gather_at_once(out: torch.Tensor, x: torch.Tensor, group: dist.ProcessGroup) -> Any:
@@ -103,6 +111,10 @@ def gather_at_once(out: torch.Tensor, x: torch.Tensor, group: dist.ProcessGroup)
     return dist.all_to_all_single(view_as_bytes(out), copies, group=group, async_op=True)
 
 
-def _sendable(x: torch.Tensor) -> torch.Tensor:
+def _split_sizes(spans: Mapping[int, Span]) -> list[int]:
+    return [stop - start for start, stop in spans.values()]
+
+
+def _make_sendable(x: torch.Tensor) -> torch.Tensor:
     """Returns float8 as bytes, which gloo can send; other tensors as they are."""
     return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x

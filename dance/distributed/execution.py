@@ -10,51 +10,58 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import TypeAlias
 
 import torch
 import torch.distributed as dist
 
-from dance.codecs import Codec, Uncompressed
-from dance.codecs import codec as to_codec
+from dance.codecs import Lossless
 from dance.distributed.buffers import EXACT, EncodeBuffer, ScatteredBuffer
+from dance.distributed.bypass import bypass
+from dance.distributed.call_stats import describe
+from dance.distributed.codec_choice import choose_codecs
+from dance.distributed.device_packets import coding_device
 from dance.distributed.direct import Direct
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, hierarchy_of, process_group
 from dance.distributed.pieces import FlatBuffer
-from dance.distributed.request import FLOATS, Bundle, CallId, Request, is_policy, join
+from dance.distributed.profiling import begin_event, is_profiling
+from dance.distributed.request import CallId, Request, join
+from dance.distributed.residuals import CallFeedback
+from dance.distributed.sliced import Sliced, should_slice
 from dance.distributed.staging import is_staged, working_device
-from dance.distributed.streams import Download, Enqueued, Stopwatch
+from dance.distributed.streams import Download, Enqueued, Stopwatch, reach, record_event
 from dance.distributed.timeouts import add_reason
 from dance.distributed.transport import Transport
-from dance.distributed.work import CallStats, Work, capture_exception, describe
+from dance.distributed.work import CallStats, Waitable, Work, capture_exception
 
-if TYPE_CHECKING:
-    from dance.distributed.policies import Choice
+# The part of a call that uses its transport. An enqueued one may return `Transport.findings`.
+Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"
 
-_DEFAULT = to_codec("int8")
+_MAX_COPY_NUMEL = 1 << 21  # larger calls read and write their tensors in place, not in a concatenated copy
 
 
 def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = None) -> Work | None:
     """Executes a collective in ``group``, or in its ``sites``; returns the `Work` if it is asynchronous."""
     if sites is not None:
         group = SitesOver(sites, process_group(group))
-    of, state = group_and_state(process_group(group))
+    torch_group, state = group_and_state(process_group(group))
     request.check()
     levels = levels_of(request, group)
-    state = state if levels is None else levels.state
-    started = None
+    if levels is not None:
+        state = levels.state
+    work = None
     try:
         with state.beside(request.first.device):
             execution = Execution(request, state, levels)
-            (execution.run_direct if execution.is_direct else execution.run_encoded)(of)
-            started = execution
-            execution.share_figures(of)  # also after an error, which other ranks may not have
+            execution.run(torch_group)
+            work = execution.work
+            execution.share_figures(torch_group)  # also after an error, which other ranks may not have
     finally:
-        if started is not None and not request.async_op:
-            started.work.wait()  # in the caller's stream; raises the call's own error first
-    return started.work if request.async_op else None
+        if work is not None and not request.async_op:
+            work.wait()  # in the caller's stream; raises the call's own error first
+    return work if request.async_op else None
 
 
 def levels_of(request: Request, group: GroupLike) -> Hierarchy | None:
@@ -71,46 +78,58 @@ class Execution:
     Attributes:
         bundles: The inputs, joined by codec.
         is_direct: Whether torch's own collective executes the call.
-        device: Where buffers are encoded.
-        over_wire: Whether packets take the gloo transport.
+        device: Where this rank encodes the buffers.
+        over_wire: Whether `select` chooses the gloo transport.
         is_typical: Whether the cost of the call tells its policies anything.
     """
 
     def __init__(self, request: Request, state: GroupState, levels: Hierarchy | None = None) -> None:
-        self.request, self.state, self._levels = request, state, levels
-        served, shares = (1, 1) if levels is None else levels.shares(request.collective, request.source)
-        bundles, reason, self._choices = choose_codecs(request, state, shares)
-        self.bundles, self.is_typical = bundles, True
-        self.is_direct = request.has_direct and bool(reason or all(each.uncompressed for each in bundles))
-        self.device, self.over_wire = working_device(request.first.device), False
-        if not self.is_direct:
-            self.device, self.over_wire = state.route(request.first.device, [each.codec for each in bundles])
-        parts = tuple([(each.codec, each.numel) for each in bundles])
-        numel, raw_bytes, codec, algorithm = describe(
-            request.collective, parts, state.world, request.first.dtype, request.two_hops
-        )
-        if self.is_direct:  # that transport counts its own bytes
-            raw_bytes, codec, algorithm = 0, "none", "direct"
-        self.stats = CallStats(
-            collective=request.collective,
-            algorithm=algorithm,
-            codec=codec,
-            world=state.world,
-            numel=numel,
-            reason=reason,
-            raw_bytes=raw_bytes * served // shares,
-        )
+        self.request = request
+        self.state = state
+        self._levels = levels
+        num_served, num_shares = levels.shares(request.collective, request.source) if levels else (1, 1)
+        self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
+        self._has_shared_figures = False
+        self.is_typical = True
+        is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
+        self.is_direct = request.has_direct and is_uncompressed
+        self.device, self.over_wire = self._find_route()
+        self.stats = self._make_stats(reason)
+        self.stats.raw_bytes = self.stats.raw_bytes * num_served // num_shares
         self.work = Work(self.stats, request.results())
-        self.work.codecs = [(each.keys, each.codec) for each in bundles]
-        self._unshared = self._choices
+        self.work.codecs = [(bundle.keys, bundle.codec) for bundle in self.bundles]
+        self._profiler_event: torch.futures.Future[None] | None = None
         self._feedback = None
         if request.feedback is not None:
-            from dance.distributed.residuals import CallFeedback
-
             self._feedback = CallFeedback(request.feedback, request, state, self.device)
 
+    def _find_route(self) -> tuple[torch.device, bool]:
+        tensor_device = self.request.first.device
+        if self.is_direct:
+            return working_device(tensor_device), False
+        device, over_wire = self.state.route(tensor_device, [bundle.codec for bundle in self.bundles])
+        # With two levels gloo needs the floats on the host anyway, for the exact sum within a site.
+        if over_wire and self._levels is None:
+            device = coding_device(tensor_device)
+        return device, over_wire
+
+    def _make_stats(self, reason: str) -> CallStats:
+        request = self.request
+        world = self.state.world
+        sizes = tuple([(bundle.codec, bundle.numel) for bundle in self.bundles])
+        description = describe(request.collective, sizes, world, request.first.dtype, request.two_hops)
+        stats = CallStats(collective=request.collective, world=world, numel=description.numel, reason=reason)
+        if self.is_direct:  # that transport counts its own bytes
+            stats.algorithm = "direct"
+            stats.codec = "none"
+        else:
+            stats.algorithm = description.algorithm
+            stats.codec = description.codec
+            stats.raw_bytes = description.raw_bytes
+        return stats
+
     def select(self, group: dist.ProcessGroup, call: CallId | None) -> Transport:
-        """Returns the transport of this call; an enqueued one is timed from here on."""
+        """Returns the transport of this call, and loads it on first use. An enqueued one is timed from now."""
         transport: Transport
         if self._levels is not None:
             from dance.distributed.two_level import TwoLevel
@@ -125,218 +144,214 @@ class Execution:
             transport = Nccl(group, call, self.stats, self.request.first.device, Stopwatch(self.device))
         return transport if self._levels is None else TwoLevel(self._levels, transport)
 
-    def run_encoded(self, group: dist.ProcessGroup) -> None:
-        """Encodes the inputs and executes the collective in packets, over the host or on the device."""
-        request, state, bundles, device = self.request, self.state, self.bundles, self.device
-        call = state.next_call(request, [key for each in bundles for key in each.keys])
-        if request.num_targets is not None:
-            self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
-        feedback = self._feedback
-        steps = [call.number] * len(bundles) if feedback is None else feedback.begin(bundles, self.over_wire)
-        # A call that saves memory reads and writes CPU tensors in place, without a concatenated copy.
-        in_place = request.window_nbytes and self.over_wire and request.first.is_cpu and self._levels is None
-        inputs = [] if in_place else [FlatBuffer(each.tensors, device) for each in bundles]
-        results = inputs if request.outputs is None else [FlatBuffer(request.outputs, device, read=False)]
-
-        def body(transport: Transport) -> torch.Tensor | torch.cuda.Event | None:
-            buffers = [self._buffer(k, step, inputs) for k, step in enumerate(steps)]
-            try:
-                transport.run(request, buffers, (results or buffers)[0].values)
-            finally:
-                events = [each.copy_back() for each in results]
-            if self.over_wire:
-                return events[-1] if events else None
-            return transport.findings(buffers)
-
-        if feedback is not None and self.over_wire:
-            state.encoding[self] = feedback.residuals, [key for each in bundles for key in each.keys]
-        elif request.nonfinite == "raise" and not self.over_wire:
-            self.work.check = self.stats.check_finite
-        self.start(group, call, body, inputs=inputs, held=(inputs, results))
-
-    def _buffer(self, k: int, step: int, inputs: Sequence[FlatBuffer]) -> EncodeBuffer:
-        request, bundle = self.request, self.bundles[k]
-        if inputs:
-            buffer = EncodeBuffer(bundle.codec, inputs[k].values)
+    def run(self, group: dist.ProcessGroup) -> None:
+        """Starts the request on its own tensors; ``work`` completes when it is done."""
+        if self.is_direct:
+            self._run_direct(group)
         else:
-            buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
-        if self._feedback is not None:
-            buffer.residual = self._feedback.residual(bundle)
-        buffer.key, buffer.seed = bundle.keys[0] or "", request.seed or 0
-        buffer.step, buffer.rank = step, self.state.rank
-        return buffer
+            self._run_encoded(group)
 
-    def start(
-        self,
-        group: dist.ProcessGroup,
-        call: CallId,
-        body: Callable[[Transport], Any],
-        *,
-        inputs: Sequence[FlatBuffer] = (),
-        held: object = None,
-    ) -> None:
+    def start(self, group: dist.ProcessGroup, call: CallId, body: Body, *, held: object = None) -> None:
         """Calls ``body`` with the transport, after the earlier calls of the group, and then ends the call.
 
-        Over the wire ``body`` runs in the group's thread unless the caller waits anyway, and may return the
-        event after which results are on a GPU. On a device it is called at once and may return
-        `Transport.findings`; ``held`` is kept alive until the device is done.
+        It is for methods that make their own buffers. With a transport that waits for its messages, ``body``
+        runs in the group's thread unless the caller waits anyway. With one that only enqueues them it is
+        called at once, and ``held`` is kept alive until the device is done.
         """
-        if not self.over_wire:
-            for each in inputs:
-                each.wait_for_copy()
-            self._enqueue(self.select(group, call), body, held)
-            return
-        task = partial(self._execute, self.select(group, call), body, inputs)
-        if not self._waits():
-            self.share_figures(group)  # ahead of the payloads, which take longer
-            self.state.worker.submit(task)
-        else:
-            self.state.worker.run(task)
+        self._start(group, self.select(group, call), body, held)
 
-    def run_direct(self, group: dist.ProcessGroup) -> None:
+    def share_figures(self, group: dist.ProcessGroup) -> None:
+        """Starts the all-reduce of the policies' measurements, if it is due; only once per call."""
+        if self._has_shared_figures:
+            return
+        self._has_shared_figures = True
+        for choice in self._choices:
+            choice.share_figures(group, self.state)
+
+    def _run_encoded(self, group: dist.ProcessGroup) -> None:
+        request = self.request
+        keys = [key for bundle in self.bundles for key in bundle.keys]
+        call = self.state.next_call(request, keys)
+        if request.num_targets is not None:
+            self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
+        transport = self.select(group, call)
+        if not transport.works_in_spans and should_slice(request, self.bundles):
+            transport = Sliced(transport)
+        is_enqueued = transport.watch is not None
+        steps = [call.number] * len(self.bundles)
+        if self._feedback is not None:
+            steps = self._feedback.begin(self.bundles, not is_enqueued)
+        inputs, results = self._flatten_tensors(transport)
+
+        def run_transport(transport: Transport) -> torch.Tensor | None:
+            buffers = self._make_buffers(inputs, steps)
+            out = results[0].values if results else buffers[0].values
+            try:
+                transport.run(request, buffers, out)
+            finally:
+                for result in results:
+                    result.copy_back()
+            return transport.findings(buffers)
+
+        if is_enqueued and request.nonfinite == "raise":
+            self.work.check = self.stats.check_finite
+        if not is_enqueued and request.feedback is not None:
+            self.state.encoding[self] = request.feedback, keys
+        if is_enqueued:
+            for flat_input in inputs:
+                flat_input.wait_for_copy()
+        self._start(group, transport, run_transport, held=(inputs, results))
+
+    def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
+        """Returns the inputs as vectors, and the vectors to copy back; none if the call works in place."""
+        request = self.request
+        saves_memory = request.window_nbytes is not None and request.first.is_cpu
+        if transport.works_in_spans and (saves_memory or request.largest_numel() > _MAX_COPY_NUMEL):
+            has_momentum = request.feedback is not None and request.feedback.momentum
+            if request.first.device == self.device and not has_momentum:
+                return [], []
+        inputs = [FlatBuffer(bundle.tensors, self.device) for bundle in self.bundles]
+        if request.outputs is not None:
+            return inputs, [FlatBuffer(request.outputs, self.device, read=False)]
+        is_source = self._levels is None and request.source == self.state.rank
+        if is_source and request.feedback is None and isinstance(self.bundles[0].codec, Lossless):
+            return inputs, []
+        return inputs, inputs
+
+    def _make_buffers(self, inputs: Sequence[FlatBuffer], steps: Sequence[int]) -> list[EncodeBuffer]:
+        buffers = []
+        for index, bundle in enumerate(self.bundles):
+            if inputs:
+                buffer = EncodeBuffer(bundle.codec, inputs[index].values)
+            else:
+                buffer = ScatteredBuffer(bundle.codec, bundle.tensors)
+            if self._feedback is not None:
+                buffer.residual = self._feedback.residual(bundle)
+            buffer.key = bundle.keys[0] or ""
+            buffer.seed = self.request.seed or 0
+            buffer.step = steps[index]
+            buffer.rank = self.state.rank
+            buffers.append(buffer)
+        return buffers
+
+    def _run_direct(self, group: dist.ProcessGroup) -> None:
         """Executes torch's own collective, with the residuals added to its input."""
-        request, state, stats, device = self.request, self.state, self.stats, self.device
-        whole = join(self.bundles, EXACT)
-        given = FlatBuffer(whole.tensors, device) if self._feedback is None else self._feedback.added(whole)
-        result = given if request.outputs is None else FlatBuffer(request.outputs, device, read=False)
-        transport, buffers = self.select(group, None), [EncodeBuffer(EXACT, given.values)]
-        divisor = state.world if request.mean and self._levels is None else 1  # two levels divide themselves
-
-        def complete(pending: Any) -> None:
-            pending.wait()  # with NCCL the stream waits, not the host
-            result.divide(divisor)
-            result.copy_back()
-
-        def done(pending: Any) -> None:
-            error = capture_exception(partial(complete, pending))
-            add_reason(error)
-            if error is not None:  # its frames may lead back to the caller's, which hold the group
-                error.__traceback__ = None
-            stats.seconds = state.direct_timer.duration_s(start_s, time.monotonic(), stats.raw_bytes)
-            self._end(error)
-
+        request = self.request
+        bundle = join(self.bundles, EXACT)
+        if self._feedback is None:
+            flat_input = FlatBuffer(bundle.tensors, self.device)
+        else:
+            flat_input = self._feedback.added(bundle)
+        result = flat_input
+        if request.outputs is not None:
+            result = FlatBuffer(request.outputs, self.device, read=False)
+        transport = self.select(group, None)
+        start = partial(transport.run, request, [EncodeBuffer(EXACT, flat_input.values)], result.values)
         if transport.watch is not None:
-            self._enqueue(transport, lambda it: complete(it.run(request, buffers, result.values)), request)
+            self._enqueue(transport, lambda _: self._store_direct_result(start(), result), held=request)
             return
+
         start_s = time.monotonic()
         try:
-            pending = transport.run(request, buffers, result.values)
-            if self._waits():
+            pending = start()
+            if self._caller_waits():
                 pending.wait()
         except BaseException as error:
             add_reason(error)
             raise
-        if not self._waits():
+        if not self._caller_waits():
             with suppress(RuntimeError):  # gloo's reduce_scatter has no future
-                pending.get_future().add_done_callback(done)
+                pending.get_future().add_done_callback(partial(self._end_direct, result, start_s))
                 return
-        done(pending)
+        self._end_direct(result, start_s, pending)
 
-    def share_figures(self, group: dist.ProcessGroup) -> None:
-        """Starts the all-reduce of the policies' measurements, if it is due; only once per call."""
-        choices, self._unshared = self._unshared, []
-        for each in choices:
-            each.share_figures(group, self.state)
+    def _store_direct_result(self, pending: Waitable, result: FlatBuffer) -> None:
+        pending.wait()  # with NCCL the stream waits, not the host
+        if self.request.mean and self._levels is None:  # two levels divide by themselves
+            result.divide(self.state.world)
+        result.copy_back()
 
-    def _waits(self) -> bool:
+    def _end_direct(self, result: FlatBuffer, start_s: float, pending: Waitable) -> None:
+        error = capture_exception(partial(self._store_direct_result, pending, result))
+        if error is not None:
+            add_reason(error)
+            error.__traceback__ = None  # its frames may lead back to the caller's, which hold the group
+        timer = self.state.direct_timer
+        self.stats.seconds = timer.duration_s(start_s, time.monotonic(), self.stats.raw_bytes)
+        self._end(error)
+
+    def _caller_waits(self) -> bool:
         """Returns whether a call on the host ends before it returns."""
         return not self.request.async_op or is_staged(self.request.first.device)
 
-    def _execute(
-        self, transport: Transport, body: Callable[[Transport], Any], inputs: Sequence[FlatBuffer]
-    ) -> None:
-        event, error, start_s = None, None, time.monotonic()
-        try:
-            for each in inputs:
-                each.wait_for_copy()  # and for earlier GPU work, which must not be timed as this call
-            start_s = time.monotonic()
-            event = body(transport)
-        except BaseException as raised:
-            error = raised
-        self.stats.seconds = time.monotonic() - start_s
-        self._end(error, event)
+    def _start(self, group: dist.ProcessGroup, transport: Transport, body: Body, held: object) -> None:
+        if is_profiling():
+            self._profiler_event = begin_event(f"dance:{self.request.collective}")
+        if transport.watch is not None:
+            self._enqueue(transport, body, held)
+            return
+        first = self.request.first
+        inputs_ready = record_event(first.device) if first.is_cuda else None
+        self._dispatch(group, transport, partial(self._run_timed, body, inputs_ready))
 
-    def _enqueue(self, transport: Transport, body: Callable[[Transport], Any], held: object) -> None:
-        """Never waits for a GPU: the statistics are completed when it is done."""
-        stats, side, device, watch = self.stats, self.state.side, self.device, transport.watch
-        assert watch is not None
+    def _dispatch(self, group: dist.ProcessGroup, transport: Transport, body: Body) -> None:
+        """Runs ``body`` after the earlier calls of the group, and ends the call."""
+
+        def task() -> None:
+            self._end(capture_exception(partial(body, transport)))
+
+        if self._caller_waits():
+            self.state.worker.run(task)
+        else:
+            self.share_figures(group)  # ahead of the payloads, which take longer
+            self.state.worker.submit(task)
+
+    def _run_timed(self, body: Body, inputs_ready: torch.cuda.Event | None, transport: Transport) -> None:
+        """Runs ``body`` to its end, its kernels included. Earlier work of the GPU is not timed as this call."""
+        reach(inputs_ready)
+        start_s = time.monotonic()
         try:
-            findings = body(transport)
+            if self.device.type == "cuda":
+                with self.state.worker_side.completed(self.device):
+                    body(transport)
+            else:
+                body(transport)
+        finally:
+            self.stats.seconds = time.monotonic() - start_s
+
+    def _enqueue(self, transport: Transport, body: Body, held: object) -> None:
+        """Runs ``body`` without waiting for a GPU; the statistics are completed when that is done."""
+        stats = self.stats
+        watch = transport.watch
+        assert watch is not None
+        on_gpu = self.device.type == "cuda"
+        try:
+            with bypass():
+                error_flags = body(transport)
         except BaseException as error:
             add_reason(error)
             self.is_typical = False
-            self._end(error, side.enqueued(device, held) if device.type == "cuda" else None)
+            self._end(error, self.state.side.enqueued(self.device, held) if on_gpu else None)
             return
         watch.lap()
-        complete = partial(stats.complete, watch, None if findings is None else Download(findings))
-        if device.type == "cuda":
-            stats.nonfinite_flag = None if findings is None else findings.any().reshape(1)
-            stats.enqueued = side.enqueued(device, held)
-        stats.then(complete)
+        download = None if error_flags is None else Download(error_flags)
+        if on_gpu:
+            if error_flags is not None:
+                stats.nonfinite_flag = error_flags.any().reshape(1)
+            stats.enqueued = self.state.side.enqueued(self.device, held)
+        stats.then(partial(stats.complete, watch, download))
         self._end(None, stats.enqueued)
 
-    def _end(self, error: BaseException | None, event: torch.cuda.Event | Enqueued | None = None) -> None:
+    def _end(self, error: BaseException | None, enqueued: Enqueued | None = None) -> None:
         """Adds the call to the totals, reports its cost to the policies and completes its `Work`."""
         self.state.encoding.pop(self, None)
-        stats = self.stats
-        self.state.totals.add(stats, failed=error is not None)
-        for each in self._choices if self.is_typical else ():
-            error = error or capture_exception(partial(stats.then, partial(each.report, stats)))
-        self.work.finish(error, event)
+        self.state.totals.add(self.stats, failed=error is not None)
+        if error is None and self._choices and self.is_typical:
+            error = capture_exception(self._report_cost)
+        if self._profiler_event is not None:
+            self._profiler_event.set_result(None)
+        self.work.finish(error, enqueued)
 
-
-def choose_codecs(
-    request: Request, state: GroupState, num_shares: int
-) -> tuple[list[Bundle], str, list[Choice]]:
-    """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
-
-    Also returns why the call goes uncompressed although a codec or a policy was given, or "", and what
-    policies chose. A policy is only asked if it has a choice, about one of ``num_shares`` parts of the input.
-    """
-    name, feedback = request.collective, request.feedback
-    named: dict[Codec, list[Bundle]] = {}
-    asked: list[Bundle] = []
-    for bundle in request.inputs:
-        given = bundle.codec
-        if given is None:
-            given = _DEFAULT if feedback is None else feedback.codec_of(bundle.keys[0])
-        if is_policy(given):
-            from dance.distributed import policies
-
-            given = policies.resolve(given, bundle.keys[0] or "", state, feedback=feedback is not None)
-        if hasattr(given, "choose"):
-            asked.append(join([bundle], given))
-        else:
-            named.setdefault(to_codec(given), []).append(bundle)
-    compressed: list[Bundle] = []
-    for codec, bundles in named.items():
-        if not isinstance(codec, Uncompressed):
-            request.check_codec(codec)
-            compressed += bundles
-    reason = ""
-    if (compressed or asked) and request.has_direct:
-        reason = _reason_uncompressed(request, compressed + asked, state.world, named=bool(compressed))
-    if compressed and not request.compressible and (not reason or name == "reduce_scatter"):
-        raise ValueError(f"{name}: only SUM and AVG can be compressed, got {request.op}; pass codec='none'")
-    if reason and asked:
-        named.setdefault(EXACT, []).extend(asked)
-    chosen = [join(bundles, codec) for codec, bundles in named.items()]
-    return (
-        policies.ask(request, state, chosen, asked, num_shares)
-        if asked and not reason
-        else (chosen, reason, [])
-    )
-
-
-def _reason_uncompressed(request: Request, wanted: Sequence[Bundle], world: int, *, named: bool) -> str:
-    """Returns why ``wanted`` go uncompressed whatever their codecs are, or "". ``named``: the caller named a
-    codec, so that another op than SUM and AVG is an error instead.
-    """
-    if world == 1:
-        return "one rank"
-    if not request.compressible and not named:
-        return "op"
-    if request.first.dtype not in FLOATS:
-        return "dtype"
-    num_bytes = sum([bundle.numel for bundle in wanted]) * request.first.element_size()
-    return "under min_bytes" if num_bytes < request.min_bytes else ""
+    def _report_cost(self) -> None:
+        for choice in self._choices:
+            self.stats.then(partial(choice.report, self.stats))

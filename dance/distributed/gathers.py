@@ -12,7 +12,7 @@ from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
-from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle, options_of
+from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
 from dance.distributed.work import Work
 
 
@@ -42,8 +42,8 @@ def all_gather_into_tensor(
         >>> dd.all_gather_into_tensor(weights, shard, codec="int8")
     """
     name = "all_gather_into_tensor"
-    output = _either(name, output=output, output_tensor=output_tensor)
-    input = _either(name, input=input, input_tensor=input_tensor)
+    output = _pick_alias(name, output=output, output_tensor=output_tensor)
+    input = _pick_alias(name, input=input, input_tensor=input_tensor)
     check_tensors(name, output, input)
     world = group_and_state(process_group(group))[1].world
     if output.numel() != world * input.numel():
@@ -54,18 +54,23 @@ def all_gather_into_tensor(
         collective="all_gather",
         inputs=[one_bundle(input, codec, key)],
         outputs=[output],
-        **options_of(locals()),
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
     return submit(request, group)
 
 
-def _either(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
+def _pick_alias(caller: str, **names: torch.Tensor | None) -> torch.Tensor:
     """Returns the argument that was passed under one of its two names."""
-    given = [each for each in names.values() if each is not None]
-    if len(given) != 1:
-        how = "both names" if given else "neither"
-        raise TypeError(f"{caller}: expected either {' or '.join(names)}, got {how}")
-    return given[0]
+    tensors = [tensor for tensor in names.values() if tensor is not None]
+    if len(tensors) != 1:
+        problem = "both names" if tensors else "neither"
+        raise TypeError(f"{caller}: expected either {' or '.join(names)}, got {problem}")
+    return tensors[0]
 
 
 def all_gather(
@@ -92,7 +97,8 @@ def all_gather(
         >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
     """
     check_tensors("all_gather", tensor, *tensor_list)
-    world, sizes = group_and_state(process_group(group))[1].world, [each.numel() for each in tensor_list]
+    world = group_and_state(process_group(group))[1].world
+    sizes = [output.numel() for output in tensor_list]
     if sizes != [tensor.numel()] * world:
         raise ValueError(
             f"all_gather: expected {world} tensors of {tensor.numel()} elements for the results, "
@@ -102,7 +108,12 @@ def all_gather(
         collective="all_gather",
         inputs=[one_bundle(tensor, codec, key)],
         outputs=tensor_list,
-        **options_of(locals()),
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
     return submit(request, group)
 
@@ -133,20 +144,30 @@ def broadcast(
         >>> dd.broadcast(weights, src=0, codec="bf16")
     """
     check_tensors("broadcast", tensor)
-    of, state = group_and_state(process_group(group))
+    torch_group, state = group_and_state(process_group(group))
     if (src is None) == (group_src is None):
         raise ValueError(f"broadcast: expected either src or group_src, got {src} and {group_src}")
-    name, given, ranks = "group_src", group_src, list(range(state.world))
-    if src is not None:
-        name, given, ranks = "src", src, dist.get_process_group_ranks(of)
-    if given not in ranks:
-        raise ValueError(f"broadcast: expected as {name} one of the ranks {ranks}, got {given!r}")
-    source = ranks.index(given)
+    if src is None:
+        source = _find_source("group_src", group_src, list(range(state.world)))
+    else:
+        source = _find_source("src", src, dist.get_process_group_ranks(torch_group))
     request = Request(
         collective="broadcast",
         inputs=[one_bundle(tensor, codec, key)],
         source=source,
         num_targets=None if state.rank == source else 0,
-        **options_of(locals()),
+        async_op=async_op,
+        feedback=feedback,
+        min_bytes=min_bytes,
+        seed=seed,
+        nonfinite=nonfinite,
+        hierarchical=hierarchical,
     )
     return submit(request, group)
+
+
+def _find_source(argument: str, rank: int | None, ranks: list[int]) -> int:
+    """Returns the position of ``rank`` among the ``ranks`` of the group."""
+    if rank not in ranks:
+        raise ValueError(f"broadcast: expected as {argument} one of the ranks {ranks}, got {rank!r}")
+    return ranks.index(rank)

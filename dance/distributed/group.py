@@ -13,10 +13,10 @@ import torch
 import torch.distributed as dist
 
 from dance.base.tcp.meter import PathEstimate
-from dance.codecs import Codec, Lossless, _native
-from dance.codecs.coding import encode
+from dance.codecs import Codec, Lossless
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.connections import path_of, watch_connections
+from dance.distributed.device_packets import find_kernel_problem
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId, Request
 from dance.distributed.settings_check import gather_over, gather_settings, has_gloo, has_nccl
@@ -24,7 +24,6 @@ from dance.distributed.sockets import keep_alive
 from dance.distributed.streams import SideStream
 from dance.distributed.threads import Worker
 from dance.distributed.work import DirectCallTimer, Totals
-from dance.errors import UnavailableError
 from dance.plan import CHUNK_NUMEL
 
 _LOG = logging.getLogger("dance.distributed")
@@ -38,7 +37,8 @@ class GroupState:
         self.rank = group.rank()
         self.world = group.size()
         self._group = weakref.ref(group)
-        self.over_host, self._has_nccl = has_gloo(group), has_nccl(group)
+        self.over_host = has_gloo(group)
+        self._has_nccl = has_nccl(group)
         self.device = _CPU  # for small tensors that torch's own collectives reduce
         if not self.over_host:
             if not torch.cuda.is_available():
@@ -50,6 +50,8 @@ class GroupState:
             self.device = torch.device("cuda", torch.cuda.current_device())
         self._has_kernels: bool | None = None  # at all ranks; None until they have agreed on it
         self.side = SideStream()
+        # For calls in the group's thread, whose kernels must not queue behind the inputs of later calls.
+        self.worker_side = SideStream()
         watch_connections(group)
         self._wire = Wire(group) if self.over_host else None
         keep_alive()
@@ -78,7 +80,9 @@ class GroupState:
     def for_sites(self, rank: int, world: int) -> GroupState:
         """Returns the state of calls between ``world`` sites; it shares all but the order of its calls."""
         state = copy.copy(self)
-        state.rank, state.world, state.calls = rank, world, 0
+        state.rank = rank
+        state.world = world
+        state.calls = 0
         return state
 
     def beside(self, device: torch.device) -> AbstractContextManager[None]:
@@ -90,18 +94,19 @@ class GroupState:
         return self.side.entered(device)
 
     def route(self, device: torch.device, codecs: Iterable[Codec] = ()) -> tuple[torch.device, bool]:
-        """Returns where tensors of ``device`` are encoded, and whether their packets take the `wire`.
+        """Returns where all ranks can encode tensors of ``device``, and whether packets take the `wire`.
 
-        All ranks call it alike. Raises ValueError for ``codecs`` that the group cannot move.
+        Over the wire that is the CPU, although each rank uses its own GPU if it can. All ranks call it alike.
+        Raises ValueError for ``codecs`` that the group cannot move.
         """
         on_gpu = device.type == "cuda" and self._has_nccl and self._kernels_work(device)
-        varying = next((each for each in codecs if not each.fixed_size), None)
+        varying = [codec for codec in codecs if not codec.fixed_size and not isinstance(codec, Lossless)]
         if self.over_host and (varying or not on_gpu):
             return _CPU, True
-        if varying and not isinstance(varying, Lossless):
+        if varying:
             raise ValueError(
-                f"{varying}: its size varies, and a group without gloo moves bytes of known size only; take "
-                "a codec of fixed size such as topk or bf16, or call "
+                f"{varying[0]}: its size varies, and a group without gloo moves bytes of known size only; "
+                "take a codec of fixed size such as topk or bf16, or call "
                 "init_process_group('cpu:gloo,cuda:nccl')"
             )
         return device if on_gpu else _CPU, False
@@ -109,9 +114,13 @@ class GroupState:
     def _kernels_work(self, device: torch.device) -> bool:
         """Returns whether all ranks can encode on their GPUs; the first call asks them."""
         if self._has_kernels is None:
-            group, own = self._group(), {"problem": _kernel_problem(device)}
-            given = gather_settings(own, gather_over(group, device)) or [own]
-            problems = [f"rank {k}: {each['problem']}" for k, each in enumerate(given) if each["problem"]]
+            group = self._group()
+            local_report = {"problem": find_kernel_problem(device)}
+            reports = gather_settings(local_report, gather_over(group, device)) or [local_report]
+            problems = []
+            for rank, report in enumerate(reports):
+                if report["problem"]:
+                    problems.append(f"rank {rank}: {report['problem']}")
             self._has_kernels = not problems
             if problems and dist.get_rank(group) == 0:
                 _LOG.warning(
@@ -122,31 +131,24 @@ class GroupState:
     def next_call(self, request: Request, keys: Sequence[str | None]) -> CallId:
         """Counts a call in packets, and returns its identity; ``keys`` name the residuals of its inputs."""
         self.calls += 1
-        named = () if request.collective == "neighbor_exchange" else keys  # neighbours may use others
-        numel = sum([each.numel for each in request.inputs]) if named and not request.given else 0
-        numel = numel if numel > CHUNK_NUMEL else 0
-        return CallId(self.calls, request.collective, request.mean, request.source, numel, named)
+        if request.collective == "neighbor_exchange":  # neighbours may use other keys
+            keys = ()
+        numel = request.input_numel() if keys and not request.given else 0
+        if numel <= CHUNK_NUMEL:
+            numel = 0
+        return CallId(self.calls, request.collective, request.mean, request.source, numel, keys)
 
     def wait_for_residuals(self, feedback: ErrorFeedback, keys: Sequence[str | None]) -> None:
         """Waits for the calls in the group's thread if any of them still encodes one of ``keys``."""
-        pending = [each for of, each in list(self.encoding.values()) if of is feedback]
-        if pending and not set(keys).isdisjoint(key for each in pending for key in each):
-            self.worker.drain()
+        for pending_feedback, pending_keys in list(self.encoding.values()):
+            if pending_feedback is feedback and not set(keys).isdisjoint(pending_keys):
+                self.worker.drain()
+                return
 
     def close(self) -> None:
         self.worker.close()
         if self._wire is not None:
             self._wire.close()
-
-
-def _kernel_problem(device: torch.device) -> str:
-    """Returns why no kernel runs on ``device``, or "". Only a launch tells if a build lacks its code."""
-    try:
-        if not (problem := _native.cuda_problem()):
-            encode(torch.zeros(1, dtype=torch.float32, device=device), "int8", nonfinite="zero")
-    except UnavailableError as error:
-        return str(error)
-    return problem
 
 
 _STATES: weakref.WeakKeyDictionary[dist.ProcessGroup, GroupState] = weakref.WeakKeyDictionary()
@@ -157,9 +159,9 @@ def group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup,
     if group is None:
         group = dist.group.WORLD
     if isinstance(group, dist.ProcessGroup):
-        found = _STATES.get(group)
-        if found is not None:
-            return group, found
+        state = _STATES.get(group)
+        if state is not None:
+            return group, state
     if group is None or not dist.is_initialized():
         raise ValueError(
             "dance.distributed: torch.distributed is not initialised; run under torchrun and call "

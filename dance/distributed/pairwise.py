@@ -59,8 +59,8 @@ def all_to_all_single(
         collective="all_to_all",
         inputs=[one_bundle(input, codec, None)],
         outputs=[output],
-        given=dict(enumerate(_splits("input", input, input_sizes, state.world))),
-        taken=dict(enumerate(_splits("output", output, output_sizes, state.world))),
+        given=dict(enumerate(_split_into_spans("input", input, input_sizes, state.world))),
+        taken=dict(enumerate(_split_into_spans("output", output, output_sizes, state.world))),
         async_op=async_op,
         min_bytes=min_bytes,
         seed=seed,
@@ -70,7 +70,7 @@ def all_to_all_single(
     return submit(request, group)
 
 
-def _splits(name: str, tensor: torch.Tensor, sizes: list[int], world: int) -> list[tuple[int, int]]:
+def _split_into_spans(name: str, tensor: torch.Tensor, sizes: list[int], world: int) -> list[tuple[int, int]]:
     """Returns the span of elements of each rank's part."""
     rows = tensor.shape[0] if tensor.dim() else 1
     if not sizes:
@@ -119,26 +119,26 @@ def neighbor_exchange(
     """
     check_tensors("neighbor_exchange", tensor, *tensor_list)
     group, state = group_and_state(process_group(group))
-    given = list(neighbors) if sources is None else list(sources)
-    for rank in (*neighbors, *given):
+    senders = list(neighbors) if sources is None else list(sources)
+    for rank in (*neighbors, *senders):
         if not 0 <= rank < state.world or rank == state.rank:
             raise ValueError(
                 f"neighbor_exchange: expected other ranks of the group's {state.world}, got {rank} "
                 f"at rank {state.rank}"
             )
-    if len(set(given)) != len(given) or len(set(neighbors)) != len(neighbors):
+    if len(set(senders)) != len(senders) or len(set(neighbors)) != len(neighbors):
         raise ValueError("neighbor_exchange: expected each neighbor once; send more in one tensor")
     numel = tensor.numel()
-    if len(tensor_list) != len(given) or any(each.numel() != numel for each in tensor_list):
+    if len(tensor_list) != len(senders) or any(output.numel() != numel for output in tensor_list):
         raise ValueError(
-            f"neighbor_exchange: expected {len(given)} tensors of {numel} elements for the results"
+            f"neighbor_exchange: expected {len(senders)} tensors of {numel} elements for the results"
         )
     request = Request(
         collective="neighbor_exchange",
         inputs=[one_bundle(tensor, codec, key)],
         outputs=list(tensor_list) or [tensor.new_empty(0)],
         given=dict.fromkeys(neighbors, (0, numel)),
-        taken={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(given)},
+        taken={rank: (k * numel, (k + 1) * numel) for k, rank in enumerate(senders)},
         num_targets=len(neighbors),
         async_op=async_op,
         feedback=feedback,

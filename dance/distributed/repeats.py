@@ -20,6 +20,7 @@ from dance.distributed.execution import Execution, levels_of
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
+from dance.distributed.profiling import is_profiling
 from dance.distributed.request import Request, is_policy, one_bundle
 from dance.distributed.timeouts import add_reason
 from dance.distributed.work import CallStats
@@ -29,27 +30,26 @@ _MAX_REPEATS = 1024  # of a group
 
 def repeat(tensor: torch.Tensor, group: GroupLike, arguments: Hashable) -> bool:
     """All-reduces ``tensor`` if a call with these ``arguments`` was remembered; returns whether it did."""
-    if not _is_plain(tensor, group):
+    if not _is_plain(tensor, group) or is_profiling():
         return False
-    of, state = group_and_state(process_group(group))
+    torch_group, state = group_and_state(process_group(group))
     try:
-        known = state.repeats.get((arguments, tensor.numel(), tensor.dtype))
+        remembered = state.repeats.get((arguments, tensor.numel(), tensor.dtype))
     except TypeError:  # an argument cannot be hashed
         return False
-    if known is None or not state.over_host:
+    if remembered is None or not state.over_host:
         return False
-    known.run(tensor if tensor.dim() == 1 else tensor.view(-1), of, state)
+    remembered.run(tensor if tensor.dim() == 1 else tensor.view(-1), torch_group, state)
     return True
 
 
 def remember(request: Request, group: GroupLike, arguments: Hashable) -> None:
     """Prepares `repeat` for a synchronous all-reduce without feedback that has just succeeded."""
-    [bundle], tensor = request.inputs, request.first
-    named = bundle.codec is None or (isinstance(bundle.codec, (str, Codec)) and not is_policy(bundle.codec))
-    if (
-        not (named and request.compressible and _is_plain(tensor, group))
-        or levels_of(request, group) is not None
-    ):
+    [bundle] = request.inputs
+    tensor = request.first
+    if is_policy(bundle.codec) or not isinstance(bundle.codec, str | Codec | None):
+        return
+    if not request.compressible or not _is_plain(tensor, group) or levels_of(request, group) is not None:
         return
     state = group_and_state(process_group(group))[1]
     if state.over_host:
@@ -72,22 +72,36 @@ class _Repeat:
     """What an `Execution` has decided; it holds no tensor of the caller."""
 
     def __init__(self, execution: Execution) -> None:
-        self._request, self._is_direct = execution.request, execution.is_direct
-        self._codec, self._keys = execution.bundles[0].codec, execution.bundles[0].keys
+        self._request = execution.request
+        self._is_direct = execution.is_direct
+        self._codec = execution.bundles[0].codec
+        self._keys = execution.bundles[0].keys
         self._stats = asdict(execution.stats)
 
-    def run(self, x: torch.Tensor, group: dist.ProcessGroup, state: GroupState) -> None:
-        stats, buffer = CallStats(**self._stats), EncodeBuffer(self._codec, x)
-        if not self._is_direct:
-            call = state.next_call(self._request, self._keys)
-            buffer.key, buffer.seed = self._keys[0] or "", self._request.seed or 0
-            buffer.step, buffer.rank = call.number, state.rank
-            errors: list[BaseException] = []
-            state.worker.run(partial(self._send, Gloo(state.wire, call, stats), buffer, errors))
-            state.totals.add(stats, failed=bool(errors))
-            if errors:
-                raise errors.pop()
-            return
+    def run(self, vector: torch.Tensor, group: dist.ProcessGroup, state: GroupState) -> None:
+        stats = CallStats(**self._stats)
+        buffer = EncodeBuffer(self._codec, vector)
+        if self._is_direct:
+            self._run_direct(buffer, stats, group, state)
+        else:
+            self._run_encoded(buffer, stats, state)
+
+    def _run_encoded(self, buffer: EncodeBuffer, stats: CallStats, state: GroupState) -> None:
+        call = state.next_call(self._request, self._keys)
+        buffer.key = self._keys[0] or ""
+        buffer.seed = self._request.seed or 0
+        buffer.step = call.number
+        buffer.rank = state.rank
+        errors: list[BaseException] = []
+        state.worker.run(partial(self._send, Gloo(state.wire, call, stats), buffer, errors))
+        state.totals.add(stats, failed=bool(errors))
+        if errors:
+            raise errors.pop()
+
+    def _run_direct(
+        self, buffer: EncodeBuffer, stats: CallStats, group: dist.ProcessGroup, state: GroupState
+    ) -> None:
+        x = buffer.values
         start_s = time.monotonic()
         try:
             Direct(group, stats, x.device).run(self._request, [buffer], x).wait()

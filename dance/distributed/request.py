@@ -20,10 +20,10 @@ from dance.plan import Span
 CodecLike: TypeAlias = "str | Codec | Any | None"
 NONE = Uncompressed()
 MIN_BYTES = 65536
-_SUM, _AVG = dist.ReduceOp.SUM, dist.ReduceOp.AVG
+_SUM = dist.ReduceOp.SUM
+_AVG = dist.ReduceOp.AVG
 FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
 _NOT_IN_GLOO = (torch.int16, torch.uint16, torch.uint32, torch.uint64)  # and float8
-_OPTIONS = ("async_op", "feedback", "min_bytes", "seed", "nonfinite", "hierarchical")
 
 
 @dataclass
@@ -79,8 +79,8 @@ class Request:
         has_direct: Whether torch's own collective may send uncompressed data. Otherwise packets do.
         two_hops: Owners of shards add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and
             encode the sum again, so that a rank's traffic does not grow with the world size.
-        window_nbytes: Bounds the memory of an all-reduce, which then sends windows of about this size one
-            after another. Windows change no bit of the result.
+        window_nbytes: Asks an all-reduce for smaller windows than usual, which it sends one after
+            another. Windows change no bit of the result.
         star: Rank 0 owns the only shard, for networks in which all traffic crosses its link anyway.
     """
 
@@ -112,7 +112,18 @@ class Request:
 
     def results(self) -> Sequence[torch.Tensor]:
         """Returns the tensors that the call writes."""
-        return [t for each in self.inputs for t in each.tensors] if self.outputs is None else self.outputs
+        return self.input_tensors() if self.outputs is None else self.outputs
+
+    def input_tensors(self) -> list[torch.Tensor]:
+        return [tensor for bundle in self.inputs for tensor in bundle.tensors]
+
+    def input_numel(self) -> int:
+        return sum([bundle.numel for bundle in self.inputs])
+
+    def largest_numel(self) -> int:
+        """Returns the elements of all inputs or of all outputs, whichever are more."""
+        output_numel = sum(map(torch.Tensor.numel, self.outputs or ()))
+        return max(self.input_numel(), output_numel)
 
     def may_have_levels(self) -> bool:
         """Returns whether the call runs in two levels if its group has sites."""
@@ -125,11 +136,13 @@ class Request:
         ):
             return False
         # Small tensors take one call of torch instead of three.
-        return sum([each.numel for each in self.inputs]) * dtype.itemsize >= self.min_bytes
+        return self.input_numel() * dtype.itemsize >= self.min_bytes
 
     def check(self) -> None:
         """Raises ValueError for invalid arguments."""
-        name, feedback, first = self.collective, self.feedback, self.first
+        name = self.collective
+        feedback = self.feedback
+        first = self.first
         if self.nonfinite not in ("raise", "zero"):
             raise ValueError(f"{name}: expected nonfinite 'raise' or 'zero', got {self.nonfinite!r}")
         if feedback is not None and not isinstance(feedback, ErrorFeedback):
@@ -140,7 +153,7 @@ class Request:
             raise ValueError(f"{name}: expected a seed in [0, 2^64), got {self.seed!r}")
         if not _is_count(self.min_bytes):
             raise ValueError(f"{name}: expected min_bytes as a number of at least 0, got {self.min_bytes!r}")
-        for tensor in [*[t for each in self.inputs for t in each.tensors], *(self.outputs or ())][1:]:
+        for tensor in chain(self.input_tensors()[1:], self.outputs or ()):
             if tensor.dtype != first.dtype or tensor.device != first.device:
                 raise ValueError(
                     f"{name}: expected tensors of one dtype and device, got {first.dtype} on {first.device} "
@@ -171,11 +184,6 @@ class Request:
             )
 
 
-def options_of(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Returns those of the ``arguments`` of a public collective that its `Request` takes unchanged."""
-    return {name: arguments[name] for name in _OPTIONS}
-
-
 class CallId(NamedTuple):
     """Identity of a call: its number in the group and the arguments that all ranks must share.
 
@@ -191,11 +199,11 @@ class CallId(NamedTuple):
     keys: Sequence[str | None] = ()
 
 
-def is_policy(given: CodecLike) -> bool:
-    """Returns whether ``given`` is a policy or names one."""
-    if isinstance(given, str):
-        return given.strip().partition(":")[0].lower() == "auto"
-    return hasattr(given, "choose")
+def is_policy(codec: CodecLike) -> bool:
+    """Returns whether ``codec`` is a policy or names one."""
+    if isinstance(codec, str):
+        return codec.strip().partition(":")[0].lower() == "auto"
+    return hasattr(codec, "choose")
 
 
 def _is_count(value: Any) -> bool:

@@ -141,6 +141,15 @@ class SideStream:
         with use_stream(stream):
             yield
 
+    @contextmanager
+    def completed(self, device: torch.device) -> Iterator[None]:
+        """Enqueues its block in the stream of ``device``, after nothing else, and waits until it is done."""
+        with use_stream(self.stream_of(device)):
+            try:
+                yield
+            finally:
+                reach(record_event(device))
+
     def stream_of(self, device: torch.device) -> torch.cuda.Stream:
         if device not in self._streams:
             # A high priority, because the network waits for its short kernels.

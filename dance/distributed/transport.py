@@ -9,7 +9,8 @@ from typing import Any, TypeAlias
 import torch
 import torch.distributed as dist
 
-from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.buffers import EncodeBuffer, ScatteredBuffer
+from dance.distributed.bypass import bypass
 from dance.distributed.request import Request
 from dance.distributed.streams import Stopwatch
 from dance.distributed.work import CallStats
@@ -24,6 +25,7 @@ class Transport:
     Attributes:
         stats: The statistics of the call, to which the transport adds its bytes and times.
         encodes: Whether buffers are encoded. Otherwise their values are sent as they are.
+        works_in_spans: Whether it touches inputs and outputs a span at a time, in bounded memory.
         watch: None if the call waits for its messages. Otherwise the call is only enqueued on a device, so
             that the host cannot read its results, and this times its stages.
         observer: Is told each of torch's collectives that an enqueued call makes, with its tensors.
@@ -31,6 +33,7 @@ class Transport:
 
     stats: CallStats
     encodes = True
+    works_in_spans = False
     watch: Stopwatch | None = None
     observer: Callable[[partial[Any], Sequence[torch.Tensor]], None] | None = None
 
@@ -48,10 +51,12 @@ class Transport:
 
     def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
         """Executes torch's own collectives in ``group`` as a part of this call."""
-        for work in [start(tensor, group=group, async_op=True) for start, tensor in calls]:
+        with bypass():
+            works = [start(tensor, group=group, async_op=True) for start, tensor in calls]
+        for work in works:
             work.wait()
 
-    def gather_number(self, own: int) -> list[int]:
+    def gather_number(self, number: int, /) -> list[int]:
         """Returns a number below 2^63 from each rank, in order; only for transports without a ``watch``."""
         raise NotImplementedError
 
@@ -60,6 +65,18 @@ class Transport:
         finite, and whether the ranks made different calls. None if the transport does not check.
         """
         return None
+
+
+def make_output(request: Request, buffer: EncodeBuffer, out: torch.Tensor) -> EncodeBuffer | None:
+    """Returns the buffer that takes the results; None if they replace the input ``buffer``.
+
+    If that streams, ``out`` is a placeholder too, and the request's outputs are written directly.
+    """
+    if request.outputs is None:
+        return None
+    if buffer.streams:
+        return ScatteredBuffer(buffer.codec, request.outputs)
+    return EncodeBuffer(buffer.codec, out)
 
 
 def places_of(request: Request, out: torch.Tensor, world: int) -> dict[int, torch.Tensor]:

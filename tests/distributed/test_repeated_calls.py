@@ -13,7 +13,7 @@ from processes import run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed.gloo.wire import Outgoing
+from dance.distributed.gloo.messages import Outgoing
 from dance.distributed.group import group_and_state
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Policy

@@ -22,7 +22,7 @@ from test_distributed import RULES, _small_rules
 
 import dance.distributed as dd
 from dance.codecs import Uncompressed, coding
-from dance.distributed.gloo.wire import Arena, Outgoing, PacketSpec, layout_of
+from dance.distributed.gloo.messages import Arena, Outgoing, PacketSpec, layout_of
 from dance.errors import FrameError, NonFiniteError, PeerError
 from dance.policy import Auto, Fixed
 

@@ -16,7 +16,7 @@ from test_distributed import _small_rules
 
 import dance.distributed as dd
 from dance import ErrorFeedback
-from dance.distributed.gloo.wire import FLAGS, bits_of, difference, is_same_call
+from dance.distributed.gloo.identity import FLAGS, bits_of, describe_difference, is_same_call
 from dance.distributed.group import group_and_state
 from dance.distributed.request import CallId
 from dance.errors import PeerError
@@ -232,15 +232,15 @@ def test_stamps_tell_calls_apart() -> None:
     for number in (4, 6, 5 + 512, 5 + (1 << 18), 5 + (1 << 19), 5 + 1000 * (1 << 18)):
         assert not is_same_call(first, bits_of(CallId(number=number, collective="all_reduce")))
     assert is_same_call(first, first | FLAGS)
-    assert difference(first, first | FLAGS) == ""
+    assert describe_difference(first, first | FLAGS) == ""
     for collective in COLLECTIVES[1:]:
         other = bits_of(CallId(number=5, collective=collective, mean=True, source=3, keys=["w"]))
         assert 0 <= other < 1 << 32
         assert is_same_call(first, other)
-        assert f"it calls {collective}, this rank all_reduce" in difference(first, other)
-    assert "another collective" in difference(first, first | 7 << 10)
+        assert f"it calls {collective}, this rank all_reduce" in describe_difference(first, other)
+    assert "another collective" in describe_difference(first, first | 7 << 10)
     named = [
         bits_of(CallId(number=5, collective="broadcast", source=0, keys=keys))
         for keys in (["ab"], ["a", "b"], [])
     ]
-    assert all("src or key" in difference(one, two) for one, two in itertools.permutations(named, 2))
+    assert all("src or key" in describe_difference(one, two) for one, two in itertools.permutations(named, 2))

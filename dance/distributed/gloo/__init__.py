@@ -4,8 +4,11 @@ transport    `Gloo` turns a request into one of the two algorithms
 all_reduce   the algorithm of the reductions: which rank receives and sums which part
 schedule     the messages of that algorithm, cached for repeated calls
 gather       the algorithm of the collectives that add nothing up
-call         the messages of one call: registers, checks, sends and awaits them
-wire         the memory layout of messages; sends and receives of a group
+stager       moves the packets of CUDA tensors between the GPU and the messages
+call         the protocol of one call, which has a `sender`, a `receiver` and a `checker`
+identity     the tags and header bits by which ranks recognise a call
+messages     the memory layout of messages
+wire         one rank's end of a group: sends, receives and reused memory
 distance     whether a group is distant, so that its calls save round trips
 exact        the uncompressed reduction of a distant group, in place of gloo's ring
 """

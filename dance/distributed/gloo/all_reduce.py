@@ -6,7 +6,7 @@ residual of that shard holds the error of encoding the sum; it sends no part of 
 needs that place.
 
 Both work in chunks (`dance.plan.chunks`): while one is on the wire the next is encoded, and a chunk that has
-arrived from all ranks is added up while others still arrive. A large call may be divided into windows that
+arrived from all ranks is added up while others still arrive. A large call is divided into windows that
 reuse one piece of memory for their packets, at the cost of two round trips each.
 """
 
@@ -15,15 +15,18 @@ from __future__ import annotations
 import time
 from collections.abc import Sequence
 
-import torch
-
 from dance.codecs import coding
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.call import WireCall
+from dance.distributed.gloo.messages import Arena, MessageT, Outgoing
+from dance.distributed.gloo.receiver import Incoming
 from dance.distributed.gloo.schedule import Part, Row, Vector, schedule
-from dance.distributed.gloo.wire import Incoming, Outgoing
+from dance.distributed.gloo.stager import make_stager
 from dance.distributed.request import Request
+
+_INPUT_PHASE = 0
+_SUM_PHASE = 1
 
 
 class AllReduce:
@@ -34,13 +37,22 @@ class AllReduce:
     """
 
     def __init__(
-        self, call: WireCall, request: Request, buffers: Sequence[EncodeBuffer], output: torch.Tensor | None
+        self, call: WireCall, request: Request, buffers: Sequence[EncodeBuffer], output: EncodeBuffer | None
     ) -> None:
-        self._call, self._buffers, self._output = call, buffers, output
-        self._rank, self._peers, self._divisor = call.rank, call.peers, call.world if request.mean else 1
+        self._call = call
+        self._buffers = buffers
+        self._output = output
+        self._rank = call.wire.rank
+        self._peers = call.wire.peers
+        self._divisor = call.wire.world if request.mean else 1
+        self._stager = make_stager(buffers)
+        vectors = [
+            Vector(buffer.codec, buffer.values.numel(), buffer.dtype, buffer.gathers, buffer.is_one_chunk)
+            for buffer in buffers
+        ]
         codecs, self._windows = schedule(
-            tuple([Vector(b.codec, b.values.numel(), b.dtype, b.gathers, b.is_one_chunk) for b in buffers]),
-            call.world,
+            tuple(vectors),
+            call.wire.world,
             scatters=output is not None,
             two_hops=request.two_hops,
             star=request.star,
@@ -50,137 +62,165 @@ class AllReduce:
             buffer.codec = codec
 
     def run(self) -> None:
-        self._call.run(self._run, self._buffers)
+        self._call.run(self._run_windows, self._buffers)
 
-    def _run(self) -> None:
-        for number, rows in enumerate(self._windows):
-            if number:
-                self._call.next_window()
-            self._rows = rows  # only now: until then threads accept the messages of the previous window
-            self._start_window()
-            if not number:
-                for buffer in self._buffers:
-                    buffer.begin()
+    def _run_windows(self) -> None:
+        self._start_window(self._windows[0])
+        for buffer in self._buffers:
+            buffer.begin()
+        self._run_window()
+        for rows in self._windows[1:]:
+            self._call.next_window()
+            self._start_window(rows)
             self._run_window()
 
-    def _start_window(self) -> None:
-        call, rows = self._call, self._rows
-        self._received: list[dict[int, Sequence[Packet | None]]] = [{} for _ in rows]  # by rank
+    def _start_window(self, rows: Sequence[Row]) -> None:
+        """Registers the messages of both phases, and starts to receive them."""
+        self._rows = rows
+        self._addends: list[dict[int, Sequence[Packet | None]]] = [{} for _ in rows]  # by row and rank
+        receiver = self._call.receiver
         targets = set()
         for peer in self._peers:
             for index, row in enumerate(rows):
                 if part := row.parts[self._rank]:
-                    call.expect(peer, 0, index, part.layout)
+                    receiver.expect(peer, _INPUT_PHASE, index, part.layout)
             for index, row in enumerate(rows):
                 if part := row.parts[peer]:
                     targets.add(peer)
                     if row.sharded and self._output is None:
-                        call.expect(peer, 1, index, part.layout)
-        call.start(self._accept, targets)
+                        receiver.expect(peer, _SUM_PHASE, index, part.layout)
+        self._call.start(self._stager.bind_to_stream(self._accept), targets)
 
     def _run_window(self) -> None:
-        rows, summed = self._rows, 0
-        for index, row in enumerate(rows):
-            (self._send_shards if row.sharded else self._send_to_all)(index, row)
+        num_summed = 0
+        for index, row in enumerate(self._rows):
+            if row.sharded:
+                self._send_shards(index, row)
+            else:
+                self._send_to_all(index, row)
             # On a fast link a chunk is summed while its elements are still in the cache.
-            while (
-                summed < index
-                and not rows[summed].sharded
-                and self._call.has_arrived(0, summed, len(self._peers))
-            ):
-                self._sum(summed)
-                summed += 1
-        for index in range(summed, len(rows)):
-            self._sum(index)
+            while num_summed < index and self._can_sum_early(num_summed):
+                self._sum_row(num_summed)
+                num_summed += 1
+        for index in range(num_summed, len(self._rows)):
+            self._sum_row(index)
 
-    def _sum(self, index: int) -> None:
-        """Waits for this rank's part of a row from all others, and adds it up."""
-        row = self._rows[index]
-        if not (mine := row.parts[self._rank]):
-            return
-        sends_sum = row.sharded and self._output is None
-        if (
-            sends_sum
-        ):  # this rank's own part joins the sum exactly; its residual is added when that is encoded
-            self._encode_own(index, mine, self._call.scratch(mine.exact), feedback=False)
-        self._call.wait_for(0, index, len(self._peers))
-        (self._add_and_send if sends_sum else self._add)(index, mine)
+    def _can_sum_early(self, index: int) -> bool:
+        return not self._rows[index].sharded and self._call.receiver.has_arrived(_INPUT_PHASE, index)
 
     def _accept(self, message: Incoming) -> None:
-        if message.phase == 0:
-            self._received[message.index][message.source] = message.packets
+        if message.phase == _INPUT_PHASE:
+            self._addends[message.index][message.source] = message.packets
         elif part := self._rows[message.index].parts[message.source]:
-            self._decode(part, message.packets)
+            self._decode_sums(part, message.packets)
 
     def _send_to_all(self, index: int, row: Row) -> None:
         """Encodes one-shot chunks and sends them to all ranks."""
         if part := row.parts[self._rank]:
-            message = self._encoded(part)
-            self._received[index][self._rank] = message.packets
-            self._call.send(message, self._peers, 0, index, is_only=len(self._rows) == 1)
+            message, packets = self._encode_part(part)
+            self._addends[index][self._rank] = packets
+            self._call.sender.send(message, self._peers, _INPUT_PHASE, index, is_only=len(self._rows) == 1)
 
     def _send_shards(self, index: int, row: Row) -> None:
         """Encodes each rank's part of two-shot chunks and sends it there.
 
-        In a reduce-scatter everything is encoded before anything is sent, so that all messages carry the
+        In a reduce-scatter the whole row is encoded before any of it is sent, so that all messages carry the
         non-finite flag. In an all-reduce the second phase carries it.
         """
-        messages = [(rank, self._encoded(part)) for rank in self._peers if (part := row.parts[rank])]
-        if (own := row.parts[self._rank]) and self._output is not None:
-            self._encode_own(index, own, self._call.outgoing(own.exact).packets, feedback=True)
-        for rank, message in messages:
-            self._call.send(message, [rank], 0, index, is_only=len(self._rows) == 1)
+        messages = {}
+        for peer in self._peers:
+            if part := row.parts[peer]:
+                messages[peer], _ = self._encode_part(part)
+        local_part = row.parts[self._rank]
+        if local_part and self._output is not None:
+            self._keep_local_part(index, local_part, self._call.wire.sending, feedback=True)
+        for peer, message in messages.items():
+            self._call.sender.send(message, [peer], _INPUT_PHASE, index, is_only=len(self._rows) == 1)
 
-    def _encode_own(self, index: int, own: Part, packets: list[Packet], *, feedback: bool) -> None:
-        for (k, span), packet in zip(own.chunks, packets, strict=True):
-            self._buffers[k].encode_own(span, packet, feedback=feedback)
-            self._call.flag_nonfinite(self._buffers[k])
-        self._received[index][self._rank] = packets
+    def _encode_part(self, part: Part) -> tuple[Outgoing, Sequence[Packet]]:
+        """Returns the message of ``part``, and its packets on the device of the buffers."""
+        message = self._call.wire.sending.take(part.layout)
+        packets = self._stager.make_packets(message)
+        for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
+            self._buffers[buffer_index].encode(span, packet)
+        self._flag_nonfinite(part, self._stager.download(packets, message))
+        return message, packets
 
-    def _encoded(self, part: Part) -> Outgoing:
-        message = self._call.outgoing(part.layout)
-        for (k, span), packet in zip(part.chunks, message.packets, strict=True):
-            self._buffers[k].encode(span, packet)
-            self._call.flag_nonfinite(self._buffers[k])
-        return message
+    def _keep_local_part(self, index: int, part: Part, arena: Arena[MessageT], *, feedback: bool) -> None:
+        """Makes this rank's own elements an uncompressed addend of the row."""
+        packets = self._stager.make_packets(arena.take(part.exact_layout))
+        for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
+            self._buffers[buffer_index].encode_own(span, packet, feedback=feedback)
+        self._flag_nonfinite(part, packets)
+        self._addends[index][self._rank] = packets
 
-    def _add(self, index: int, part: Part) -> None:
+    def _flag_nonfinite(self, part: Part, packets: Sequence[Packet]) -> None:
+        for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
+            buffer = self._buffers[buffer_index]
+            buffer.read_kernel_report(span, packet)
+            self._call.flag_nonfinite(buffer)
+
+    def _sum_row(self, index: int) -> None:
+        """Waits for this rank's part of a row from all others, and adds it up."""
+        row = self._rows[index]
+        part = row.parts[self._rank]
+        if part is None:
+            return
+        if row.sharded and self._output is None:
+            self._call.wire.scratch.reset()
+            # The residual is added later, when the sum is encoded.
+            self._keep_local_part(index, part, self._call.wire.scratch, feedback=False)
+            self._call.receiver.wait_for(_INPUT_PHASE, index)
+            self._add_and_send(index, part)
+        else:
+            self._call.receiver.wait_for(_INPUT_PHASE, index)
+            self._add_and_store(index, part)
+        self._addends[index].clear()
+
+    def _add_and_store(self, index: int, part: Part) -> None:
         """Adds up chunks, in order of rank, into the buffers or the output."""
         start_s = time.perf_counter()
-        for number, (k, span) in enumerate(part.chunks):
-            buffer, packets = self._buffers[k], self._packets(index, number)
-            if len(packets) < self._call.world:
-                continue  # the call raises at its end
+        for position, (buffer_index, span) in enumerate(part.chunks):
+            buffer = self._buffers[buffer_index]
+            packets = self._collect_addends(index, position)
+            if len(packets) < self._call.wire.world:
+                continue  # one was refused, so the call raises at its end
             if buffer.gathers:
                 buffer.store_each([coding.decode(packet) for packet in packets])
             elif self._output is None:
                 buffer.store_sum(span, packets, self._divisor)
             else:
-                offset = self._rank * self._output.numel()
-                out = self._output[span[0] - offset : span[1] - offset]
-                buffer.add(packets, out, mean=self._divisor > 1)
-        self._call.decode_s.append(time.perf_counter() - start_s)
+                offset = self._rank * self._output.values.numel()
+                self._output.store_sum((span[0] - offset, span[1] - offset), packets, self._divisor)
+        self._call.decode_times_s.append(time.perf_counter() - start_s)
 
     def _add_and_send(self, index: int, part: Part) -> None:
         """Adds up this rank's shards, encodes the sums and sends them to all ranks."""
-        message = self._call.outgoing(part.layout)
+        message = self._call.wire.sending.take(part.layout)
+        sums = self._stager.make_packets(message)
         start_s = time.perf_counter()
-        for number, ((k, span), out) in enumerate(zip(part.chunks, message.packets, strict=True)):
-            buffer = self._buffers[k]
-            buffer.encode_sum(self._packets(index, number), span, out, buffer.packet_seed("sum", span[0]))
-            self._call.flag_nonfinite(buffer)
-        self._call.decode_s.append(time.perf_counter() - start_s)
-        self._call.send(message, self._peers, 1, index)
-        self._decode(part, message.packets)
+        for position, (buffer_index, span) in enumerate(part.chunks):
+            buffer = self._buffers[buffer_index]
+            seed = buffer.packet_seed("sum", span[0])
+            buffer.encode_sum(self._collect_addends(index, position), span, sums[position], seed)
+        self._flag_nonfinite(part, self._stager.download(sums, message))
+        self._call.decode_times_s.append(time.perf_counter() - start_s)
+        self._call.sender.send(message, self._peers, _SUM_PHASE, index)
+        self._decode_sums(part, sums)
 
-    def _packets(self, index: int, number: int) -> list[Packet]:
-        """Returns the packets of a chunk in order of rank, without refused ones."""
-        received = self._received[index]
-        return [packet for rank in sorted(received) if (packet := received[rank][number]) is not None]
-
-    def _decode(self, part: Part, packets: Sequence[Packet | None]) -> None:
-        start_s = time.perf_counter()
-        for (k, span), packet in zip(part.chunks, packets, strict=True):
+    def _collect_addends(self, index: int, position: int) -> list[Packet]:
+        """Returns the packets of a chunk on the buffers' device, in order of rank, without refused ones."""
+        packets_by_rank = self._addends[index]
+        addends = []
+        for rank in sorted(packets_by_rank):
+            packet = packets_by_rank[rank][position]
             if packet is not None:
-                self._buffers[k].store_sum(span, [packet], self._divisor)
-        self._call.decode_s.append(time.perf_counter() - start_s)
+                addends.append(self._stager.upload(packet))
+        return addends
+
+    def _decode_sums(self, part: Part, packets: Sequence[Packet | None]) -> None:
+        start_s = time.perf_counter()
+        for (buffer_index, span), packet in zip(part.chunks, packets, strict=True):
+            if packet is not None:
+                self._buffers[buffer_index].store_sum(span, [self._stager.upload(packet)], self._divisor)
+        self._call.decode_times_s.append(time.perf_counter() - start_s)

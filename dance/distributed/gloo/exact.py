@@ -7,9 +7,7 @@ ranks exchange their whole tensors, in one.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
-from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -71,7 +69,10 @@ class ExactReduction:
         self._is_sharded = wire.world > 2
         self._shards = _split_as_ring(self._values, wire.world) if self._is_sharded else [self._values] * 2
         self._parts = {peer: torch.empty_like(self._shards[wire.rank]) for peer in wire.peers}
-        self._transfers: tuple[list[tuple[Any, int]], ...] = ([], [])  # by phase: gloo's work and the peer
+        self._transfers: tuple[list[tuple[dist.Work, int]], ...] = (
+            [],
+            [],
+        )  # by phase: gloo's work and the peer
         self._error: BaseException | None = None
 
     def start(self, *, wait: bool) -> None:
@@ -127,13 +128,12 @@ class ExactReduction:
             result = result.view(self._wire.world, -1)[self._wire.rank]
         self._out.copy_(result)
 
-    def _post(self, what: str, tensor: torch.Tensor, peer: int, *, phase: int) -> None:
+    def _post(self, direction: str, tensor: torch.Tensor, peer: int, *, phase: int) -> None:
         if tensor.numel():
-            transfer = self._wire.post(what, view_as_bytes(tensor), peer, self._tag + phase)
+            transfer = self._wire.post(direction, view_as_bytes(tensor), peer, self._tag + phase)
             self._transfers[phase].append((transfer, peer))
 
     def _wait(self, *, phase: int) -> None:
-        deadline_s = time.monotonic() + self._wire.timeout_s
         collective = self._work.stats().collective
         for transfer, peer in self._transfers[phase]:
-            self._wire.wait(transfer, deadline_s, collective, "exchange with", peer)
+            self._wire.wait_for_message(transfer, collective, "exchange with", peer)

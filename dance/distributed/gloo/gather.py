@@ -1,4 +1,8 @@
-"""Packet collectives without a reduction: all-gather, broadcast, all-to-all, exchange with neighbours."""
+"""Packet collectives without a reduction: all-gather, broadcast, all-to-all, exchange with neighbours.
+
+A large call is divided into windows that reuse their memory. Window w holds the same numbers of chunks for
+every pair of ranks, so that a rank need not know how much the others send to each other.
+"""
 
 from __future__ import annotations
 
@@ -6,85 +10,172 @@ import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
-import torch
-
-from dance.codecs.coding import decode
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.call import WireCall
-from dance.distributed.gloo.wire import Incoming, Layout, PacketSpec, layout_of
-from dance.plan import Span, chunks
+from dance.distributed.gloo.identity import MAX_MESSAGES
+from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, Outgoing, PacketSpec, layout_of
+from dance.distributed.gloo.receiver import Incoming
+from dance.distributed.gloo.stager import make_stager
+from dance.distributed.request import Request
+from dance.plan import CHUNK_NUMEL, Span, chunks
 
 
-@dataclass(kw_only=True)
-class SendPlan:
-    """Span of the buffer that is encoded once and sent to ``targets``."""
+@dataclass
+class _Transfer:
+    """Chunks of the input that are encoded once and sent to ``targets``."""
 
-    span: Span
+    spans: Sequence[Span]
     targets: Sequence[int]
 
 
-@dataclass(kw_only=True)
+@dataclass
+class _EncodedChunk:
+    """Message ``index`` of a window, and its packet on the device of the input."""
+
+    index: int
+    transfer: _Transfer
+    span: Span
+    message: Outgoing
+    packet: Packet
+
+
 class Gather:
-    """Sends ``plans`` and decodes the data from rank r into ``places[r]``; `run` executes it.
+    """Sends ``buffer``, and decodes what the other ranks send into ``output``; `run` executes it."""
 
-    ``own``: receives this rank's decoded copy of the first plan's data. ``encode_first``: encode everything
-    before sending anything, so that all messages carry the non-finite flag. ``empty_headers``: send one to
-    ranks that receive no data (`WireCall.start`).
-    """
+    def __init__(self, call: WireCall, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
+        self._call = call
+        self._request = request
+        self._buffer = buffer
+        self._output = output
+        self._stager = make_stager([buffer])
+        self._is_all_to_all = request.collective == "all_to_all"
+        self._involves_all_ranks = request.collective != "neighbor_exchange"
+        output_spans = dict(self._plan_output())
+        self._local_span = output_spans.pop(call.wire.rank, None)  # of the output, for this rank's own data
+        self._incoming = {source: chunks(buffer.codec, span) for source, span in output_spans.items()}
+        self._transfers = self._plan_transfers()
 
-    call: WireCall
-    buffer: EncodeBuffer
-    plans: Sequence[SendPlan]
-    places: Mapping[int, torch.Tensor]
-    own: torch.Tensor | None = None
-    encode_first: bool = False
-    empty_headers: bool = True
+    def _plan_output(self) -> Mapping[int, Span]:
+        """Returns the span of the output that the data of each rank goes to."""
+        numel = self._buffer.values.numel()
+        if self._request.source is not None:
+            return {self._request.source: (0, numel)}
+        if self._request.collective == "all_gather":
+            return {rank: (rank * numel, (rank + 1) * numel) for rank in range(self._call.wire.world)}
+        return self._request.taken
+
+    def _plan_transfers(self) -> list[_Transfer]:
+        codec = self._buffer.codec
+        peers = self._call.wire.peers
+        if self._is_all_to_all:
+            return [_Transfer(chunks(codec, self._request.given[peer]), [peer]) for peer in peers]
+        spans = chunks(codec, (0, self._buffer.values.numel()))
+        if self._local_span is not None:
+            return [_Transfer(spans, peers)]
+        if self._request.given:
+            return [_Transfer(spans, list(self._request.given))]
+        return []
 
     def run(self) -> None:
-        self.call.run(self._run, [self.buffer])
+        self._call.run(self._run_windows, [self._buffer])
+        if self._is_all_to_all:
+            start, stop = self._request.given[self._call.wire.rank]
+            for span in chunks(self._buffer.codec, (start, stop)):
+                self._output.store_copy(self._locate_in_output(span, start), self._buffer.read(span))
 
-    def _run(self) -> None:
-        call, buffer = self.call, self.buffer
-        for source, place in self.places.items():
-            for index, span in enumerate(chunks(buffer.codec, (0, place.numel()))):
-                call.expect(source, 0, index, self._layout(span))
-        parts = [
-            (index, plan, span)
-            for plan in self.plans
-            for index, span in enumerate(chunks(buffer.codec, plan.span))
-        ]
-        parts.sort(key=lambda part: part[0])
-        targets = [rank for index, plan, _ in parts if index == 0 for rank in plan.targets]
-        call.start(self._accept, targets if self.empty_headers else None)
-        buffer.begin()
-        for some in [parts] if self.encode_first else [[part] for part in parts]:
-            self._send(some)
+    def _run_windows(self) -> None:
+        counts = [len(transfer.spans) for transfer in self._transfers]
+        counts += [len(spans) for spans in self._incoming.values()]
+        num_chunks = max([1, *counts])
+        window_size = self._count_chunks_per_window() if num_chunks > 1 else 1
+        if self._is_all_to_all and num_chunks > window_size:
+            self._scan_input()
+        for first in range(0, num_chunks, window_size):
+            if first > 0:
+                self._call.next_window()
+            self._window = range(first, min(first + window_size, num_chunks))
+            self._start_window()
+            if first == 0:
+                self._buffer.begin()
+            self._send_window()
 
-    def _layout(self, span: Span) -> Layout:
-        return layout_of(PacketSpec(self.buffer.codec, span[1] - span[0], self.buffer.dtype))
+    def _count_chunks_per_window(self) -> int:
+        num_senders = 1 if self._request.source is not None else max(1, len(self._call.wire.peers))
+        row_nbytes = num_senders * self._find_layout((0, CHUNK_NUMEL)).arena_nbytes
+        return max(1, min(MAX_MESSAGES, WINDOW_NBYTES // row_nbytes))
 
-    def _send(self, parts: Sequence[tuple[int, SendPlan, Span]]) -> None:
-        call, messages = self.call, []
-        for index, plan, span in parts:
-            message = call.outgoing(self._layout(span))
-            self.buffer.encode(span, message.packets[0])
-            messages.append((index, plan, span, message))
-        call.flag_nonfinite(self.buffer)
-        for index, plan, (start, stop), message in messages:
-            is_only = self.empty_headers and (start, stop) == plan.span  # `probe` needs all messages timed
-            call.send(message, plan.targets, 0, index, is_only=is_only)
-            if self.own is not None and plan is self.plans[0]:
-                offset = plan.span[0]
-                self._decode(message.packets[0], self.own[start - offset : stop - offset])
+    def _scan_input(self) -> None:
+        """Flags a non-finite input in advance, for the peers whose part ends in an earlier window."""
+        for transfer in self._transfers:
+            for span in transfer.spans:
+                self._buffer.scan_for_nonfinite(span)
+        self._call.flag_nonfinite(self._buffer)
+
+    def _start_window(self) -> None:
+        for source, spans in self._incoming.items():
+            for index, span in enumerate(spans[self._window.start : self._window.stop]):
+                self._call.receiver.expect(source, 0, index, self._find_layout(span))
+        targets = None
+        if self._involves_all_ranks and self._window.start == 0:
+            targets = [peer for transfer in self._transfers if transfer.spans for peer in transfer.targets]
+        self._call.start(self._stager.bind_to_stream(self._accept), targets)
+
+    def _send_window(self) -> None:
+        """An all-to-all encodes the whole window first, so that all messages carry the non-finite flag."""
+        deferred = []
+        for index, chunk_number in enumerate(self._window):
+            for transfer in self._transfers:
+                if chunk_number >= len(transfer.spans):
+                    continue
+                chunk = self._encode(index, transfer, transfer.spans[chunk_number])
+                if self._is_all_to_all:
+                    deferred.append(chunk)
+                else:
+                    self._send(chunk)
+                    self._store_local_chunk(chunk)
+        for chunk in deferred:
+            self._send(chunk)
+
+    def _find_layout(self, span: Span) -> Layout:
+        return layout_of(PacketSpec(self._buffer.codec, span[1] - span[0], self._buffer.dtype))
+
+    def _encode(self, index: int, transfer: _Transfer, span: Span) -> _EncodedChunk:
+        message = self._call.wire.sending.take(self._find_layout(span))
+        [packet] = self._stager.make_packets(message)
+        self._buffer.encode(span, packet)
+        [host_packet] = self._stager.download([packet], message)
+        self._buffer.read_kernel_report(span, host_packet)
+        self._call.flag_nonfinite(self._buffer)
+        return _EncodedChunk(index, transfer, span, message, packet)
+
+    def _send(self, chunk: _EncodedChunk) -> None:
+        is_only = self._involves_all_ranks and len(chunk.transfer.spans) == 1  # `probe` times all messages
+        self._call.sender.send(chunk.message, chunk.transfer.targets, 0, chunk.index, is_only=is_only)
+
+    def _store_local_chunk(self, chunk: _EncodedChunk) -> None:
+        """Gives this rank what the others decode. The source of a lossless broadcast has that already."""
+        if self._local_span is None:
+            return
+        output_span = self._locate_in_output(chunk.span, 0)
+        if not self._buffer.keeps_all_bits():
+            self._decode(chunk.packet, output_span)
+        elif self._output is not self._buffer:
+            self._output.store_copy(output_span, self._buffer.read(chunk.span))
+
+    def _locate_in_output(self, span: Span, input_start: int) -> Span:
+        """Returns where a span of this rank's own data goes, which begins at ``input_start`` of the input."""
+        assert self._local_span is not None
+        shift = self._local_span[0] - input_start
+        return span[0] + shift, span[1] + shift
 
     def _accept(self, message: Incoming) -> None:
-        packet, place = message.packets[0], self.places[message.source]
+        [packet] = message.packets
         if packet is not None:
-            start, stop = chunks(self.buffer.codec, (0, place.numel()))[message.index]
-            self._decode(packet, place[start:stop])
+            output_span = self._incoming[message.source][self._window[message.index]]
+            self._decode(self._stager.upload(packet), output_span)
 
-    def _decode(self, packet: Packet, out: torch.Tensor) -> None:
+    def _decode(self, packet: Packet, output_span: Span) -> None:
         start_s = time.perf_counter()
-        decode(packet, out=out)
-        self.call.decode_s.append(time.perf_counter() - start_s)
+        self._output.store_sum(output_span, [packet], 1)
+        self._call.decode_times_s.append(time.perf_counter() - start_s)

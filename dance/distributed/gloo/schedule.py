@@ -5,22 +5,21 @@ It depends only on codecs and sizes, so it is the same at all ranks, and a repea
 
 from __future__ import annotations
 
+import math
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cached_property, lru_cache
+from itertools import zip_longest
 from typing import NamedTuple
 
 from dance.codecs import DTYPES, Codec
 from dance.distributed.buffers import EXACT
-from dance.distributed.gloo.call import MAX_MESSAGES
-from dance.distributed.gloo.wire import Layout, PacketSpec, layout_of
+from dance.distributed.gloo.identity import MAX_MESSAGES
+from dance.distributed.gloo.messages import WINDOW_NBYTES, Layout, PacketSpec, layout_of
 from dance.plan import Span, adds_again, chunks, for_two_hops, shards, two_shot
 
 _MESSAGE_NBYTES = 1 << 17  # packets of several buffers share a message up to this size
-_WINDOWS = 8  # at most, unless they would have more messages than a phase can
-
-# A chunk: the number of its buffer, and for each rank the span that it adds up.
-_Chunk = tuple[int, Sequence[Span]]
+_MAX_REQUESTED_WINDOWS = 8  # each costs round trips
 
 
 class Vector(NamedTuple):
@@ -35,15 +34,16 @@ class Vector(NamedTuple):
 
 @dataclass
 class Part:
-    """The ``chunks`` (number of the buffer, span) that one rank adds up, and their message's ``layout``."""
+    """The ``chunks`` (index of the buffer, span) that one rank adds up, and their message's ``layout``."""
 
     chunks: Sequence[tuple[int, Span]]
     layout: Layout
 
     @cached_property
-    def exact(self) -> Layout:
+    def exact_layout(self) -> Layout:
         """The layout of the same chunks without compression."""
-        return layout_of(*(each._replace(codec=EXACT) for each in self.layout.specs))
+        specs = [spec._replace(codec=EXACT) for spec in self.layout.specs]
+        return layout_of(*specs)
 
 
 @dataclass
@@ -52,6 +52,15 @@ class Row:
 
     sharded: bool
     parts: Sequence[Part | None]
+
+
+@dataclass
+class _Chunk:
+    """A piece of a buffer, with the span that each rank adds up."""
+
+    buffer_index: int
+    vector: Vector
+    spans: Sequence[Span]
 
 
 @lru_cache(maxsize=512)
@@ -68,77 +77,94 @@ def schedule(
 
     ``scatters``: it is a reduce-scatter of the only vector. The other options are those of `Request`.
     """
-    sent = [*vectors]
-    if scatters:
-        share = vectors[0].numel // world
-        spans = [(rank * share, (rank + 1) * share) for rank in range(world)]
-        rows = [(True, [(0, each)]) for each in _chunks_of(vectors[0], spans)]
-    else:
-        rows = _rows_of(sent, world, two_hops, star)
-    made = [
-        Row(
-            sharded,
-            [_part(sent, some, rank) for rank in range(world)] if sharded else [_part(sent, some, 0)] * world,
-        )
-        for sharded, some in rows
-    ]
-    return [each.codec for each in sent], _windows_of(made, world, window_nbytes)
-
-
-def _rows_of(
-    vectors: list[Vector], world: int, two_hops: bool, star: bool
-) -> list[tuple[bool, list[_Chunk]]]:
-    """Returns whether each row is sharded, and its chunks. Replaces codecs that change for two hops."""
-    rows: list[tuple[bool, list[_Chunk]]] = []
-    most_nbytes = _MESSAGE_NBYTES // 4 if star else _MESSAGE_NBYTES  # the last one delays the owner's answer
-    free_nbytes = 0  # in the messages of the last row
-    # Uncompressed buffers are included: in a coalesced call they are sent in packets too.
-    shared = [
-        not each.gathers and two_shot(each.codec, each.numel, world, DTYPES[each.dtype], two_hops=two_hops)
-        for each in vectors
-    ]
-    for sharded in (True, False):
-        for k, (codec, numel, dtype, _, _) in enumerate(vectors):
-            if numel == 0 or shared[k] is not sharded:
-                continue
-            if sharded and adds_again(codec, world):
+    codecs = []
+    sharded_chunks = []
+    whole_chunks = []
+    for index, vector in enumerate(vectors):
+        codec, numel, dtype, gathers, _ = vector
+        if scatters:
+            shard_numel = numel // world
+            spans = [(rank * shard_numel, (rank + 1) * shard_numel) for rank in range(world)]
+            sharded_chunks += _split_into_chunks(index, vector, spans)
+        elif numel and not gathers and two_shot(codec, numel, world, DTYPES[dtype], two_hops=two_hops):
+            if adds_again(codec, world):
                 codec = for_two_hops(codec, world)
-                vectors[k] = vectors[k]._replace(codec=codec)
-            parts = shards(numel, world) if sharded else [(0, numel)] * world
-            if sharded and star:
-                parts = [(0, numel), *[(numel, numel)] * (world - 1)]
-            for spans in _chunks_of(vectors[k], parts):
-                num_bytes = codec.packet_nbytes(spans[0][1] - spans[0][0], DTYPES[dtype])
-                fits = rows and rows[-1][0] is sharded and num_bytes <= free_nbytes
-                if fits and rows[-1][1][-1][0] != k and codec.fixed_size:
-                    rows[-1][1].append((k, spans))
-                    free_nbytes -= num_bytes
-                else:
-                    rows.append((sharded, [(k, spans)]))
-                    free_nbytes = most_nbytes - num_bytes if codec.fixed_size else 0
-    return rows
+            spans = [(0, numel)] + [(numel, numel)] * (world - 1) if star else list(shards(numel, world))
+            sharded_chunks += _split_into_chunks(index, vector._replace(codec=codec), spans)
+        elif numel:
+            whole_chunks += _split_into_chunks(index, vector, [(0, numel)])
+        codecs.append(codec)
+
+    message_nbytes = _MESSAGE_NBYTES // 4 if star else _MESSAGE_NBYTES  # the last delays the owner's answer
+    rows = []
+    for message in _pack_messages(sharded_chunks, message_nbytes):
+        rows.append(Row(sharded=True, parts=[_make_part(message, rank) for rank in range(world)]))
+    for message in _pack_messages(whole_chunks, message_nbytes):
+        rows.append(Row(sharded=False, parts=[_make_part(message, 0)] * world))
+    return codecs, _split_into_windows(rows, window_nbytes, scatters)
 
 
-def _chunks_of(vector: Vector, parts: Sequence[Span]) -> list[Sequence[Span]]:
-    """Splits the ``parts`` of the ranks, of which none is longer than the first, into chunks."""
+def _split_into_chunks(buffer_index: int, vector: Vector, shard_spans: Sequence[Span]) -> list[_Chunk]:
     if vector.is_one_chunk:
-        return [parts]
-    by_rank = [chunks(vector.codec, part) for part in parts]
-    return [[spans[k] if k < len(spans) else (0, 0) for spans in by_rank] for k in range(len(by_rank[0]))]
+        return [_Chunk(buffer_index, vector, shard_spans)]
+    spans_by_rank = [chunks(vector.codec, span) for span in shard_spans]
+    return [_Chunk(buffer_index, vector, spans) for spans in zip_longest(*spans_by_rank, fillvalue=(0, 0))]
 
 
-def _part(vectors: Sequence[Vector], row: Sequence[_Chunk], rank: int) -> Part | None:
-    filled = [(k, spans[rank]) for k, spans in row if spans[rank][0] < spans[rank][1]]
-    specs = (PacketSpec(vectors[k].codec, stop - start, vectors[k].dtype) for k, (start, stop) in filled)
-    return Part(filled, layout_of(*specs)) if filled else None
+def _pack_messages(all_chunks: Sequence[_Chunk], message_nbytes: int) -> list[list[_Chunk]]:
+    """Lets small chunks of different buffers share a message, if their packets have a fixed size."""
+    messages: list[list[_Chunk]] = []
+    free_nbytes = 0
+    for chunk in all_chunks:
+        codec = chunk.vector.codec
+        start, stop = chunk.spans[0]  # no other rank's is longer
+        num_bytes = codec.packet_nbytes(stop - start, DTYPES[chunk.vector.dtype])
+        fits = codec.fixed_size and num_bytes <= free_nbytes
+        if fits and messages[-1][-1].buffer_index != chunk.buffer_index:
+            messages[-1].append(chunk)
+            free_nbytes -= num_bytes
+        else:
+            messages.append([chunk])
+            free_nbytes = message_nbytes - num_bytes if codec.fixed_size else 0
+    return messages
 
 
-def _windows_of(rows: list[Row], world: int, window_nbytes: int | None) -> list[list[Row]]:
-    """Divides rows into windows of equal size, in each of which a rank sends about ``window_nbytes``."""
-    if window_nbytes is None or len(rows) < 2:
-        return [rows]
-    total = sum(
-        (world - 1) * (1 + row.sharded) * part.layout.nbytes for row in rows if (part := row.parts[0])
-    )
-    size = min(MAX_MESSAGES, -(-len(rows) // min(_WINDOWS, -(-total // window_nbytes))))
-    return [rows[first : first + size] for first in range(0, len(rows), size)]
+def _make_part(message: Sequence[_Chunk], rank: int) -> Part | None:
+    filled_chunks = []
+    specs = []
+    for chunk in message:
+        start, stop = chunk.spans[rank]
+        if start < stop:
+            filled_chunks.append((chunk.buffer_index, (start, stop)))
+            specs.append(PacketSpec(chunk.vector.codec, stop - start, chunk.vector.dtype))
+    return Part(filled_chunks, layout_of(*specs)) if specs else None
+
+
+def _split_into_windows(rows: list[Row], requested_nbytes: int | None, scatters: bool) -> list[list[Row]]:
+    """Divides rows into windows that fit the arenas, and into smaller ones of about ``requested_nbytes``."""
+    sizes = [_measure_row(row, scatters) for row in rows]
+    max_rows = MAX_MESSAGES
+    if requested_nbytes is not None and len(rows) > 1:
+        num_windows = min(_MAX_REQUESTED_WINDOWS, math.ceil(sum(sizes) / requested_nbytes))
+        max_rows = min(max_rows, math.ceil(len(rows) / num_windows))
+    windows: list[list[Row]] = [[]]
+    used_nbytes = 0
+    for row, num_bytes in zip(rows, sizes, strict=True):
+        is_full = len(windows[-1]) == max_rows or used_nbytes + num_bytes > WINDOW_NBYTES
+        if windows[-1] and is_full:
+            windows.append([])
+            used_nbytes = 0
+        windows[-1].append(row)
+        used_nbytes += num_bytes
+    return windows
+
+
+def _measure_row(row: Row, scatters: bool) -> int:
+    """Returns the most that a row takes of any arena of a rank."""
+    part = row.parts[0]
+    if part is None:
+        return 0
+    phase_nbytes = max(1, len(row.parts) - 1) * part.layout.arena_nbytes
+    if scatters:
+        return phase_nbytes + part.exact_layout.arena_nbytes
+    return 2 * phase_nbytes if row.sharded else phase_nbytes

@@ -11,11 +11,11 @@ import torch.distributed as dist
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.gloo.all_reduce import AllReduce
 from dance.distributed.gloo.call import WireCall
-from dance.distributed.gloo.gather import Gather, SendPlan
+from dance.distributed.gloo.gather import Gather
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
 from dance.distributed.request import CallId, Request
-from dance.distributed.transport import Transport, places_of
+from dance.distributed.transport import Transport, make_output
 from dance.distributed.work import CallStats
 
 
@@ -25,8 +25,13 @@ class Gloo(Transport):
     ``meters``: whether the call must measure its time on the wire, even if it repeats an earlier one.
     """
 
+    works_in_spans = True
+
     def __init__(self, wire: Wire, call: CallId, stats: CallStats, *, meters: bool = False) -> None:
-        self._wire, self._call, self.stats, self._meters = wire, call, stats, meters
+        self._wire = wire
+        self._call = call
+        self.stats = stats
+        self._meters = meters
 
     def over(self, group: dist.ProcessGroup) -> Gloo:
         return Gloo(group_and_state(group)[1].wire, self._call, self.stats, meters=self._meters)
@@ -51,32 +56,19 @@ class Gloo(Transport):
         eager = request.op is not None and self._wire.is_distant
         call_id = _with_sizes(self._call, request, buffers) if eager else self._call
         call = WireCall(self._wire, call_id, self.stats, request.nonfinite, meters=self._meters, eager=eager)
-        if request.op is not None:
-            AllReduce(call, request, buffers, None if request.outputs is None else out).run()
-            return
-        buffer, places = buffers[0], places_of(request, out, call.world)
-        whole = 0, len(buffer.values)
-        own = places.pop(call.rank, None)
-        match request.collective:
-            case "all_gather" | "broadcast":
-                plans = [] if own is None else [SendPlan(span=whole, targets=call.peers)]
-                Gather(call=call, buffer=buffer, plans=plans, places=places, own=own).run()
-            case "all_to_all":
-                plans = [SendPlan(span=request.given[rank], targets=[rank]) for rank in call.peers]
-                Gather(call=call, buffer=buffer, plans=plans, places=places, encode_first=True).run()
-                assert own is not None
-                own.copy_(buffer.values[slice(*request.given[call.rank])])
-            case "neighbor_exchange":
-                plans = [SendPlan(span=whole, targets=[*request.given])] if request.given else []
-                Gather(call=call, buffer=buffer, plans=plans, places=places, empty_headers=False).run()
+        output = make_output(request, buffers[0], out)
+        if request.op is None:
+            Gather(call, request, buffers[0], output or buffers[0]).run()
+        else:
+            AllReduce(call, request, buffers, output).run()
 
-    def gather_number(self, own: int) -> list[int]:
+    def gather_number(self, number: int) -> list[int]:
         call = WireCall(self._wire, self._call, self.stats, "zero")
-        call.run(lambda: call.start(lambda message: None, [], own), ())
-        waits_s = call.number_waits_s
+        call.run(lambda: call.start(lambda message: None, [], number), ())
+        waits_s = call.receiver.number_waits_s
         self.stats.late_s += sum(waits_s.values())
         self.stats.late_rank = max(waits_s, key=waits_s.__getitem__, default=None)
-        return [call.numbers.get(rank, own) for rank in range(call.world)]
+        return [call.receiver.numbers.get(rank, number) for rank in range(self._wire.world)]
 
 
 def _with_sizes(call: CallId, request: Request, buffers: Sequence[EncodeBuffer]) -> CallId:

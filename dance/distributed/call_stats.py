@@ -1,0 +1,250 @@
+"""The statistics of a call, and their totals."""
+
+from __future__ import annotations
+
+import threading
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import lru_cache, partial
+from typing import Any
+
+import torch
+
+from dance.codecs import Codec
+from dance.distributed.streams import Download, Enqueued, Stopwatch
+from dance.errors import NonFiniteError, PeerError
+from dance.plan import direct_nbytes, plan
+
+
+@dataclass(kw_only=True)
+class CallStats:
+    """Statistics of one collective at this rank.
+
+    ``algorithm`` is "direct" (torch's own collective), "one-shot" or "two-shot" (`dance.plan`), or "mixed" in
+    a coalesced call. ``reason`` says why a call went direct although a codec or policy was given: "policy",
+    "under min_bytes", "one rank", "dtype" or "op". ``bytes_sent`` and ``bytes_received`` include headers;
+    torch does not report them for direct collectives, so there they are computed (`dance.plan`).
+    ``raw_bytes`` is the traffic of the same collective without compression. ``framing_bytes`` is gloo's
+    overhead on the wire.
+
+    ``seconds`` is the duration without time in a queue; ``encode_s`` and ``decode_s`` are parts of it, and
+    ``check_s`` the part of those that went into headers, checksums and checks. ``wire_s`` is how long
+    payloads were on their way to this rank (None for a direct call, and over NCCL). ``nonfinite``: whether
+    any rank's input held NaN or infinity (None for a direct call, which is not checked). In local SGD,
+    ``late_s`` is the wait for the other ranks to begin the call, most of it for ``late_rank``.
+
+    Over NCCL the times and ``nonfinite`` are filled in after the GPU has done the call: see
+    `found_nonfinite`. ``nonfinite_flag`` is a tensor of one element on the GPU, which is not 0 if so.
+    """
+
+    collective: str
+    algorithm: str = ""
+    codec: str = ""
+    world: int
+    numel: int
+    reason: str = ""
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    raw_bytes: int = 0
+    framing_bytes: int = 0
+    seconds: float = 0.0
+    encode_s: float = 0.0
+    decode_s: float = 0.0
+    check_s: float = 0.0
+    wire_s: float | None = None
+    late_s: float = field(default=0.0, repr=False)
+    late_rank: int | None = field(default=None, repr=False)
+    nonfinite: bool | None = None
+    nonfinite_flag: torch.Tensor | None = field(default=None, repr=False, compare=False)
+    enqueued: Enqueued | None = field(default=None, repr=False, compare=False)  # until the GPU is done
+    mismatch: str = field(default="", repr=False)  # how the ranks' calls differed, as reported by the GPU
+
+    def found_nonfinite(self) -> bool:
+        """Returns `nonfinite`; waits until a GPU is done with the call. PeerError if the calls differed."""
+        if self.enqueued is not None:
+            self.enqueued.synchronize()
+        if self.mismatch:
+            raise PeerError(self.mismatch)
+        return bool(self.nonfinite)
+
+    def check_finite(self) -> None:
+        """Raises NonFiniteError if `found_nonfinite`."""
+        if self.found_nonfinite():
+            raise NonFiniteError(
+                f"{self.collective}: the input of some rank was NaN or infinite; its blocks counted as zero; "
+                "fix the input or pass nonfinite='zero'"
+            )
+
+    def complete(self, watch: Stopwatch, error_flags: Download | None) -> None:
+        """Fills in the timings and error flags of a call that a device has done.
+
+        Wire time is not reported: a rank cannot distinguish it from waiting for ranks that started later.
+        """
+        stages = watch.seconds()
+        self.seconds = sum(stages)
+        self.enqueued = None
+        if len(stages) > 1:
+            # Coding and communication take turns.
+            self.encode_s = stages[0]
+            self.decode_s = sum(stages[2::2])
+        if error_flags is not None:
+            self.nonfinite, differ = error_flags.wait().tolist()
+            if differ:
+                self.mismatch = (
+                    f"{self.collective}: the ranks differ in collective, operation, source, key, codec or "
+                    "seed; over NCCL pass the same at all ranks, which still draw different noise from "
+                    "one seed"
+                )
+
+    def then(self, callback: Callable[[], None]) -> None:
+        """Calls ``callback`` when the statistics of a call that has ended are complete."""
+        if self.enqueued is None:
+            callback()
+        else:
+            self.enqueued.callbacks.append(callback)
+
+    def fill_nan_if_nonfinite(self, tensor: torch.Tensor) -> None:
+        """Fills ``tensor`` with NaN if any rank's input was non-finite. Does not synchronise."""
+        if self.nonfinite_flag is not None:
+            if tensor.is_cuda:
+                self.nonfinite_flag.record_stream(torch.cuda.current_stream(tensor.device))
+            tensor.masked_fill_(self.nonfinite_flag != 0, torch.nan)
+        elif self.nonfinite:
+            tensor.fill_(torch.nan)
+
+    spoil = fill_nan_if_nonfinite
+
+
+@dataclass(frozen=True)
+class Description:
+    """The fields of `CallStats` that are known before a compressed call."""
+
+    numel: int
+    raw_bytes: int
+    codec: str
+    algorithm: str
+
+
+@lru_cache(maxsize=1024)
+def describe(
+    collective: str, sizes: tuple[tuple[Codec, int], ...], world: int, dtype: torch.dtype, two_hops: bool
+) -> Description:
+    """Describes a call, given the codec and the number of elements of each of its bundles."""
+    total_numel = sum(numel for _, numel in sizes)
+    algorithms = {"one-shot"}
+    if collective == "all_reduce":
+        plans = [plan(collective, codec, numel, world, two_hops=two_hops) for codec, numel in sizes]
+        algorithms = {bundle_plan.algorithm for bundle_plan in plans}
+    codec_names = dict.fromkeys(str(codec) for codec, _ in sizes)
+    return Description(
+        numel=total_numel,
+        raw_bytes=direct_nbytes(collective, total_numel * dtype.itemsize, world),
+        codec=" + ".join(codec_names),
+        algorithm=algorithms.pop() if len(algorithms) == 1 else "mixed",
+    )
+
+
+_BYTES = ("bytes_sent", "bytes_received", "raw_bytes")
+_MEASURED = ("nonfinite", "seconds", "encode_s", "decode_s", "check_s", "wire_s")
+_MAX_UNREAD = 32  # calls are added up in batches, which is several times faster than one by one
+
+
+class Totals:
+    """Sums of the statistics of many calls; thread-safe."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        names = "calls", "compressed", "direct", "failed", *_BYTES, *_MEASURED, "agreements"
+        self._totals: dict[str, Any] = dict.fromkeys(names, 0) | {"wire_s": 0.0}
+        self._calls_by: dict[str, dict[str, int]] = {"reason": {}, "codec": {}, "collective": {}}
+        self._unread: deque[tuple[CallStats, bool, Sequence[str]]] = deque()
+
+    def add(self, call: CallStats, *, failed: bool) -> None:
+        """Adds a call that has ended. Its measurements are added when they are complete."""
+        self._unread.append((call, failed, _BYTES if call.enqueued else _BYTES + _MEASURED))
+        if call.enqueued is not None:
+            call.then(partial(self._add_measured, call))
+        if len(self._unread) >= _MAX_UNREAD:
+            self._add_up()
+
+    def _add_up(self) -> None:
+        with self._lock:
+            totals = self._totals
+            while self._unread:
+                call, failed, names = self._unread.popleft()
+                totals["calls"] += 1
+                totals["direct" if call.algorithm == "direct" else "compressed"] += 1
+                totals["failed"] += failed
+                for name in names:
+                    totals[name] += getattr(call, name) or 0
+                for name, calls in self._calls_by.items():
+                    if text := getattr(call, name):
+                        calls[text] = calls.get(text, 0) + 1
+
+    def _add_measured(self, call: CallStats) -> None:
+        with self._lock:
+            for name in _MEASURED:
+                self._totals[name] += getattr(call, name) or 0
+
+    def count_agreement(self) -> None:
+        """Counts one all-reduce of the measurements of a policy."""
+        with self._lock:
+            self._totals["agreements"] += 1
+
+    def read(self) -> dict[str, Any]:
+        """Returns the totals under the names that `dance.distributed.stats` lists."""
+        self._add_up()
+        with self._lock:
+            counts = {f"by_{name}": dict(calls) for name, calls in self._calls_by.items()}
+            return {
+                **self._totals,
+                "under_min_bytes": counts["by_reason"].get("under min_bytes", 0),
+                **counts,
+            }
+
+
+class DirectCallTimer:
+    """Durations of overlapping direct collectives, without the time that they spent queued; thread-safe.
+
+    torch reports when a call ends, not when it leaves the queue, and gloo executes two at a time. So a call
+    begins when it is enqueued or when the one before it ends, whichever is later. If it was enqueued before
+    that end, the two share their time in proportion to their bytes: otherwise every second call would seem to
+    take no time.
+    """
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        self._start_s = self._end_s = 0.0  # of the call that ended last, by the clock of time.monotonic
+        self._num_bytes = 0
+
+    def duration_s(self, enqueued_s: float, ended_s: float, num_bytes: int) -> float:
+        """Returns the duration of a call of ``num_bytes`` that has just ended."""
+        with self._lock:
+            seconds = ended_s - enqueued_s
+            if enqueued_s < self._end_s and num_bytes + self._num_bytes > 0:
+                both_s = ended_s - self._start_s
+                seconds = min(seconds, both_s * num_bytes / (num_bytes + self._num_bytes))
+            self._start_s = min(max(enqueued_s, self._end_s), ended_s)
+            self._end_s = max(ended_s, self._end_s)
+            self._num_bytes = num_bytes
+            return seconds
+
+
+class NonFiniteCalls:
+    """Whether any of the calls that were added found NaN or infinity; asking waits for those on a GPU."""
+
+    def __init__(self) -> None:
+        self._calls: list[CallStats] = []
+
+    def add(self, call: CallStats) -> None:
+        if call.nonfinite or call.mismatch or call.enqueued is not None:
+            self._calls.append(call)
+
+    def __bool__(self) -> bool:
+        while self._calls and not self._calls[-1].found_nonfinite():  # the others are done before the last
+            self._calls.pop()
+        return bool(self._calls)
+
+    def clear(self) -> None:
+        self._calls.clear()

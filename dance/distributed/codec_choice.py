@@ -1,0 +1,85 @@
+"""Groups the inputs of a call by codec, and decides whether compressing them is possible and worthwhile."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import TYPE_CHECKING
+
+from dance.codecs import Codec, Uncompressed
+from dance.codecs import codec as to_codec
+from dance.distributed.buffers import EXACT
+from dance.distributed.group import GroupState
+from dance.distributed.request import FLOATS, Bundle, CodecLike, Request, is_policy, join
+
+if TYPE_CHECKING:
+    from dance.distributed.policies import Choice
+
+_DEFAULT_CODEC = to_codec("int8")
+
+
+def choose_codecs(
+    request: Request, state: GroupState, num_shares: int
+) -> tuple[list[Bundle], str, list[Choice]]:
+    """Joins the inputs that have the same codec into bundles, and asks policies for theirs.
+
+    Also returns why the call goes uncompressed although a codec or a policy was given, or "", and what
+    policies chose. A policy is only asked if it has a choice, about one of ``num_shares`` parts of the input.
+    """
+    by_codec: dict[Codec, list[Bundle]] = {}
+    with_policy: list[Bundle] = []
+    for bundle in request.inputs:
+        codec = _resolve_codec(bundle, request, state)
+        if hasattr(codec, "choose"):
+            with_policy.append(join([bundle], codec))
+        else:
+            by_codec.setdefault(to_codec(codec), []).append(bundle)
+
+    compressed: list[Bundle] = []
+    for codec, bundles in by_codec.items():
+        if not isinstance(codec, Uncompressed):
+            request.check_codec(codec)
+            compressed += bundles
+    reason = _explain_uncompressed(request, compressed, with_policy, state.world)
+    if compressed and not request.compressible and (not reason or request.collective == "reduce_scatter"):
+        raise ValueError(
+            f"{request.collective}: only SUM and AVG can be compressed, got {request.op}; pass codec='none'"
+        )
+    if reason and with_policy:
+        by_codec.setdefault(EXACT, []).extend(with_policy)
+
+    joined = [join(bundles, codec) for codec, bundles in by_codec.items()]
+    if reason or not with_policy:
+        return joined, reason, []
+    from dance.distributed import policies  # ring 2 is loaded on first use
+
+    return policies.ask(request, state, joined, with_policy, num_shares)
+
+
+def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> CodecLike:
+    """Returns the codec or policy of ``bundle``, with the default and "auto" filled in."""
+    feedback = request.feedback
+    codec = bundle.codec
+    if codec is None:
+        codec = _DEFAULT_CODEC if feedback is None else feedback.codec_of(bundle.keys[0])
+    if not is_policy(codec):
+        return codec
+    from dance.distributed import policies  # ring 2 is loaded on first use
+
+    return policies.resolve(codec, bundle.keys[0] or "", state, feedback=feedback is not None)
+
+
+def _explain_uncompressed(
+    request: Request, compressed: Sequence[Bundle], with_policy: Sequence[Bundle], world: int
+) -> str:
+    """Returns why the bundles go uncompressed whatever their codecs are, or an empty string."""
+    bundles = [*compressed, *with_policy]
+    if not bundles or not request.has_direct:
+        return ""
+    if world == 1:
+        return "one rank"
+    if not request.compressible and not compressed:  # with a named codec that is an error instead
+        return "op"
+    if request.first.dtype not in FLOATS:
+        return "dtype"
+    num_bytes = sum([bundle.numel for bundle in bundles]) * request.first.element_size()
+    return "under min_bytes" if num_bytes < request.min_bytes else ""

@@ -1,0 +1,157 @@
+"""`Sender`: sends the messages of one call without waiting. `call` describes the protocol."""
+
+from __future__ import annotations
+
+import threading
+import time
+from collections.abc import Sequence
+from functools import partial
+
+import torch
+import torch.distributed as dist
+
+from dance.codecs import HEADER_NBYTES
+from dance.distributed.gloo.checker import Checker
+from dance.distributed.gloo.identity import CallIdentity
+from dance.distributed.gloo.messages import EMPTY_LAYOUT, MARK_NBYTES, WHOLE_NBYTES, Outgoing
+from dance.distributed.gloo.wire import SEND_FRAMING_NBYTES, Wire
+from dance.distributed.work import CallStats
+from dance.errors import PeerError
+
+_ANNOUNCE_EVERY = 16  # repetitions of a small message, so that the link is still measured
+
+
+class Sender:
+    """The sends of one call. Receiving threads call only `release`.
+
+    ``announced_at_s`` is, for each target, when this rank announced its first payload.
+    """
+
+    def __init__(
+        self,
+        wire: Wire,
+        identity: CallIdentity,
+        checker: Checker,
+        stats: CallStats,
+        *,
+        always_announces: bool,
+    ) -> None:
+        self._wire = wire
+        self._identity = identity
+        self._checker = checker
+        self._stats = stats
+        self._always_announces = always_announces
+        self._lock = threading.Lock()
+        self._errors: list[PeerError] = []
+        self.announced_at_s: dict[int, float] = {}
+        self.begin_window()
+
+    def begin_window(self) -> None:
+        self._wire.sending.reset()
+        self._works: dict[int, list[dist.Work]] = {}  # by target
+        self._announced: set[tuple[int, int]] = set()  # phase and target
+        self._held_back: dict[int, list[tuple[torch.Tensor, int]]] = {}  # by target: data and tag
+
+    def send(
+        self, message: Outgoing, targets: Sequence[int], phase: int, index: int, *, is_only: bool = False
+    ) -> None:
+        """Sends ``message``, with the flags set so far, to ``targets``.
+
+        ``is_only``: they are sent no other message in the first phase.
+        """
+        data = self._finalize(message)
+        num_bytes = data.numel()
+        message.times_sent += 1
+        can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and data is message.buffer
+        must_announce = self._always_announces or message.times_sent % _ANNOUNCE_EVERY == 1
+        for target in targets:
+            if can_go_whole and not must_announce:
+                self._post(message.mark_whole(), target, self._identity.header_tag(0))
+                self._stats.framing_bytes += MARK_NBYTES
+            elif (phase, target) in self._announced:
+                self._post_or_hold(data, target, self._identity.payload_tag(phase, index, is_announced=False))
+            else:
+                header, rest = message.split(data)
+                self._announce(header, rest, target, phase)
+            self._stats.bytes_sent += num_bytes
+
+    def send_empty_header(self, targets: Sequence[int], number: int) -> None:
+        """Tells ``targets``, which get no data in the first phase, this rank's call and ``number``."""
+        message = self._wire.sending.take(EMPTY_LAYOUT)
+        message.packets[0].seed = number
+        header = self._finalize(message)
+        for target in targets:
+            self._announced.add((0, target))
+            self._post(header, target, self._identity.header_tag(0))
+            self._stats.bytes_sent += HEADER_NBYTES
+
+    def hold_back(self, target: int) -> None:
+        """Delays the payloads to ``target`` until `release`, when the receives from it have been posted.
+
+        Two ranks share one connection. Behind a payload gloo's notice of a posted receive would be late, and
+        the peer could send only after that payload: half duplex.
+        """
+        self._held_back[target] = []
+
+    def release(self, target: int) -> None:
+        with self._lock:  # so that later messages cannot overtake them
+            for data, tag in self._held_back.pop(target, ()):
+                self._post(data, target, tag)
+
+    def wait_for_all(self) -> None:
+        """Waits until the window is sent; raises PeerError if a target is lost."""
+        # A peer that is in another call, or has refused a packet, may never receive what it was sent.
+        deaf_peers = self._checker.mismatched_peers | self._checker.refusing_peers
+        targets = self._works.keys() - deaf_peers
+        if self._wire.waiters.may_end:
+            tasks = {target: partial(self._wait_for_target, target) for target in targets}
+            if not self._wire.waiters.run(tasks):
+                raise self._wire.fail_as_ended(self._identity.collective)
+        else:
+            for target in targets:
+                self._wait_for_target(target)
+        if self._errors:
+            raise self._errors[0]
+        if len(targets) < len(self._works):
+            self.abandon()
+        for works in self._works.values():
+            self._stats.framing_bytes += SEND_FRAMING_NBYTES * len(works)
+
+    def abandon(self) -> None:
+        """Leaves the unfinished sends and their memory to the wire."""
+        self._wire.keep(self._identity.number, [self._works, *self._wire.sending.abandon()])
+
+    def _finalize(self, message: Outgoing) -> torch.Tensor:
+        start_s = time.perf_counter()
+        data = message.finalize(self._wire.rank, self._identity.bits | self._checker.flags)
+        seconds = time.perf_counter() - start_s
+        self._stats.encode_s += seconds
+        self._stats.check_s += seconds
+        return data
+
+    def _announce(self, header: torch.Tensor, rest: torch.Tensor, target: int, phase: int) -> None:
+        self._announced.add((phase, target))
+        if phase == 0:
+            self.announced_at_s[target] = time.monotonic()
+        self._post(header, target, self._identity.header_tag(phase))
+        is_receive_posted = phase > 0 or self._identity.is_eager  # even that of an empty rest
+        if is_receive_posted or rest.numel():
+            self._post_or_hold(rest, target, self._identity.payload_tag(phase, 0, is_announced=True))
+
+    def _post_or_hold(self, data: torch.Tensor, target: int, tag: int) -> None:
+        with self._lock:
+            if target in self._held_back:
+                self._held_back[target].append((data, tag))
+                return
+        self._post(data, target, tag)
+
+    def _post(self, data: torch.Tensor, target: int, tag: int) -> None:
+        work = self._wire.post("send", data, target, tag)
+        self._works.setdefault(target, []).append(work)
+
+    def _wait_for_target(self, target: int) -> None:
+        try:
+            for work in self._works[target]:
+                self._wire.wait_for_message(work, self._identity.collective, "message to", target)
+        except PeerError as error:
+            self._errors.append(error)

@@ -1,0 +1,102 @@
+"""`Sliced` bounds the memory of a transport that copies whole vectors, by giving it one slice at a time."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+import torch
+
+from dance.codecs import SPARSE
+from dance.distributed.buffers import EncodeBuffer
+from dance.distributed.request import Bundle, Request
+from dance.distributed.transport import Transport, make_output
+from dance.errors import NonFiniteError
+from dance.plan import SHARD_ALIGN, Span
+
+SLICE_NUMEL = 7 << 20  # holds a bucket of DDP
+
+
+def should_slice(request: Request, bundles: Sequence[Bundle]) -> bool:
+    """Returns whether the call is large, and slices would not change its meaning; the same at all ranks."""
+    if request.feedback is not None or request.collective in ("all_to_all", "neighbor_exchange"):
+        return False
+    if any(isinstance(bundle.codec, SPARSE) for bundle in bundles):  # they select from the whole vector
+        return False
+    return request.largest_numel() > SLICE_NUMEL
+
+
+class Sliced(Transport):
+    """Executes a call as several calls of ``inner``, on at most `SLICE_NUMEL` elements each."""
+
+    works_in_spans = True
+
+    def __init__(self, inner: Transport) -> None:
+        self._inner = inner
+        self.stats = inner.stats
+        self.watch = inner.watch
+        self._has_nonfinite = False
+        self._nonfinite_errors: list[NonFiniteError] = []
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        output = make_output(request, buffers[0], out)
+        if output is None:
+            for buffer in buffers:
+                self._run_in_place(request, buffer)
+        elif request.collective == "reduce_scatter":
+            self._reduce_scatter(request, buffers[0], output)
+        else:
+            self._all_gather(request, buffers[0], output)
+        if self._has_nonfinite:
+            self.stats.nonfinite = True
+        if self._nonfinite_errors:
+            raise self._nonfinite_errors.pop()
+
+    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        return self._inner.findings(buffers)
+
+    def _run_in_place(self, request: Request, buffer: EncodeBuffer) -> None:
+        for span in _slice_shard(buffer.values.numel(), 1):
+            values = buffer.read(span)
+            self._run_slice(request, buffer, span, values, values)
+            buffer.store(span, values)
+
+    def _reduce_scatter(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
+        shard_numel = output.values.numel()
+        offsets = range(0, buffer.values.numel(), shard_numel)
+        for span in _slice_shard(shard_numel, len(offsets)):
+            parts = [buffer.read(_shift(span, offset)) for offset in offsets]
+            result = output.room(span)
+            self._run_slice(request, buffer, span, torch.cat(parts), result)
+            output.store(span, result)
+
+    def _all_gather(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
+        shard_numel = buffer.values.numel()
+        offsets = range(0, output.values.numel(), shard_numel)
+        for span in _slice_shard(shard_numel, len(offsets)):
+            values = buffer.read(span)
+            gathered = values.new_empty(len(offsets), values.numel())
+            self._run_slice(request, buffer, span, values, gathered.view(-1))
+            for rank, offset in enumerate(offsets):
+                output.store_copy(_shift(span, offset), gathered[rank])
+
+    def _run_slice(
+        self, request: Request, buffer: EncodeBuffer, span: Span, values: torch.Tensor, out: torch.Tensor
+    ) -> None:
+        key = f"{buffer.key} from {span[0]}"  # so that each slice draws its own noise
+        part = EncodeBuffer(buffer.codec, values, None, key, buffer.seed, buffer.step, buffer.rank)
+        try:
+            self._inner.run(request, [part], out)
+        except NonFiniteError as error:  # at all ranks, which still complete the result
+            self._nonfinite_errors = [error]
+        self._has_nonfinite |= bool(self.stats.nonfinite)
+        buffer.nonfinite_at = max(buffer.nonfinite_at, part.nonfinite_at)
+
+
+def _slice_shard(shard_numel: int, num_shards: int) -> list[Span]:
+    """Returns spans of one shard, such that the same span of all shards makes a slice."""
+    size = max(1, SLICE_NUMEL // num_shards // SHARD_ALIGN) * SHARD_ALIGN
+    return [(start, min(start + size, shard_numel)) for start in range(0, shard_numel, size)]
+
+
+def _shift(span: Span, offset: int) -> Span:
+    return span[0] + offset, span[1] + offset
