@@ -25,6 +25,7 @@ from dance.distributed.direct import Direct
 from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, hierarchy_of, process_group
+from dance.distributed.lifetime import may_end
 from dance.distributed.pieces import FlatBuffer
 from dance.distributed.profiling import begin_event, is_profiling
 from dance.distributed.request import CallId, Request, join
@@ -34,6 +35,7 @@ from dance.distributed.staging import is_staged, working_device
 from dance.distributed.streams import Download, Enqueued, Stopwatch, reach, record_event
 from dance.distributed.timeouts import add_reason
 from dance.distributed.transport import Transport
+from dance.distributed.unawaited import keep_group, release_group
 from dance.distributed.work import CallStats, Waitable, Work, capture_exception
 
 # The part of a call that uses its transport. An enqueued one may return `Transport.findings`.
@@ -129,7 +131,7 @@ class Execution:
         return stats
 
     def select(self, group: dist.ProcessGroup, call: CallId | None) -> Transport:
-        """Returns the transport of this call, and loads it on first use. An enqueued one is timed from now."""
+        """Returns the transport of this call, loaded on first use. An enqueued one is timed from now."""
         transport: Transport
         if self._levels is not None:
             from dance.distributed.two_level import TwoLevel
@@ -200,6 +202,8 @@ class Execution:
         if is_enqueued:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
+        elif request.async_op and not may_end(group):
+            keep_group(self.work, group)
         self._start(group, transport, run_transport, held=(inputs, results))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
@@ -307,7 +311,7 @@ class Execution:
             self.state.worker.submit(task)
 
     def _run_timed(self, body: Body, inputs_ready: torch.cuda.Event | None, transport: Transport) -> None:
-        """Runs ``body`` to its end, its kernels included. Earlier work of the GPU is not timed as this call."""
+        """Runs ``body`` to its end, its kernels included. Earlier GPU work is not timed as this call."""
         reach(inputs_ready)
         start_s = time.monotonic()
         try:
@@ -350,6 +354,7 @@ class Execution:
             error = capture_exception(self._report_cost)
         if self._profiler_event is not None:
             self._profiler_event.set_result(None)
+        release_group(self.work)
         self.work.finish(error, enqueued)
 
     def _report_cost(self) -> None:

@@ -15,6 +15,7 @@ import torch.distributed as dist
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
 from dance.codecs.feedback import ErrorFeedback
+from dance.distributed.call_stats import DirectCallTimer, Totals
 from dance.distributed.connections import path_of, watch_connections
 from dance.distributed.device_packets import find_kernel_problem
 from dance.distributed.gloo.wire import Wire
@@ -23,7 +24,6 @@ from dance.distributed.settings_check import gather_over, gather_settings, has_g
 from dance.distributed.sockets import keep_alive
 from dance.distributed.streams import SideStream
 from dance.distributed.threads import Worker
-from dance.distributed.work import DirectCallTimer, Totals
 from dance.plan import CHUNK_NUMEL
 
 _LOG = logging.getLogger("dance.distributed")

@@ -82,6 +82,7 @@ class Request:
         window_nbytes: Asks an all-reduce for smaller windows than usual, which it sends one after
             another. Windows change no bit of the result.
         star: Rank 0 owns the only shard, for networks in which all traffic crosses its link anyway.
+        timeout_s: Bounds the wait for each message over gloo, in place of the group's timeout.
     """
 
     collective: str
@@ -102,6 +103,7 @@ class Request:
     two_hops: bool = False
     window_nbytes: int | None = None
     star: bool = False
+    timeout_s: float | None = None
 
     def __post_init__(self) -> None:
         op = self.op

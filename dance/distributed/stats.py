@@ -8,6 +8,7 @@ from weakref import WeakKeyDictionary
 import torch
 import torch.distributed as dist
 
+from dance.distributed.bypass import bypass
 from dance.distributed.connections import link_stats, path_of
 from dance.distributed.gloo.wire import Wire
 from dance.distributed.group import group_and_state
@@ -33,8 +34,8 @@ def stats(group: GroupLike = None) -> dict[str, Any]:
     The kernel's measurements of this rank's link are ``link_mbps``, ``link_is_lower_bound``, ``round_trip_s``
     and ``packet_loss``. They are None if all ranks are on one machine.
     """
-    whole, state = group_and_state(process_group(group))
-    return state.totals.read() | link_stats(whole)
+    torch_group, state = group_and_state(process_group(group))
+    return state.totals.read() | link_stats(torch_group)
 
 
 def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
@@ -45,8 +46,8 @@ def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
     """
     from dance.distributed.policies import resolve
 
-    found: Policy = resolve("auto", "", group_and_state(process_group(group))[1], feedback=feedback)
-    return found
+    auto: Policy = resolve("auto", "", group_and_state(process_group(group))[1], feedback=feedback)
+    return auto
 
 
 def links(group: GroupLike = None) -> dict[int, LinkMeter]:
@@ -55,16 +56,21 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
     Compressed collectives record the bytes and durations of payloads. A link over which nothing has arrived
     yet is missing. Raises ValueError in a group without gloo, whose messages are not measured.
     """
-    of, _ = group_and_state(process_group(group))
+    torch_group, _ = group_and_state(process_group(group))
+    subgroups = [torch_group]
+    for levels in hierarchies(torch_group):
+        subgroups.extend(levels.lanes.values())
     meters = {}
-    for each in (of, *(lane for levels in hierarchies(of) for lane in levels.lanes.values())):
-        for source, meter in _meters(group_and_state(each)[1].wire).items():
-            meter.path = path_of(each)
-            meters[dist.get_group_rank(of, dist.get_global_rank(each, source))] = meter
+    for subgroup in subgroups:
+        _, state = group_and_state(subgroup)
+        for source, meter in _update_meters(state.wire).items():
+            meter.path = path_of(subgroup)
+            global_rank = dist.get_global_rank(subgroup, source)
+            meters[dist.get_group_rank(torch_group, global_rank)] = meter
     return dict(sorted(meters.items()))
 
 
-def _meters(wire: Wire) -> dict[int, LinkMeter]:
+def _update_meters(wire: Wire) -> dict[int, LinkMeter]:
     """Returns the meters of ``wire`` by sender. They are updated here, so that calls spend no time on it."""
     from dance.bandwidth import LinkMeter
 
@@ -85,20 +91,25 @@ def probe(group: GroupLike = None) -> None:
     neighbor_exchange. A small all-reduce then finds the slowest link, which ``codec="auto"`` assumes until it
     has measured a call.
     """
-    of, state = group_and_state(process_group(group))
+    torch_group, state = group_and_state(process_group(group))
     if state.world == 1:
         return
-    following, previous = (state.rank + 1) % state.world, (state.rank - 1) % state.world
+    following = (state.rank + 1) % state.world
+    previous = (state.rank - 1) % state.world
     for _ in range(_PROBES):
         for numel in _PROBE_NUMELS:
-            received, sent = (torch.zeros(numel, dtype=torch.float32, device="cpu") for _ in range(2))
-            neighbor_exchange([received], sent, [following], sources=[previous], codec="none", group=of)
-    estimate = _meters(state.wire)[previous].estimate()
+            sent = torch.zeros(numel, dtype=torch.float32, device="cpu")
+            received = torch.empty_like(sent)
+            neighbor_exchange(
+                [received], sent, [following], sources=[previous], codec="none", group=torch_group
+            )
+    estimate = _update_meters(state.wire)[previous].estimate()
     link = (0.0, 0.0) if estimate is None else (1.0 / estimate.rate_mbps, estimate.latency_s)
     slowest = torch.tensor(link, dtype=torch.float64, device="cpu")  # seconds per 10^6 bits, and latency
-    dist.all_reduce(slowest, dist.ReduceOp.MAX, group=of)
+    with bypass():
+        dist.all_reduce(slowest, dist.ReduceOp.MAX, group=torch_group)
     seconds, latency_s = slowest.tolist()
     for feedback in (False, True):
-        auto: Any = policy(of, feedback=feedback)
+        auto: Any = policy(torch_group, feedback=feedback)
         if seconds > 0.0 and auto.link_estimate() is None:
             auto.believe(rate_mbps=1.0 / seconds, latency_s=latency_s)

@@ -40,7 +40,9 @@ class Worker:
             self._pending += 1
             if self._thread is None:
                 arguments = (self._tasks, self._busy, self._finished)
-                self._thread = threading.Thread(target=_work, args=arguments, name=self._name, daemon=True)
+                self._thread = threading.Thread(
+                    target=_run_tasks, args=arguments, name=self._name, daemon=True
+                )
                 self._thread.start()
         self._tasks.put(task)
 
@@ -55,8 +57,8 @@ class Worker:
                 "would wait for itself; wait for the Work in the thread that started it and call there"
             )
         with self._lock:
-            here = self._pending == 0 and self._busy.acquire(blocking=False)
-        if here:
+            is_idle = self._pending == 0 and self._busy.acquire(blocking=False)
+        if is_idle:
             try:
                 task()
             finally:
@@ -87,7 +89,7 @@ class Worker:
             self._pending -= 1
 
 
-def _work(
+def _run_tasks(
     tasks: SimpleQueue[Callable[[], None] | None], busy: threading.Lock, finished: Callable[[], None]
 ) -> None:
     _native.leave_threads_to_others()
@@ -129,7 +131,7 @@ class Waiters:
             return True
         done: SimpleQueue[None] = SimpleQueue()
         for peer, task in tasks.items():
-            self.submit(peer, partial(_carry_out, task, done))
+            self.submit(peer, partial(_run_and_signal, task, done))
         return all(self._has_ended(done) for _ in tasks)
 
     def _has_ended(self, done: SimpleQueue[None]) -> bool:
@@ -147,7 +149,7 @@ class Waiters:
             worker.close()
 
 
-def _carry_out(task: Callable[[], None], done: SimpleQueue[None]) -> None:
+def _run_and_signal(task: Callable[[], None], done: SimpleQueue[None]) -> None:
     try:
         task()
     finally:

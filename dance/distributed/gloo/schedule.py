@@ -98,9 +98,11 @@ def schedule(
     message_nbytes = _MESSAGE_NBYTES // 4 if star else _MESSAGE_NBYTES  # the last delays the owner's answer
     rows = []
     for message in _pack_messages(sharded_chunks, message_nbytes):
-        rows.append(Row(sharded=True, parts=[_make_part(message, rank) for rank in range(world)]))
+        parts = [_make_part(message, rank) for rank in range(world)]
+        rows.append(Row(sharded=True, parts=parts))
     for message in _pack_messages(whole_chunks, message_nbytes):
-        rows.append(Row(sharded=False, parts=[_make_part(message, 0)] * world))
+        parts = [_make_part(message, 0)] * world
+        rows.append(Row(sharded=False, parts=parts))
     return codecs, _split_into_windows(rows, window_nbytes, scatters)
 
 

@@ -53,6 +53,7 @@ class Gloo(Transport):
         return future
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+        self._wire.update_timeout(request.timeout_s)
         eager = request.op is not None and self._wire.is_distant
         call_id = _with_sizes(self._call, request, buffers) if eager else self._call
         call = WireCall(self._wire, call_id, self.stats, request.nonfinite, meters=self._meters, eager=eager)

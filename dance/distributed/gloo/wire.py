@@ -61,6 +61,10 @@ class Wire:
             self._is_distant = self.world > 1 and agree_on_distance(self._live_group())
         return self._is_distant
 
+    def update_timeout(self, timeout_s: float | None) -> None:
+        """Sets the timeout of the next call; None is that of the group, which a program may have changed."""
+        self.timeout_s = timeout_s or timeout_of(self._live_group()).total_seconds()
+
     def channel(self, call_number: int) -> tuple[Wire, Worker]:
         """Returns memory and a thread for a call that runs beside others, over the same connections."""
         index = call_number % CHANNELS
