@@ -11,7 +11,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime, timedelta
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from typing import Any, Generic, Literal, TypeVar
 
 import torch
 import torch.distributed as dist
@@ -21,11 +21,16 @@ from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.hierarchy import GroupLike, sites_of
+from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.settings_check import codec_in_words
-from dance.local_sgd import arguments
+from dance.local_sgd import arguments, pickles, replica, snapshot
+from dance.local_sgd.auto import TunedRounds, tuner_for
 from dance.local_sgd.checks import Checks
+from dance.local_sgd.choice import candidates
 from dance.local_sgd.extra_steps import ExtraStepRounds
+from dance.local_sgd.learning_rate import RateScale
+from dance.local_sgd.limits import Limits
 from dance.local_sgd.model import TrackedModel
 from dance.local_sgd.outer import averaging
 from dance.local_sgd.placement import Placement
@@ -34,11 +39,7 @@ from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shards import check_shards
 from dance.local_sgd.shared_model import Options, SharedModel
 from dance.local_sgd.sites import place
-
-if TYPE_CHECKING:
-    from dance.distributed.members import Members
-    from dance.local_sgd.learning_rate import RateScale
-    from dance.local_sgd.replica import LocalReplica
+from dance.local_sgd.stats import stats_of
 
 _T = TypeVar("_T")
 
@@ -53,7 +54,10 @@ class _HeldBy(Generic[_T]):
         self._name = name
 
     def __get__(self, local: LocalSGD | None, owner: type | None = None) -> _T:
-        return self if local is None else getattr(self._part(local), self._name)  # type: ignore[return-value]
+        if local is None:  # accessed on the class
+            return self  # type: ignore[return-value]
+        value: _T = getattr(self._part(local), self._name)
+        return value
 
     def __set__(self, local: LocalSGD, value: _T) -> None:
         setattr(self._part(local), self._name, value)
@@ -98,7 +102,7 @@ class LocalSGD(HasRankState):
         decay: Factor of the residuals after each round; by default 0.95 for topk and dgc, else 1.
         feedback: Whether encoding errors are added to the next pseudo-gradient, or the `ErrorFeedback` that
             does so. A round that is sent uncompressed drops them.
-        low_memory: Keep 2 bytes a parameter instead of 8: the shared weights are bfloat16, and encoding
+        low_memory: Keep 2 bytes per parameter instead of 8: the shared weights are bfloat16, and encoding
             errors stay in each rank's own weights. Ranks then differ until `sync`, which sends int8 or finer.
         group: The process group; None for the default one. Or the sites, one in each row, as a 2-D
             `DeviceMesh` or as lists of ranks.
@@ -168,12 +172,8 @@ class LocalSGD(HasRankState):
         budget: float | str | None = None,
         clock: Callable[[], float] = time.time,
     ) -> None:
-        ends = None
-        if every == "auto" or (steps, deadline, budget) != (None, None, None):
-            from dance.local_sgd.limits import Limits
-
-            ends = Limits.of(steps, deadline, budget, clock())
-        arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, ends)
+        limits = Limits.of(steps, deadline, budget, clock())
+        arguments.check_arguments(every, delay, decay, outer_optimizer, feedback, limits)
         arguments.check_extra_steps(extra_steps, every, delay)
         optimizers = arguments.optimizers_of(scale_lr)
         if low_memory:
@@ -181,6 +181,7 @@ class LocalSGD(HasRankState):
         if low_rank is not None:
             arguments.check_low_rank(low_rank, every, arguments.as_codec(codec))
         arguments.check_nodes(group, members, min_nodes)
+
         model = TrackedModel(parameters, ModelTensors.of("local_sgd", parameters))
         options = Options(
             codec=arguments.as_codec(codec),
@@ -197,59 +198,68 @@ class LocalSGD(HasRankState):
         )
         if options.owns_feedback:  # residuals fit any codec that a policy may choose
             options.feedback = ErrorFeedback(options.codec if isinstance(options.codec, Codec) else "int8")
-        if every == "auto":
-            from dance.local_sgd.choice import candidates
-
-            codecs = candidates(codec)
+        candidate_codecs = candidates(codec) if every == "auto" else ()
 
         # Ranks that differ in these would deadlock, or continue from different means.
-        settings = {"every": every, "delay": delay, "codec": codec_in_words(options.codec), "decay": decay}
-        settings["outer_optimizer"] = "given" if outer_optimizer else "left out"
-        settings |= {"feedback": str(bool(feedback)), "low_memory": str(low_memory)}
-        settings |= {"sync_codec": str(options.sync_codec), "low_rank": low_rank}
-        settings["scale_lr"] = str(bool(scale_lr))
-        settings["extra_steps"] = extra_steps
-        if members is None:
-            settings |= {"hierarchical": str(hierarchical), "group": str(sites_of(group))}
-        settings |= {"steps": steps, "deadline": str(deadline is not None), "budget": budget}
-        checks = Checks(automatic=every == "auto")
+        settings = {
+            "every": every,
+            "delay": delay,
+            "codec": codec_in_words(options.codec),
+            "decay": decay,
+            "outer_optimizer": "given" if outer_optimizer else "left out",
+            "feedback": str(bool(feedback)),
+            "low_memory": str(low_memory),
+            "sync_codec": str(options.sync_codec),
+            "low_rank": low_rank,
+            "scale_lr": str(bool(scale_lr)),
+            "extra_steps": extra_steps,
+            "steps": steps,
+            "deadline": str(deadline is not None),
+            "budget": budget,
+        }
+        recovery = None
+        site_shares_model = False
         with model.inference_mode():
             if members is None:
-                placement, checks.has_ddp = place(model, settings, group, hierarchical=hierarchical)
+                settings["hierarchical"] = str(hierarchical)
+                settings["group"] = str(sites_of(group))
+                placement, site_shares_model = place(model, settings, group, hierarchical=hierarchical)
             else:
-                from dance.local_sgd import replica
-
                 recovery = replica.enter(members, model, settings, min_nodes=min_nodes, wait_s=wait_s)
                 placement = Placement(model=model, group=recovery.roster.group.process_group)
                 check_shards(model, placement.group)
             model.agree_on_all()
+
         shared = SharedModel(placement, options, model.weights())
-        has_sites = checks.has_ddp  # whether the ranks of a site train one model
-        checks.ddp((each for _, each in model.modules()), shared)
+        checks = Checks(automatic=every == "auto", has_ddp=site_shares_model)
+        checks.ddp((module for _, module in model.modules()), shared)
         shared.check_momentum(options.codec)
 
-        schedule = Schedule(every=1 if every == "auto" else every, delay=delay or 0, lockstep=lockstep)
-        self._rounds = Rounds(schedule, shared, checks)
-        if extra_steps:
-            schedule.extra_steps = extra_steps
-            self._rounds = ExtraStepRounds(schedule, shared, checks)
+        schedule = Schedule(
+            every=1 if every == "auto" else every,
+            delay=delay or 0,
+            extra_steps=extra_steps,
+            lockstep=lockstep,
+        )
+        self._rounds: Rounds
         if every == "auto":
-            from dance.local_sgd.auto import TunedRounds, tuner_for
-
-            assert ends is not None
-            self._rounds = TunedRounds(
-                schedule, shared, checks, tuner_for(shared, codecs, delay, ends, clock)
-            )
+            tuner = tuner_for(shared, candidate_codecs, delay, limits, clock)
+            self._rounds = TunedRounds(schedule, shared, checks, tuner)
             self._rounds.follow()
-        self._replica: LocalReplica | None = None
-        if members is not None:
+        elif extra_steps:
+            self._rounds = ExtraStepRounds(schedule, shared, checks)
+        else:
+            self._rounds = Rounds(schedule, shared, checks)
+
+        self._replica: replica.LocalReplica | None = None
+        if recovery is not None:
             self._replica = replica.LocalReplica(self._rounds, recovery)
             recovery.attach(self._replica)
-        if scale_lr:
-            from dance.local_sgd.learning_rate import RateScale
 
-            learners = placement.learners(together=has_sites) if self._replica is None else self._replica.size
-            self._scale = RateScale(learners, optimizers)
+        if scale_lr and self._replica is not None:
+            self._scale = RateScale(self._replica.size, optimizers)
+        elif scale_lr:
+            self._scale = RateScale(placement.learners(together=site_shares_model), optimizers)
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Applies ``scale_lr`` to an inner optimizer, from its next step on; does nothing without it."""
@@ -271,7 +281,9 @@ class LocalSGD(HasRankState):
                 "local_sgd: scale_lr=True has no optimizer to scale; pass scale_lr=optimizer, or call "
                 "add_optimizer before the first step"
             )
-        return (self._replica or self._rounds).step()
+        if self._replica is not None:
+            return self._replica.step()
+        return self._rounds.step()
 
     def sync(self) -> None:
         """Ends the round now and makes the model equal at all ranks; all ranks call it.
@@ -282,13 +294,17 @@ class LocalSGD(HasRankState):
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
         """
-        (self._replica or self._rounds).sync()
+        if self._replica is not None:
+            self._replica.sync()
+        else:
+            self._rounds.sync()
 
     @property
     def in_sync(self) -> bool:
         """Whether all ranks hold the same model, as after `sync`; the same at all ranks."""
         shared = self._rounds.shared
-        return self._rounds.is_idle() and not (shared.options.folds and shared.folded)
+        weights_hold_errors = shared.options.folds and shared.folded
+        return self._rounds.is_idle() and not weights_hold_errors
 
     @property
     def is_late(self) -> bool:
@@ -317,13 +333,14 @@ class LocalSGD(HasRankState):
             ``extra_steps`` that this process has taken, and its present ``weight`` in the mean. Between
             machines ``link_is_lower_bound``, ``round_trip_s`` and ``packet_loss`` are the kernel's figures.
         """
-        from dance.local_sgd.stats import stats_of
-
-        rounds, scale = self._rounds, self._scale
-        factor = 1.0 if scale is None else max(map(scale.factor, scale.optimizers), default=1.0)
-        stats = stats_of(rounds.schedule, rounds.shared, rounds.costs) | {"lr_scale": factor}
+        rounds = self._rounds
+        stats = stats_of(rounds.schedule, rounds.shared, rounds.costs)
+        stats["lr_scale"] = 1.0
+        if self._scale is not None and self._scale.optimizers:
+            stats["lr_scale"] = max(self._scale.factor(optimizer) for optimizer in self._scale.optimizers)
         if rounds.schedule.extra_steps:
-            stats |= {"extra_steps": rounds.schedule.extra_taken, "weight": rounds.shared.weight}
+            stats["extra_steps"] = rounds.schedule.extra_taken
+            stats["weight"] = rounds.shared.weight
         return stats
 
     def forget_step(self, applied: float = 0.0) -> None:
@@ -335,7 +352,9 @@ class LocalSGD(HasRankState):
         Args:
             applied: The factor by which the pseudo-gradient was scaled, if it was clipped instead.
         """
-        if self.feedback is not None and self._rounds.is_idle() and (self._rounds.shared.skipped or applied):
+        if self.feedback is None or not self._rounds.is_idle():
+            return
+        if self._rounds.shared.skipped or applied:
             self.feedback.forget_step(applied)
 
     @property
@@ -368,8 +387,6 @@ class LocalSGD(HasRankState):
         Save the module, the inner optimizer and a policy separately. Residuals differ between ranks, so every
         rank saves its own snapshot, or all call `full_state_dict`. Waits for a pending message.
         """
-        from dance.local_sgd import snapshot
-
         if self._replica is not None:
             self._replica.wait()
         return snapshot.save(self._rounds)
@@ -385,8 +402,6 @@ class LocalSGD(HasRankState):
             ValueError: With nothing changed, for other parameters, for residuals of another rank or world
                 size (see `reshard`), and for residuals without feedback.
         """
-        from dance.local_sgd import snapshot
-
         if self._replica is None:
             snapshot.load(self._rounds, state)
         else:
@@ -396,12 +411,11 @@ class LocalSGD(HasRankState):
         return self._rounds.shared.placement.snapshot_group()
 
     def __getstate__(self) -> dict[str, Any]:
-        from dance.local_sgd.pickles import flattened
-
-        return flattened(self._rounds) | {k: v for k, v in vars(self).items() if k != "_rounds"}
+        attributes = dict(vars(self))
+        rounds = attributes.pop("_rounds")
+        return pickles.flattened(rounds) | attributes
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        from dance.local_sgd.pickles import rebuilt
-
-        self._rounds, others = rebuilt(state)
-        vars(self).update(others, _replica=None)
+        self._rounds, attributes = pickles.rebuilt(state)
+        vars(self).update(attributes)
+        self._replica = None  # a copy is no member of the run

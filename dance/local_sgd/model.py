@@ -2,6 +2,9 @@
 
 Models change under a running `LocalSGD`: layers are frozen, unfrozen, replaced and wrapped, buffers are
 reassigned, and weights are loaded. So the model is inspected before every message.
+
+A parameter is *trained* if it is averaged; it then has a *start*, its value after the last outer step. The
+others are *frozen*, and are only watched for changes.
 """
 
 from __future__ import annotations
@@ -9,11 +12,9 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from operator import itemgetter
 from typing import Any
 
 import torch
-from torch.nn import Parameter
 
 from dance.codecs import DTYPES
 from dance.distributed.model_tensors import ModelTensors, Parameters, digest, distinct, is_frozen, values_of
@@ -66,10 +67,11 @@ class TrackedModel:
         self._source: torch.nn.Module | Mapping[str, torch.Tensor] = known.trained | known.frozen
         if isinstance(source, (torch.nn.Module, Mapping)):
             self._source = source
-        self._freezes = any(each.requires_grad for each in known.trained.values())
+        # Whether requires_grad tells what is frozen; not if the caller trains without gradients.
+        self._freezes = any(param.requires_grad for param in known.trained.values())
         self.loaded: Tensors = {}
         self.touched: set[str] = set()
-        self._unfrozen: set[str] = set()
+        self._unfrozen: set[str] = set()  # frozen parameters that have required a gradient in some step
         self._buffers: Tensors = {}  # copies, as the ranks last agreed on them
         self._watcher: LoadWatcher | None = None
         self.track(known.trained, known.frozen)
@@ -80,22 +82,27 @@ class TrackedModel:
     def track(self, trained: Tensors, frozen: Tensors) -> None:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
         device = next(iter(trained.values())).device
-        for name, each in trained.items():
-            if str(each.dtype).removeprefix("torch.") not in DTYPES or each.device != device:
+        for name, param in trained.items():
+            if str(param.dtype).removeprefix("torch.") not in DTYPES or param.device != device:
                 raise ValueError(
                     "local_sgd: expected float32, float16 or bfloat16 on one device, got "
-                    f"{each.dtype} on {each.device} for {name!r}; cast or move it first"
+                    f"{param.dtype} on {param.device} for {name!r}; cast or move it first"
                 )
-        self.trained, self.frozen, self.device = trained, frozen, device
-        self._shapes = {name: each.shape for name, each in (trained | frozen).items()}
+        self.trained = trained
+        self.frozen = frozen
+        self.device = device
+        self._shapes = {name: param.shape for name, param in (trained | frozen).items()}
+        # For each frozen parameter, as the ranks agreed on it: its stamp, its probes and its digest.
         self._marks: dict[str, tuple[int, bytes, int]] = {}
         self._unfrozen = set()
 
     def retrack(self, trained: Tensors) -> None:
         """Makes ``trained`` the parameters with a start, and all others frozen ones."""
-        marks, known = self._marks, self.trained | self.frozen
-        self.track(trained, {name: each for name, each in sorted(known.items()) if name not in trained})
-        self._marks = {name: marks[name] for name in self.frozen if name in marks}
+        marks = self._marks
+        tracked = self.trained | self.frozen
+        frozen = {name: tracked[name] for name in sorted(tracked) if name not in trained}
+        self.track(trained, frozen)
+        self._marks = {name: marks[name] for name in frozen if name in marks}
 
     def numel(self, name: str) -> int:
         """Returns the unsharded size of a parameter, as the ranks last agreed on it."""
@@ -103,7 +110,7 @@ class TrackedModel:
 
     def weights(self) -> Tensors:
         """Returns the trained parameters, without autograd."""
-        return {k: p.detach() if type(p) is Parameter else values_of(p) for k, p in self.trained.items()}
+        return {name: values_of(param) for name, param in self.trained.items()}
 
     def sample(self) -> torch.Tensor:
         """Returns a few thousand of the weights."""
@@ -112,7 +119,7 @@ class TrackedModel:
 
     def inference_mode(self) -> torch.inference_mode:
         """Returns the mode in which the weights may be changed."""
-        return torch.inference_mode(any(each.is_inference() for each in self.trained.values()))
+        return torch.inference_mode(any(param.is_inference() for param in self.trained.values()))
 
     def tensors(self) -> ModelTensors:
         """Returns the parameters, and all buffers as they are now."""
@@ -122,16 +129,15 @@ class TrackedModel:
 
     def statistics(self) -> Tensors:
         """Returns the buffers that are averaged if they change: the persistent floating-point ones."""
-        found = [
-            (f"{prefix}.{name}".lstrip("."), each)
-            for prefix, module in self.modules()
-            for name, each in module._buffers.items()
-            if each is not None
-            and each.is_floating_point()
-            and name not in module._non_persistent_buffers_set
-        ]
-        found += self._statistics.items()
-        return {plain(name): each.detach() for name, each in distinct(found).items()} if found else {}
+        buffers = []
+        for prefix, module in self.modules():
+            for name, buffer in module._buffers.items():
+                if buffer is None or name in module._non_persistent_buffers_set:
+                    continue
+                if buffer.is_floating_point():
+                    buffers.append((f"{prefix}.{name}".lstrip("."), buffer))
+        buffers += self._statistics.items()
+        return {plain(name): buffer.detach() for name, buffer in distinct(buffers).items()}
 
     def modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
         """Returns the modules by name; none if only tensors were given."""
@@ -139,76 +145,107 @@ class TrackedModel:
 
     def note_step(self) -> None:
         """Records which parameters are not frozen at this moment; call it after every step."""
-        self._unfrozen.update(name for name, each in self.frozen.items() if each.requires_grad)
+        self._unfrozen.update(name for name, param in self.frozen.items() if param.requires_grad)
         if self._watcher is None:
             self.watch()
-        self.touched.update(
-            k for k, p in self.trained.items() if p.requires_grad or not (self._freezes and is_frozen(p))
-        )
+        for name, param in self.trained.items():
+            if param.requires_grad or not (self._freezes and is_frozen(param)):
+                self.touched.add(name)
 
     def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
         """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""
-        self._marks |= {
-            name: (*_mark(self.frozen[name]), digest(values_of(self.frozen[name]))) for name in frozen
-        }
-        self._buffers |= {name: each.clone() for name, each in buffers.items()}
+        for name in frozen:
+            param = self.frozen[name]
+            self._marks[name] = (*_mark(param), digest(values_of(param)))
+        for name, buffer in buffers.items():
+            self._buffers[name] = buffer.clone()
 
     def agree_on_all(self) -> None:
         """Records that all ranks hold the same frozen parameters and buffers."""
         self._buffers = {}
-        self.agree(
-            [name for name, each in self.frozen.items() if each.is_floating_point()], self.statistics()
-        )
+        frozen = [name for name, param in self.frozen.items() if param.is_floating_point()]
+        self.agree(frozen, self.statistics())
         self.watch()
 
     def survey(self, *, buffers: bool) -> Survey:
-        """Inspects the model's parameters and, if ``buffers`` is set, its buffers.
+        """Inspects the model's parameters and, if ``buffers`` is set, its buffers."""
+        parameters = self._list_parameters()
+        former = self._match_parameters(parameters)
+        fresh = [name for name in parameters if name not in former or self._was_unfrozen(former[name])]
+        has_all_tracked = len(former) == len(self.trained) + len(self.frozen)
+        is_on_device = all(param.device == self.device for param in self.trained.values())
+        return Survey(
+            parameters=parameters,
+            former=former,
+            fresh=fresh,
+            moved=self._find_moved(set(former.values())),
+            buffers=self._find_changed_buffers() if buffers else {},
+            settled=not fresh and has_all_tracked and is_on_device,
+        )
+
+    def _list_parameters(self) -> Tensors:
+        """Returns the present parameters in order of name; wrapping a layer does not change its names."""
+        source = self._source
+        present: Tensors = dict(source.named_parameters() if isinstance(source, torch.nn.Module) else source)
+        tracked = self.trained | self.frozen
+        if len(present) == len(tracked) and all(tracked.get(name) is present[name] for name in present):
+            return {name: present[name] for name in sorted(present)}
+        tracked_names = {plain(name): name for name in tracked}
+        renamed = []
+        for name, param in present.items():
+            if name not in tracked:
+                name = tracked_names.get(plain(name), name)
+            renamed.append((name, param))
+        return distinct(renamed)
+
+    def _match_parameters(self, parameters: Tensors) -> dict[str, str]:
+        """Maps the names of those ``parameters`` that are tracked to the names under which they are.
 
         A tensor that replaces another of the same name and shape counts as the same parameter only if it was
-        loaded, or if both are frozen.
+        loaded, or if both are frozen. It is then tracked in the other's place.
         """
-        source, known = self._source, self.trained | self.frozen
-        named = [*(source.named_parameters() if isinstance(source, torch.nn.Module) else source.items())]
-        now = dict(sorted(named, key=itemgetter(0)))
-        if len(now) != len(known) or any(known.get(name) is not each for name, each in named):
-            names = {plain(name): name for name in known}
-            now = distinct((name if name in known else names.get(plain(name), name), p) for name, p in named)
-        by_id = {id(each): name for name, each in known.items()}
+        names_by_id = {id(param): name for name, param in (self.trained | self.frozen).items()}
         former = {}
-        for name, each in now.items():
-            old = by_id.get(
-                id(each), name if name in self.loaded or (name in self.frozen and is_frozen(each)) else None
-            )
-            if old is not None and each.shape == self._shapes[old]:
-                former[name] = old
-                (self.trained if old in self.trained else self.frozen)[old] = each
-        fresh = [
-            name
-            for name, each in now.items()
-            if name not in former or (former[name] in self.frozen and self._trains(former[name]))
-        ]
-        moved_away = any(each.device != self.device for each in self.trained.values())
-        settled = not fresh and len(former) == len(known) and not moved_away
-        changed = self._changed_buffers() if buffers else {}
-        return Survey(now, former, fresh, self._moved({*former.values()}), changed, settled)
+        for name, param in parameters.items():
+            if id(param) in names_by_id:
+                tracked_name = names_by_id[id(param)]
+            elif name in self.loaded or (name in self.frozen and is_frozen(param)):
+                tracked_name = name
+            else:
+                continue
+            if param.shape != self._shapes[tracked_name]:
+                continue
+            former[name] = tracked_name
+            if tracked_name in self.trained:
+                self.trained[tracked_name] = param
+            else:
+                self.frozen[tracked_name] = param
+        return former
 
-    def _trains(self, name: str) -> bool:
-        return name in self._unfrozen or self.frozen[name].requires_grad
+    def _was_unfrozen(self, name: str) -> bool:
+        return name in self.frozen and (name in self._unfrozen or self.frozen[name].requires_grad)
 
-    def _moved(self, present: set[str]) -> dict[str, int]:
+    def _find_moved(self, present: set[str]) -> dict[str, int]:
+        """Returns the digests of the frozen parameters among ``present`` that have changed."""
         moved = {}
-        for name, (*mark, agreed) in self._marks.items():
-            if name in present and (now := _mark(self.frozen[name])) != tuple(mark):
-                found = digest(values_of(self.frozen[name]))
-                if found == agreed:
-                    self._marks[name] = (*now, agreed)
-                else:
-                    moved[name] = found
+        for name, (agreed_stamp, agreed_probes, agreed_digest) in self._marks.items():
+            if name not in present:
+                continue
+            stamp, probes = _mark(self.frozen[name])
+            if stamp == agreed_stamp and probes == agreed_probes:
+                continue
+            new_digest = digest(values_of(self.frozen[name]))
+            if new_digest == agreed_digest:
+                self._marks[name] = (stamp, probes, agreed_digest)
+            else:
+                moved[name] = new_digest
         return moved
 
-    def _changed_buffers(self) -> Tensors:
-        now = self.statistics()
-        return {name: each for name, each in now.items() if not _equal(each, self._buffers.get(name))}
+    def _find_changed_buffers(self) -> Tensors:
+        buffers = self.statistics()
+        return {
+            name: buffer for name, buffer in buffers.items() if not _equal(buffer, self._buffers.get(name))
+        }
 
     def watch(self) -> None:
         """Registers a `load_state_dict` hook on every module that has parameters."""
@@ -219,8 +256,9 @@ class TrackedModel:
     def note_loaded(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str) -> None:
         """Copies the trained weights in ``state`` that ``module`` is about to load."""
         assert self._watcher is not None
-        for key, each in module._parameters.items():
-            name, value = self._watcher.name_of(each, self.trained), state.get(prefix + key)
+        for key, param in module._parameters.items():
+            name = self._watcher.name_of(param, self.trained)
+            value = state.get(prefix + key)
             if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
                 self.loaded[name] = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
 

@@ -1,4 +1,9 @@
-"""`Rounds`: the loop of local SGD, which sends and applies the messages that the schedule says are due."""
+"""`Rounds`: the loop of local SGD, which sends and applies the messages that the schedule says are due.
+
+Without a delay a round ends with one message that holds the whole model. With a delay it is divided into
+slots; each sends one part of the model, whose mean is applied ``delay`` steps later. A message is *refused*,
+at all ranks, if they were about to send different tensors; they then compare their models (`realign`).
+"""
 
 from __future__ import annotations
 
@@ -10,6 +15,7 @@ from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.message import Costs, Message
+from dance.local_sgd.realign import realign
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import Spans
@@ -26,7 +32,9 @@ class Rounds:
     """
 
     def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
-        self.schedule, self.shared, self.checks = schedule, shared, checks
+        self.schedule = schedule
+        self.shared = shared
+        self.checks = checks
         self.pending: Message | None = None
         self.costs = Costs(began_at=schedule.steps)
 
@@ -38,7 +46,8 @@ class Rounds:
             self.pending.steps -= 1
             if self.pending.steps <= 0:
                 self.receive()
-        schedule.since, schedule.steps = schedule.since + 1, schedule.steps + 1
+        schedule.since += 1
+        schedule.steps += 1
         if schedule.delay:
             self._send_part()
         if not schedule.is_over():
@@ -47,29 +56,44 @@ class Rounds:
             schedule.end_round()
         else:
             self.average()
-        if self.costs.waited_s > _PATIENCE_S and not (self.checks.told_waiting or self.checks.automatic):
-            self.checks.told_waiting = check_waiting(schedule, self.shared, self.costs)
+        self._warn_if_mostly_waiting()
         return True
+
+    def _warn_if_mostly_waiting(self) -> None:
+        if self.checks.told_waiting or self.checks.automatic:
+            return
+        if self.costs.waited_s > _PATIENCE_S:
+            self.checks.told_waiting = check_waiting(self.schedule, self.shared, self.costs)
 
     def sync(self) -> None:
         """Ends the round now, with a codec that leaves all ranks with the same model."""
         self._note_step()
-        shared, options = self.shared, self.shared.options
-        codec = options.sync_codec
-        if codec is None and options.folds:  # the encoding error of this message is lost
-            codec = options.codec if shared.is_exact() else to_codec("int8")
-        if codec is not None and options.feedback is not None:
+        shared = self.shared
+        feedback = shared.options.feedback
+        codec = self._choose_sync_codec()
+        if codec is not None and feedback is not None:
+            # This message also delivers the residuals of parameters that have not changed.
             self.receive()
-            shared.model.touched.update(filter(options.feedback.has_residual, shared.tensors))
+            shared.model.touched.update(name for name in shared.tensors if feedback.has_residual(name))
         self.average(codec)
         if codec is None:
             self.checks.unsent(shared)
 
+    def _choose_sync_codec(self) -> Codec | None:
+        """Returns the codec of `sync`; None if it sends an ordinary message."""
+        options = self.shared.options
+        if options.sync_codec is not None or not options.folds:
+            return options.sync_codec
+        # With low_memory no residual keeps the error of this message, so it must be small.
+        return to_codec(options.codec if self.shared.is_exact() else "int8")
+
     def _note_step(self) -> None:
+        """Records which parameters may have changed; the first call also starts the clock and the checks."""
         self.shared.model.note_step()
         if not self.checks.stepped:
             self.costs = Costs(began_at=self.schedule.steps)
-            self.checks.first_step(self.shared, begins=not self.schedule.round and not self.schedule.since)
+            is_first_of_run = self.schedule.round == 0 and self.schedule.since == 0
+            self.checks.first_step(self.shared, begins=is_first_of_run)
 
     def average(self, codec: Codec | None = None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""
@@ -86,14 +110,19 @@ class Rounds:
         self.schedule.end_round()
 
     def _send_part(self) -> None:
-        slots, due = self.schedule.slots(), self.schedule.slot_due()
-        if not due or len(self.parts(slots)) < due < slots:  # the last slot is needed for the buffers
+        """Starts the delayed message of the slot that ends with this step, if one does."""
+        slot = self.schedule.slot_due()  # counted from 1
+        if slot == 0:
+            return
+        num_slots = self.schedule.slots()
+        sends_buffers = slot == num_slots
+        if slot > len(self.parts(num_slots)) and not sends_buffers:
             return
         self.receive()  # a message is still pending if every or delay was reduced
-        parts = self.parts(slots)
+        parts = self.parts(num_slots)  # receiving may have changed them
+        part = parts[slot - 1] if slot <= len(parts) else {}
         with self.shared.model.inference_mode():
-            part = parts[due - 1] if due <= len(parts) else {}
-            self.pending = self.send(part, buffers=due == slots, delay=self.schedule.delay)
+            self.pending = self.send(part, buffers=sends_buffers, delay=self.schedule.delay)
         self.shared.folded = True
 
     def parts(self, slots: int) -> list[Spans]:
@@ -103,9 +132,11 @@ class Rounds:
 
     def receive(self) -> None:
         """Takes the outer step of the pending message, if there is one."""
-        shared, message, self.pending = self.shared, self.pending, None
+        message = self.pending
         if message is None:
             return
+        self.pending = None
+        shared = self.shared
         with shared.model.inference_mode():
             self._apply(message)
             if message.refused:
@@ -116,12 +147,16 @@ class Rounds:
         self.arrived(message, is_usual=True)
 
     def _apply(self, message: Message) -> None:
+        """Waits for ``message``, takes its outer step, and records what it has cost."""
         self.shared.apply(message)
         self.costs.waited_s += message.waited_s
-        if message.samples and not message.refused:
-            self.costs.recent.append(replace(message, update=None, buffers={}, buffer_means=None))
-            is_part = self.schedule.delay and message.spans != self.shared.start.spans
-            del self.costs.recent[: -self.schedule.slots() if is_part else -1]
+        if message.refused or not message.samples:
+            return
+        without_vectors = replace(message, update=None, buffers={}, buffer_means=None)
+        self.costs.recent.append(without_vectors)
+        is_part = self.schedule.delay > 0 and message.spans != self.shared.start.spans
+        messages_per_round = self.schedule.slots() if is_part else 1
+        self.costs.recent = self.costs.recent[-messages_per_round:]
 
     def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
         """Starts a message; see `SharedModel.send`."""
@@ -132,8 +167,6 @@ class Rounds:
 
     def realign(self, codec: Codec | None) -> None:
         """After a refused message, makes the ranks agree on the model and averages all of it."""
-        from dance.local_sgd.realign import realign
-
         realign(self.shared, self.schedule)
         message = self.shared.send(self.shared.spans(), self.schedule, buffers=True, codec=codec)
         self._apply(message)
@@ -169,12 +202,14 @@ class Rounds:
 
     def resume(self, progress: Mapping[str, Any]) -> None:
         """Continues from the `progress` in a snapshot."""
-        self.schedule.round, self.schedule.since = int(progress["round"]), int(progress["since"])
+        self.schedule.round = int(progress["round"])
+        self.schedule.since = int(progress["since"])
 
     def catch_up(self, progress: Mapping[str, Any]) -> None:
         """Continues from the `progress` of another rank in this run."""
         schedule = self.schedule
-        schedule.round, schedule.since = progress["round"], progress["since"]
+        schedule.round = progress["round"]
+        schedule.since = progress["since"]
         if schedule.delay and schedule.is_over():
             schedule.end_round()
 

@@ -1,9 +1,14 @@
-"""`SharedModel`: the weights that all ranks share. It sends a rank's update, and applies the mean of all."""
+"""`SharedModel`: the weights that all ranks share. It sends a rank's update, and applies the mean of all.
+
+The *start* holds the shared weights after the last outer step, and a rank sends the start minus its weights.
+`Spans` name a range of elements in each of some parameters. Before a message the ranks compare a *note* that
+describes it; if the notes differ, the message is refused and changes nothing.
+"""
 
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
 from typing import Any
@@ -15,6 +20,7 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.residuals import Residual
 from dance.errors import NonFiniteError
+from dance.local_sgd.low_rank import factored
 from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey
 from dance.local_sgd.outer import OuterSGD, decay_of, rate_of, rebind
@@ -68,20 +74,26 @@ class SharedModel:
     """
 
     def __init__(self, placement: Placement, options: Options, values: Mapping[str, torch.Tensor]) -> None:
-        self.model, self.placement, self.options = placement.model, placement, options
+        self.model = placement.model
+        self.placement = placement
+        self.options = options
         self.weight = 1.0
         self.landed = 0
-        self.skipped = self.folded = self.warned = False
+        self.skipped = False
+        self.folded = False
+        self.warned = False
         self.resumed: tuple[int, int] | None = None
-        self._room: torch.Tensor | None = None  # for the copy of the weights in a delayed message
+        self._copy_buffer: torch.Tensor | None = None  # for the weights of a delayed message
         with self.model.inference_mode():
             self._allocate(values)
         self.outer_optimizer = options.make_outer(list(self.tensors.values()))
 
     def _allocate(self, values: Mapping[str, torch.Tensor]) -> None:
-        weights, dtype = self.model.weights(), torch.bfloat16 if self.options.low_memory else torch.float32
+        """Makes a start for the trained parameters, and fills it with ``values``."""
+        weights = self.model.weights()
+        dtype = torch.bfloat16 if self.options.low_memory else torch.float32
         self.start = Vector.empty(whole(weights), self.model.device, dtype)
-        self.tensors = {name: each.view(weights[name].shape) for name, each in self.start.by_name().items()}
+        self.tensors = {name: flat.view(weights[name].shape) for name, flat in self.start.by_name().items()}
         copy(self.tensors, values)
         self.origin = self.start.sample()
 
@@ -92,50 +104,57 @@ class SharedModel:
 
     def spans(self) -> Spans:
         """Returns the spans of the whole, unsharded model; they are the same at all ranks."""
-        spans = self.start.spans
-        return {name: (0, self.model.numel(name)) for name in spans} if self.placement.sharded else spans
+        if not self.placement.sharded:
+            return self.start.spans
+        return {name: (0, self.model.numel(name)) for name in self.start.spans}
 
     def own(self, part: Spans) -> Spans:
-        """Returns the spans of this rank's tensors that correspond to a part of `spans`."""
+        """Returns the spans of this rank's shards that correspond to a part of `spans`."""
         if not self.placement.sharded:
             return part
-        sizes = {name: (self.tensors[name].numel(), max(1, self.model.numel(name))) for name in part}
-        return {k: (part[k][0] * own // of, part[k][1] * own // of) for k, (own, of) in sizes.items()}
+        shard_spans = {}
+        for name, (start, stop) in part.items():
+            shard_numel = self.tensors[name].numel()
+            full_numel = max(1, self.model.numel(name))
+            shard_spans[name] = (start * shard_numel // full_numel, stop * shard_numel // full_numel)
+        return shard_spans
 
     def fitting(self, spans: Spans) -> Spans:
         """Returns those of ``spans`` whose parameters still have the shape and the device of their start."""
-        weights, start = self.model.weights(), self.tensors
-        fits = (
-            k for k in spans if (weights[k].shape, weights[k].device) == (start[k].shape, start[k].device)
-        )
-        return {name: spans[name] for name in fits}
+        weights = self.model.weights()
+        fitting_spans = {}
+        for name, span in spans.items():
+            start = self.tensors[name]
+            if weights[name].shape == start.shape and weights[name].device == start.device:
+                fitting_spans[name] = span
+        return fitting_spans
 
     def changed(self, update: Update, spans: Spans) -> Spans:
         """Returns those of ``spans`` that an inner step may have changed, or that differ from the start."""
-
-        def differs(one: Spans) -> bool:
-            weights, start = pieces_of(update.weights, one), update.start.pieces(one)
-            pairs = ((weights.gather(span), start.gather(span)) for span in weights.spans())
-            return not all(torch.equal(own, common.to(own.dtype)) for own, common in pairs)
-
-        return {k: span for k, span in spans.items() if k in self.model.touched or differs({k: span})}
+        touched = self.model.touched
+        return {
+            name: span
+            for name, span in spans.items()
+            if name in touched or _differs_from_start(update, {name: span})
+        }
 
     def is_elementwise(self) -> bool:
-        """Returns whether the outer step may be taken span by span, with `steps_of`."""
+        """Returns whether the outer step may be taken span by span, without calling the optimizer."""
         outer = self.outer_optimizer
-        hooked = outer._optimizer_step_pre_hooks or outer._optimizer_step_post_hooks
-        plain = type(outer) is OuterSGD and "step" not in vars(outer)
-        return plain and not hooked and len(outer.param_groups) == 1
+        has_hooks = outer._optimizer_step_pre_hooks or outer._optimizer_step_post_hooks
+        has_known_step = type(outer) is OuterSGD and "step" not in vars(outer)
+        return has_known_step and not has_hooks and len(outer.param_groups) == 1
 
     def update(self) -> Update:
         """Returns the vectors that a message reads and changes."""
-        update = Update(weights=self.model.weights(), start=self.start, feedback=self.options.feedback)
-        update.factor = self.weight
+        update = Update(
+            weights=self.model.weights(), start=self.start, feedback=self.options.feedback, factor=self.weight
+        )
         outer = self.outer_optimizer
         if isinstance(outer, OuterSGD) and self.is_elementwise():
             update.outer = dict(outer.param_groups[0])
             if update.outer["momentum"]:
-                update.momenta = {name: outer.momentum_buffer(each) for name, each in self.tensors.items()}
+                update.momenta = {name: outer.momentum_buffer(start) for name, start in self.tensors.items()}
         return update
 
     def send(
@@ -146,136 +165,185 @@ class SharedModel:
         With a ``delay`` the weights are copied and sent by the group's background thread. A ``codec``
         replaces the usual one for this message, which then includes the full residuals.
         """
-        model, placement, options, feedback = self.model, self.placement, self.options, self.options.feedback
-        survey, device = model.survey(buffers=buffers), model.device
-        ready, update = self._is_ready(survey), self.update()
-        spans = self.changed(update, self.own(part)) if ready else {}
-        message = Message(spans, update, steps=delay, frozen=[*survey.moved], is_new=True)
-        staged = options.atomic or not self.is_elementwise()
-        if staged and spans:
-            update.means = Vector.empty(spans, device)
-        if delay:
-            update.before = self._copy_of(update, spans)
+        survey = self.model.survey(buffers=buffers)
+        is_ready = self._is_ready(survey)
+        flushes = codec is not None
+        update = self.update()
+        update.folds = self.options.folds and not flushes
+        spans = self.changed(update, self.own(part)) if is_ready else {}
+        self._prepare_update(update, spans, is_delayed=delay > 0)
+
+        message = Message(spans, update, steps=delay, frozen=list(survey.moved), is_new=True)
         if count(spans):
-            message.samples = spread(update.sent(spans)), spread(self.start.pieces(spans))
-        if feedback is not None:
-            feedback.undo = staged if options.owns_feedback else feedback.undo
-            feedback.begin_step()
-        # A policy sees the sizes of the whole part: unlike the changed spans, these are equal at all ranks.
-        sizes = {name: stop - start for name, (start, stop) in part.items()}
-        call = StreamedMean(
-            "local_sgd",
-            sizes,
-            codec or options.codec,
-            placement=placement,
-            device=device,
-            feedback=feedback,
-            two_hops=self._is_ruled(),
+            message.samples = (spread(update.sent(spans)), spread(self.start.pieces(spans)))
+        call = self._plan_call(part, codec)
+        encode_buffers: list[EncodeBuffer] = []
+        for codec_spans, chosen_codec in self._divide_by_codec(spans, call):
+            encode_buffers += self._make_segments(
+                update, codec_spans, chosen_codec, call, schedule, flushes=flushes
+            )
+        if is_ready and survey.buffers:
+            encode_buffers.append(self._add_model_buffers(message, survey.buffers, call.device))
+
+        shapes = [(name, tuple(buffer.shape)) for name, buffer in message.buffers.items()]
+        codec_names = [str(chosen_codec) for _, chosen_codec in call.codecs]
+        has_residuals = update.residuals is not None
+        position = (schedule.position(), self.resumed, spans, shapes, survey.moved, codec_names)
+        note = Note(
+            kind=(
+                part,
+                spans,
+                shapes,
+                codec_names,
+                flushes,
+                self.options.low_rank,
+                update.folds,
+                has_residuals,
+            ),
+            position=position if is_ready else None,
+            is_finite=partial(update.is_finite, spans),
+            unchecked=partial(update.unchecked, spans),
         )
-        update.folds = options.folds and codec is None
-        encoded: list[EncodeBuffer] = []
-        for names, each in call.codecs:
-            # Replicas within a site stay equal only if they share no packet with shards.
-            for alike in by_sharding(model, names) if placement.sharded else [names]:
-                some = {name: spans[name] for name in alike if name in spans}
-                encoded += self._segments(update, some, each, call, schedule, pays=codec is not None)
-        if ready and survey.buffers:
-            message.buffers = {name: each.to(device, copy=True) for name, each in survey.buffers.items()}
-            message.buffer_means = Vector.of(whole(message.buffers), message.buffers, call.device)
-            encoded.append(EncodeBuffer(EXACT, message.buffer_means.values))
-        shapes = [(name, tuple(each.shape)) for name, each in message.buffers.items()]
-        codecs = [str(each) for _, each in call.codecs]
-        said = (schedule.position(), self.resumed, spans, shapes, survey.moved, codecs) if ready else None
-        kind = (
-            part,
-            spans,
-            shapes,
-            codecs,
-            codec is None,
-            options.low_rank,
-            update.folds,
-            not update.residuals,
-        )
-        note = Note(kind, said, partial(update.is_finite, spans), partial(update.unchecked, spans))
-        model.touched.difference_update(spans)
+
+        self.model.touched.difference_update(spans)
         numel = count(spans) + count(whole(message.buffers))
         start_s = time.monotonic()
-        message.works = [call.start(encoded, note, numel=numel, wait=not delay)]
+        message.works = [call.start(encode_buffers, note, numel=numel, wait=not delay)]
         message.waited_s = time.monotonic() - start_s
         return message
 
     def _is_ready(self, survey: Survey) -> bool:
         """Returns whether a message can be sent without first agreeing on the model."""
         loaded = self.model.loaded
-        for name in [k for k, v in loaded.items() if torch.equal(v, self.tensors[k].to(v))]:
-            del loaded[name]
-        return survey.settled and not loaded and all(v.isfinite().all() for v in survey.buffers.values())
+        for name, weight in list(loaded.items()):
+            if torch.equal(weight, self.tensors[name].to(weight)):  # loading the start needs no agreement
+                del loaded[name]
+        if loaded or not survey.settled:
+            return False
+        return all(buffer.isfinite().all() for buffer in survey.buffers.values())
 
-    def _copy_of(self, update: Update, spans: Spans) -> Vector:
+    def _prepare_update(self, update: Update, spans: Spans, *, is_delayed: bool) -> None:
+        """Allocates the vectors that a message of ``spans`` needs, and begins a step of error feedback."""
+        defers_outer_step = self.options.atomic or not self.is_elementwise()
+        if defers_outer_step and spans:
+            update.means = Vector.empty(spans, self.model.device)
+        if is_delayed:
+            update.before = self._copy_weights(update, spans)
+        feedback = self.options.feedback
+        if feedback is not None:
+            if self.options.owns_feedback:
+                feedback.undo = defers_outer_step  # only such a step can be skipped
+            feedback.begin_step()
+
+    def _copy_weights(self, update: Update, spans: Spans) -> Vector:
         """Returns a copy of ``spans`` of the weights, in a buffer that all messages reuse."""
-        numel, device = count(spans), self.model.device
-        if self._room is not None and not (
-            self._room.device == device and numel <= len(self._room) <= 2 * numel + 64
-        ):
-            self._room = None  # frees it first
-        if self._room is None:
-            self._room = torch.empty(numel, dtype=torch.float32, device=device)
-        with update.computing():
-            if numel:
-                pieces_of(update.weights, spans).copy_to(self._room[:numel])
-        return Vector(spans, self._room[:numel])
+        numel = count(spans)
+        device = self.model.device
+        if self._copy_buffer is not None:
+            has_suitable_size = numel <= len(self._copy_buffer) <= 2 * numel + 64
+            if not has_suitable_size or self._copy_buffer.device != device:
+                self._copy_buffer = None  # frees it before the next one is allocated
+        if self._copy_buffer is None:
+            self._copy_buffer = torch.empty(numel, dtype=torch.float32, device=device)
+        values = self._copy_buffer[:numel]
+        if numel:
+            with update.computing():
+                pieces_of(update.weights, spans).copy_to(values)
+        return Vector(spans, values)
 
-    def _segments(
-        self, update: Update, spans: Spans, codec: Codec, call: StreamedMean, when: Schedule, *, pays: bool
+    def _plan_call(self, part: Spans, codec: Codec | None) -> StreamedMean:
+        """Returns the all-reduce of ``part``, with its codecs chosen."""
+        # A policy sees the sizes of the whole part: unlike the changed spans, these are equal at all ranks.
+        sizes = {name: stop - start for name, (start, stop) in part.items()}
+        return StreamedMean(
+            "local_sgd",
+            sizes,
+            codec or self.options.codec,
+            placement=self.placement,
+            device=self.model.device,
+            feedback=self.options.feedback,
+            two_hops=self._rule_depends_on_codec(),
+        )
+
+    def _divide_by_codec(self, spans: Spans, call: StreamedMean) -> Iterator[tuple[Spans, Codec]]:
+        """Yields the subsets of ``spans`` that may share packets, each with its codec."""
+        for names, codec in call.codecs:
+            # Replicas within a site stay equal only if they share no packet with shards.
+            name_groups = by_sharding(self.model, names) if self.placement.sharded else [names]
+            for group_names in name_groups:
+                group_spans = {name: spans[name] for name in group_names if name in spans}
+                if group_spans:
+                    yield group_spans, codec
+
+    def _make_segments(
+        self,
+        update: Update,
+        spans: Spans,
+        codec: Codec,
+        call: StreamedMean,
+        schedule: Schedule,
+        *,
+        flushes: bool,
     ) -> list[EncodeBuffer]:
-        """Returns the buffers in which ``spans`` are sent with ``codec``."""
-        if not spans:
-            return []
+        """Returns the buffers in which ``spans`` are sent; ``flushes``: with their residuals in full."""
         self.check_momentum(codec)
-        feedback, first = self.options.feedback, next(iter(spans))
-        carries = pays or not isinstance(codec, Uncompressed)
-        if (
-            feedback is not None
-            and update.residuals is None
-            and (carries or feedback.has_any_residual(spans))
-        ):
-            update.residuals, update.velocities = self.residuals(feedback, call.device)
-        rate, decay = (1.0, 1.0) if pays else self.rule(codec)
-        step = when.since if feedback is None else feedback.step(first)
+        uses_residuals = flushes or not isinstance(codec, Uncompressed)  # otherwise they are dropped
+        rate, decay = (1.0, 1.0) if flushes else self.rule(codec)
+        step = schedule.since
+        feedback = self.options.feedback
+        if feedback is not None:
+            step = feedback.step(next(iter(spans)))
+            if update.residuals is None and (uses_residuals or feedback.has_any_residual(spans)):
+                update.residuals, update.velocities = self.residuals(feedback, call.device)
 
-        def segment(some: Spans) -> Segment:
-            name, (start, _) = next(iter(some.items()))
-            seeds = f"{name} {start}" if start else name, when.round, step, call.rank
-            return Segment(update, some, codec, call.device, seeds, carries, rate, decay)
+        def make_segment(segment_spans: Spans) -> Segment:
+            segment = Segment(
+                update, segment_spans, codec, call.device, carries=uses_residuals, rate=rate, decay=decay
+            )
+            # These four determine the random numbers of the codec.
+            name, (start, _) = next(iter(segment_spans.items()))
+            segment.key = f"{name} {start}" if start else name
+            segment.seed = schedule.round
+            segment.step = step
+            segment.rank = call.rank
+            return segment
 
-        if self.options.low_rank and carries and not pays:
-            from dance.local_sgd.low_rank import factored
+        if self.options.low_rank and uses_residuals and not flushes:
+            return factored(spans, update.weights, self.options.low_rank, make_segment, call.buffer_numel)
+        return [make_segment(segment_spans) for segment_spans in update.cut(spans, codec, call.buffer_numel)]
 
-            return factored(spans, update.weights, self.options.low_rank, segment, call.buffer_numel)
-        return [segment(some) for some in update.cut(spans, codec, call.buffer_numel)]
+    def _add_model_buffers(
+        self, message: Message, buffers: Mapping[str, torch.Tensor], coding_device: torch.device
+    ) -> EncodeBuffer:
+        """Copies the model's ``buffers`` into ``message``; returns them as one uncompressed vector."""
+        message.buffers = {name: buffer.to(self.model.device, copy=True) for name, buffer in buffers.items()}
+        message.buffer_means = Vector.of(whole(message.buffers), message.buffers, coding_device)
+        return EncodeBuffer(EXACT, message.buffer_means.values)
 
     def residuals(self, feedback: ErrorFeedback, device: torch.device) -> tuple[Vector, Vector | None]:
         """Returns the residuals of all trained parameters, and their velocities if there is a momentum."""
-        shapes, spans = tuple(each.shape for each in self.tensors.values()), self.start.spans
-        found = Residual(feedback, (*self.tensors,), shapes, device)
-        return Vector(spans, found.values), Vector(spans, found.velocity) if feedback.momentum else None
+        shapes = tuple(start.shape for start in self.tensors.values())
+        residual = Residual(feedback, tuple(self.tensors), shapes, device)
+        velocities = Vector(self.start.spans, residual.velocity) if feedback.momentum else None
+        return Vector(self.start.spans, residual.values), velocities
 
     def rule(self, codec: Codec) -> tuple[float, float]:
         """Returns the outer learning rate and the residual decay for ``codec``."""
+        compensates = isinstance(codec, SPARSE) and self._rule_depends_on_codec() and not self.options.folds
         decay = self.options.decay
-        if not isinstance(codec, SPARSE) or not self._is_ruled() or self.options.folds:
-            return 1.0, 1.0 if decay is None else decay
-        decay, world = decay_of(codec) if decay is None else decay, self.placement.senders()
-        if adds_again(codec, world):
+        if decay is None:
+            decay = decay_of(codec) if compensates else 1.0
+        if not compensates:
+            return 1.0, decay
+        world = self.placement.senders()
+        if adds_again(codec, world):  # the sum is encoded a second time
             return rate_of(for_two_hops(codec, world), decay, hops=2), decay
         return rate_of(codec, decay, hops=1), decay
 
-    def _is_ruled(self) -> bool:
+    def _rule_depends_on_codec(self) -> bool:
         """Returns whether rate and decay depend on the codec; not if an old snapshot has set a momentum."""
-        options = self.options
-        return (
-            options.has_rule and (options.feedback is not None or options.folds) and not self._has_momentum()
-        )
+        keeps_errors = self.options.feedback is not None or self.options.folds
+        return self.options.has_rule and keeps_errors and not self._has_momentum()
 
     def _has_momentum(self) -> bool:
         return any(group.get("momentum") for group in self.outer_optimizer.param_groups)
@@ -283,8 +351,8 @@ class SharedModel:
     def is_exact(self) -> bool:
         """Returns whether one round moves all ranks to their mean, with at least the precision of int8."""
         codec = self.options.codec
-        fine = isinstance(codec, Codec) and codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
-        return fine and not self.options.low_rank and not self._has_momentum()
+        has_byte_per_element = isinstance(codec, Codec) and codec.packet_nbytes(CHUNK_NUMEL) >= CHUNK_NUMEL
+        return has_byte_per_element and not self.options.low_rank and not self._has_momentum()
 
     def check_momentum(self, codec: object) -> None:
         """Warns once if ``codec`` is a sparse one and the outer optimizer has momentum."""
@@ -301,7 +369,8 @@ class SharedModel:
         Raises:
             NonFiniteError: At all ranks, if any rank's weights were not finite.
         """
-        update, spans = message.update, message.spans
+        update = message.update
+        spans = message.spans
         assert update is not None
         try:
             message.wait()
@@ -315,30 +384,39 @@ class SharedModel:
             if message.failed:
                 raise NonFiniteError(message.failed)
             return
-        self.skipped, self.landed = False, self.landed + 1
+
+        self.skipped = False
+        self.landed += 1
         if message.is_new:
             self.resumed = None
         if self.options.feedback is not None:
             self.options.feedback.count_all(spans)
         if update.means is not None:
-            self._outer_step(update, update.means)
+            self._take_outer_step(update, update.means)
         if message.samples:
             message.samples += (spread(self.start.pieces(spans)),)
         if update.before is not None:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()
             update.keep_progress(self.fitting(spans))
-        self._apply_buffers(message, late=update.before is not None)
+        self._apply_buffers(message, is_delayed=update.before is not None)
         message.work_s = max(message.work_s, sum(update.seconds))
 
-    def _outer_step(self, update: Update, means: Vector) -> None:
-        """Takes the outer step of a message whose ``means`` were buffered until it was complete."""
-        update.means = None
-        if update.outer:
-            for some in cut(means.spans, CHUNK_NUMEL):
-                span = 0, count(some)
-                Segment(update, some, EXACT, self.model.device).store(span, means.pieces(some).gather(span))
+    def _take_outer_step(self, update: Update, means: Vector) -> None:
+        """Takes the outer step of a message whose ``means`` were kept until it was complete."""
+        update.means = None  # so that a segment now applies what it is given
+        if not update.outer:
+            self._call_outer_optimizer(means)
+            if update.before is None:
+                copy({name: update.weights[name] for name in means.spans}, self.tensors)
             return
+        for spans in cut(means.spans, CHUNK_NUMEL):
+            segment = Segment(update, spans, EXACT, self.model.device)
+            full_span = (0, count(spans))
+            segment.store(full_span, means.pieces(spans).gather(full_span))
+
+    def _call_outer_optimizer(self, means: Vector) -> None:
+        """Steps the start with ``means`` as its gradients, and notes whether the optimizer skipped that."""
         for name, mean in means.by_name().items():
             self.tensors[name].grad = mean.view_as(self.tensors[name])
         values = self.start.values
@@ -347,20 +425,33 @@ class SharedModel:
         self.skipped = version is not None and values._version == version
         for start in self.tensors.values():
             start.grad = None
-        if update.before is None:
-            copy({name: update.weights[name] for name in means.spans}, self.tensors)
 
-    def _apply_buffers(self, message: Message, *, late: bool) -> None:
-        agreed = {}
+    def _apply_buffers(self, message: Message, *, is_delayed: bool) -> None:
+        """Sets the model's buffers to their means, plus their change during a delay."""
+        agreed_buffers = {}
         if message.buffer_means is not None:
-            now = self.model.statistics()
-            for name, flat in message.buffer_means.by_name().items():
+            buffers = self.model.statistics()
+            for name, flat_mean in message.buffer_means.by_name().items():
                 sent = message.buffers[name]
-                mean = flat.view_as(sent).to(sent.device)
-                agreed[name] = mean.to(sent.dtype)
-                if name in now and now[name].shape == sent.shape:
-                    own = now[name]
-                    with torch.inference_mode(own.is_inference()):
-                        own.copy_((own.to(mean) - sent.float()) + mean if late else mean)
+                mean = flat_mean.view_as(sent).to(sent.device)
+                agreed_buffers[name] = mean.to(sent.dtype)
+                buffer = buffers.get(name)
+                if buffer is None or buffer.shape != sent.shape:
+                    continue
+                if is_delayed:
+                    mean = (buffer.to(mean) - sent.float()) + mean
+                with torch.inference_mode(buffer.is_inference()):
+                    buffer.copy_(mean)
         # These parameters may have changed during a delay, so the next message compares them again.
-        self.model.agree([] if late else message.frozen, agreed)
+        agreed_frozen = [] if is_delayed else message.frozen
+        self.model.agree(agreed_frozen, agreed_buffers)
+
+
+def _differs_from_start(update: Update, spans: Spans) -> bool:
+    weights = pieces_of(update.weights, spans)
+    start = update.start.pieces(spans)
+    for span in weights.spans():
+        values = weights.gather(span)
+        if not torch.equal(values, start.gather(span).to(values.dtype)):
+            return True
+    return False

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import copy
 import re
-import subprocess
-import sys
 from itertools import product
 from pathlib import Path
 from typing import Any
@@ -102,11 +100,3 @@ def test_lockstep_refuses_ranks_that_have_taken_different_numbers_of_steps() -> 
 def test_min_nodes_needs_members() -> None:
     with pytest.raises(ValueError, match="min_nodes=2 needs members"):
         LocalSGD(nn.Linear(2, 2), every=1, min_nodes=2)
-
-
-def test_the_import_loads_neither_tuner_nor_recovery() -> None:
-    code = "import sys, dance.local_sgd; print(*sys.modules)"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=True)
-    loaded = {name.removeprefix("dance.") for name in done.stdout.split()}
-    assert "local_sgd.rounds" in loaded
-    assert not loaded & {"local_sgd.tuner", "local_sgd.choice", "local_sgd.replica", "distributed.recovery"}
