@@ -177,7 +177,7 @@ class Execution:
         if request.num_targets is not None:
             self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
         transport = self.select(group, call)
-        if not transport.works_in_spans and should_slice(request, self.bundles):
+        if should_slice(request, self.bundles, transport):
             transport = Sliced(transport)
         is_enqueued = transport.watch is not None
         steps = [call.number] * len(self.bundles)

@@ -13,20 +13,23 @@ from dance.distributed.transport import Transport, make_output
 from dance.errors import NonFiniteError
 from dance.plan import SHARD_ALIGN, Span
 
-SLICE_NUMEL = 7 << 20  # holds a bucket of DDP
+SLICE_NUMEL = 1 << 21
+_ENQUEUED_SLICE_NUMEL = 7 << 20  # holds a bucket of DDP; a GPU's allocator reuses memory better than malloc
 
 
-def should_slice(request: Request, bundles: Sequence[Bundle]) -> bool:
+def should_slice(request: Request, bundles: Sequence[Bundle], transport: Transport) -> bool:
     """Returns whether the call is large, and slices would not change its meaning; the same at all ranks."""
-    if request.feedback is not None or request.collective in ("all_to_all", "neighbor_exchange"):
+    if transport.works_in_spans or request.feedback is not None:
+        return False
+    if request.collective in ("all_to_all", "neighbor_exchange"):
         return False
     if any(isinstance(bundle.codec, SPARSE) for bundle in bundles):  # they select from the whole vector
         return False
-    return request.largest_numel() > SLICE_NUMEL
+    return request.largest_numel() > _find_slice_numel(transport)
 
 
 class Sliced(Transport):
-    """Executes a call as several calls of ``inner``, on at most `SLICE_NUMEL` elements each."""
+    """Executes a call as several calls of ``inner``, on one slice each."""
 
     works_in_spans = True
 
@@ -55,7 +58,7 @@ class Sliced(Transport):
         return self._inner.findings(buffers)
 
     def _run_in_place(self, request: Request, buffer: EncodeBuffer) -> None:
-        for span in _slice_shard(buffer.values.numel(), 1):
+        for span in self._slice_shard(buffer.values.numel(), 1):
             values = buffer.read(span)
             self._run_slice(request, buffer, span, values, values)
             buffer.store(span, values)
@@ -63,7 +66,7 @@ class Sliced(Transport):
     def _reduce_scatter(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
         shard_numel = output.values.numel()
         offsets = range(0, buffer.values.numel(), shard_numel)
-        for span in _slice_shard(shard_numel, len(offsets)):
+        for span in self._slice_shard(shard_numel, len(offsets)):
             parts = [buffer.read(_shift(span, offset)) for offset in offsets]
             result = output.room(span)
             self._run_slice(request, buffer, span, torch.cat(parts), result)
@@ -72,7 +75,7 @@ class Sliced(Transport):
     def _all_gather(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
         shard_numel = buffer.values.numel()
         offsets = range(0, output.values.numel(), shard_numel)
-        for span in _slice_shard(shard_numel, len(offsets)):
+        for span in self._slice_shard(shard_numel, len(offsets)):
             values = buffer.read(span)
             gathered = values.new_empty(len(offsets), values.numel())
             self._run_slice(request, buffer, span, values, gathered.view(-1))
@@ -91,11 +94,14 @@ class Sliced(Transport):
         self._has_nonfinite |= bool(self.stats.nonfinite)
         buffer.nonfinite_at = max(buffer.nonfinite_at, part.nonfinite_at)
 
+    def _slice_shard(self, shard_numel: int, num_shards: int) -> list[Span]:
+        """Returns spans of one shard, such that the same span of all shards makes a slice."""
+        size = max(1, _find_slice_numel(self._inner) // num_shards // SHARD_ALIGN) * SHARD_ALIGN
+        return [(start, min(start + size, shard_numel)) for start in range(0, shard_numel, size)]
 
-def _slice_shard(shard_numel: int, num_shards: int) -> list[Span]:
-    """Returns spans of one shard, such that the same span of all shards makes a slice."""
-    size = max(1, SLICE_NUMEL // num_shards // SHARD_ALIGN) * SHARD_ALIGN
-    return [(start, min(start + size, shard_numel)) for start in range(0, shard_numel, size)]
+
+def _find_slice_numel(transport: Transport) -> int:
+    return SLICE_NUMEL if transport.watch is None else _ENQUEUED_SLICE_NUMEL
 
 
 def _shift(span: Span, offset: int) -> Span:

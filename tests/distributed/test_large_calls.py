@@ -1,0 +1,97 @@
+"""Large calls go in windows or slices: their results are right, and their memory is bounded."""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+import pytest
+import torch
+import torch.distributed as dist
+from processes import run_ranks
+
+import dance.distributed as dd
+from dance import plan
+from dance.distributed import execution, sliced
+from dance.distributed.gloo import gather, schedule
+from dance.errors import NonFiniteError
+
+pytestmark = pytest.mark.processes
+NUMEL = 9000
+
+
+def make_input(rank, numel):
+    """Small integers, whose sums are exact in any order and in bfloat16."""
+    return torch.randint(-40, 40, (numel,), generator=torch.Generator().manual_seed(rank)).float()
+
+
+def check_in_small_windows(rank, world, sites, codec):
+    plan.CHUNK_NUMEL = gather.CHUNK_NUMEL = 512
+    gather.WINDOW_NBYTES = schedule.WINDOW_NBYTES = 10_000
+    sliced.SLICE_NUMEL = execution._MAX_COPY_NUMEL = 4096
+    options = {"codec": codec, "group": sites, "min_bytes": 0}
+    inputs = torch.stack([make_input(peer, NUMEL) for peer in range(world)])
+
+    strided = inputs.T.contiguous()[:, rank]
+    dd.all_reduce(strided, **options)
+    assert torch.equal(strided, inputs.sum(0))
+    shard = torch.empty(NUMEL // world)
+    dd.reduce_scatter_tensor(shard, inputs[rank], **options)
+    assert torch.equal(shard, inputs.sum(0).chunk(world)[rank])
+    gathered = [torch.empty(NUMEL) for _ in range(world)]
+    dd.all_gather(gathered, inputs[rank], **options)
+    assert torch.equal(torch.stack(gathered), inputs)
+    copy = inputs[rank].clone()
+    dd.broadcast(copy, src=1, **options)
+    assert torch.equal(copy, inputs[1])
+
+    sizes = torch.tensor([[10, 8000, 990], [9000, 0, 0], [100, 1, 8899]])  # from a row to a column
+    splits = sizes[:, rank].tolist(), sizes[rank].tolist()
+    expected = torch.cat([inputs[peer].split(sizes[peer].tolist())[rank] for peer in range(world)])
+    traded = torch.empty_like(expected)
+    dd.all_to_all_single(traded, inputs[rank], *splits, codec=codec)
+    assert torch.equal(traded, expected)
+
+    if codec != "lossless":
+        inputs[0, 8000] = torch.inf
+        with pytest.raises(NonFiniteError):  # also at rank 2, whose part ends in the first window
+            dd.all_to_all_single(traded, inputs[rank], *splits, codec=codec)
+        inputs[0, 8000], inputs[0, 0] = 0.0, torch.inf
+        total = inputs[rank].clone()
+        with pytest.raises(NonFiniteError):
+            dd.all_reduce(total, **options)
+        assert torch.equal(total[1:], inputs.sum(0)[1:])
+
+
+@pytest.mark.parametrize("codec", ["bf16", "lossless"])
+@pytest.mark.parametrize("sites", [None, [[0, 1], [2]]])
+def test_windows_and_slices_give_the_whole_result(sites, codec):
+    run_ranks(check_in_small_windows, 3, 3, sites, codec)
+
+
+def read_megabytes(field):
+    return int(re.search(rf"{field}:\s+(\d+)", Path("/proc/self/status").read_text())[1]) * 1024 / 1e6
+
+
+def measure_extra_memory(rank, world, sites):
+    options = {"codec": "lossless", "group": sites}
+    wide = torch.randn(1_000_000).repeat(48)
+    shards = [shard.clone() for shard in wide.chunk(world)]
+    dd.all_reduce(wide[:100_000], **options)
+    before = read_megabytes("VmRSS")
+    dd.all_reduce(wide, dist.ReduceOp.AVG, **options)
+    dd.all_reduce_coalesced(shards, **options)
+    dd.broadcast(wide, src=0, **options)
+    dd.reduce_scatter_tensor(shards[0], wide, **options)
+    dd.all_gather(shards, wide.chunk(world)[0], **options)
+    if world == 2:
+        dd.all_to_all_single(shards[0], shards[1], **options)
+    return read_megabytes("VmHWM") - before
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("world", "sites"), [(2, None), (3, None), (4, [[0, 1], [2, 3]])])
+def test_a_call_on_192_mb_takes_at_most_128_mb(world, sites):
+    extra = run_ranks(measure_extra_memory, world, world, sites)
+    print(extra)
+    assert max(extra) <= 128
