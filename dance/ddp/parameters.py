@@ -134,18 +134,21 @@ class ModuleRef:
         return sum([getattr(ref(), "grad", None) is None for ref in refs[:: len(refs) // _MAX_LOOKS + 1]])
 
     def owner(self, state: object, parameter: torch.Tensor) -> DistributedDataParallel:
-        """Returns the DDP module that has ``parameter`` and has registered ``state``.
+        """Returns the DDP module that has ``parameter`` and has registered ``state`` with its hook.
 
-        Raises ValueError if the state is bound to another module that still exists.
+        Raises ValueError if there is none, or if the state is bound to another module that still exists.
         """
-        registered = [
-            each
-            for each in all_ddp_modules()
-            if any(state is other for _, other in getattr(each, "_comm_hooks", ()))
-        ]
-        for ddp in registered:
-            if self._get() in (None, ddp) and any(parameter is each for each in ddp.module.parameters()):
+        bound_ddp = self._get()
+        candidates = all_ddp_modules() if bound_ddp is None else [bound_ddp]
+        for ddp in candidates:
+            has_state = any(hook_state is state for _, hook_state in getattr(ddp, "_comm_hooks", ()))
+            if has_state and any(param is parameter for param in ddp.module.parameters()):
                 return ddp
+        if bound_ddp is None:
+            raise ValueError(
+                "CompressionState: cannot find the DDP module that has registered this state, as can happen "
+                "after gc.freeze(); call dance.ddp.attach(ddp, state=state) instead of register_comm_hook"
+            )
         raise ValueError(
             "CompressionState: a gradient came from another module than the one that this state serves; "
             "give each DDP module a state of its own (dance.ddp.attach makes one)"

@@ -200,4 +200,5 @@ def _subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> 
         store=store_of(),
         timeout=timeout_of(parent),
         members=ranks,
+        device_id=parent.bound_device_id,
     )

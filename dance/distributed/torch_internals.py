@@ -15,6 +15,7 @@ from contextlib import suppress
 from datetime import timedelta
 from functools import wraps
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -22,6 +23,7 @@ import torch.distributed.distributed_c10d as c10d
 from torch._C._distributed_c10d import PrefixStore as PrefixStore
 from torch._C._distributed_c10d import Store as Store
 from torch._C._distributed_c10d import TCPStore as TCPStore
+from torch.nn.modules.module import register_module_module_registration_hook
 from torch.nn.parallel import DistributedDataParallel
 
 from dance.base.tcp.connection import Address, plain_address
@@ -53,9 +55,9 @@ def reset_group_count() -> None:
 
 def timeout_of(group: dist.ProcessGroup) -> timedelta:
     """Returns the timeout of the group's operations on the CPU, or else of those on a GPU."""
-    for kind in ("cpu", "cuda"):
+    for device_type in ("cpu", "cuda"):
         with suppress(RuntimeError, AttributeError):  # no such backend, or one without options
-            timeout: timedelta = group._get_backend(torch.device(kind)).options._timeout
+            timeout: timedelta = group._get_backend(torch.device(device_type)).options._timeout
             return timeout or dist.default_pg_timeout
     return dist.default_pg_timeout
 
@@ -74,23 +76,33 @@ def new_group(
     store: Store,
     timeout: timedelta,
     members: Sequence[int] = (),
+    device_id: torch.device | None = None,
 ) -> dist.ProcessGroup:
     """Returns a new group, registered with torch. Unlike with torch's `new_group` only its ranks call this.
 
     ``ranks`` maps global ranks to group ranks. ``members`` are the global ranks if all belong to the default
-    group, and otherwise empty.
+    group, and otherwise empty. ``device_id`` is the group's GPU, as in `init_process_group`.
     """
-    helper: Any = c10d._new_process_group_helper
+    create_group: Callable[..., tuple[dist.ProcessGroup, Store]] = c10d._new_process_group_helper
     world = default_group()
-    # With a bound device NCCL would split the default communicator, which needs all processes.
-    bound, world.bound_device_id = world.bound_device_id, None
+    group_rank = ranks[world.rank()]
+    # While the default group has a device, NCCL splits its communicator, which needs all processes.
+    world_device = world.bound_device_id
+    world.bound_device_id = None
     try:
-        rank = ranks[world.rank()]
-        group, _ = helper(len(ranks), rank, [*members], backend, store, group_name=name, timeout=timeout)
+        group, _ = create_group(
+            len(ranks),
+            group_rank,
+            list(members),
+            backend,
+            store,
+            group_name=name,
+            timeout=timeout,
+            device_id=device_id,
+        )
     finally:
-        world.bound_device_id = bound
+        world.bound_device_id = world_device
     c10d._world.pg_group_ranks[group] = dict(ranks)
-    assert isinstance(group, dist.ProcessGroup)
     return group
 
 
@@ -142,7 +154,7 @@ def intercept_new_stores(around: Callable[..., Any]) -> None:
 
 
 def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> list[Callable[[], None]]:
-    """Wraps the start and the launch of NCCL's batches, as ``around(plain, group, device)``.
+    """Wraps the start and the launch of NCCL's batches, as ``around(original, group, device)``.
 
     Returns the functions that undo this.
     """
@@ -150,18 +162,47 @@ def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> lis
     return [_intercept(group, "_start_coalescing", start), _intercept(group, "_end_coalescing", end)]
 
 
-def _intercept(module: object, name: str, around: Callable[..., Any]) -> Callable[[], None]:
-    plain = getattr(module, name)
-    setattr(module, name, wraps(plain)(lambda *given, **named: around(plain, *given, **named)))
-    return lambda: setattr(module, name, plain)
+def _intercept(owner: object, name: str, around: Callable[..., Any]) -> Callable[[], None]:
+    """Replaces the function ``owner.name`` by ``around(original, ...)``; returns the function to undo it."""
+    original = getattr(owner, name)
+
+    @wraps(original)
+    def wrapper(*args: object, **kwargs: object) -> object:
+        return around(original, *args, **kwargs)
+
+    def restore() -> None:
+        setattr(owner, name, original)
+
+    setattr(owner, name, wrapper)
+    return restore
+
+
+_DDP_MODULES: WeakKeyDictionary[DistributedDataParallel, None] = WeakKeyDictionary()  # an ordered set
+
+
+def _record_ddp_module(parent: torch.nn.Module, name: str, child: torch.nn.Module | None) -> None:
+    """Called by torch whenever a module gets a submodule, as DDP does in its constructor."""
+    if isinstance(parent, DistributedDataParallel):
+        _DDP_MODULES[parent] = None
+
+
+register_module_module_registration_hook(_record_ddp_module)
 
 
 def all_ddp_modules() -> Iterator[DistributedDataParallel]:
-    """Yields the DDP modules of this process: neither a parameter nor a hook has a reference to its own."""
-    kinds: list[type] = [DistributedDataParallel]
-    for kind in kinds:
-        kinds += kind.__subclasses__()
-    yield from (each for each in gc.get_referrers(*kinds) if type(each) in kinds)
+    """Yields the DDP modules of this process, for callers that were handed only a parameter or a model.
+
+    Those constructed since this file was imported come first. Only then is the garbage collector asked, for
+    older ones and copies; that is slow, and misses those that `gc.freeze` has hidden.
+    """
+    recorded = list(_DDP_MODULES)
+    yield from recorded
+    ddp_classes: list[type] = [DistributedDataParallel]
+    for ddp_class in ddp_classes:
+        ddp_classes.extend(ddp_class.__subclasses__())
+    for referrer in gc.get_referrers(*ddp_classes):
+        if type(referrer) in ddp_classes and referrer not in recorded and hasattr(referrer, "module"):
+            yield referrer
 
 
 def collectives_so_far() -> int:

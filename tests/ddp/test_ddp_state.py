@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import copy
+import gc
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -70,6 +72,28 @@ def _scaled(rank: int) -> float:
         state.rescale(0.5)
         scale *= 0.5
     return ledger.gap({name: x / scale for name, x in owed(state).items()})
+
+
+def test_a_registered_hook_finds_its_module_after_gc_freeze_or_names_a_remedy() -> None:
+    run_ranks(_frozen, 2)
+
+
+def _frozen(rank: int) -> None:
+    ddp = wrap(Terms())
+    copies = [copy.deepcopy(ddp) for _ in range(2)]  # no constructor runs for them
+    states = [CompressionState("int8", min_bytes=0) for _ in range(3)]
+    gc.freeze()
+
+    ddp.register_comm_hook(states[0], dance.ddp.compress_hook)
+    expected = backward(ddp, coefficients(rank, 0))
+    assert states[0].stats()["bytes_sent"] > 0
+
+    copies[0].register_comm_hook(states[1], dance.ddp.compress_hook)
+    with pytest.raises(ValueError, match=r"gc.freeze\(\); call dance.ddp.attach\(ddp, state=state\)"):
+        backward(copies[0], coefficients(rank, 0))
+
+    dance.ddp.attach(copies[1], state=states[2])
+    assert same(backward(copies[1], coefficients(rank, 0)), expected)
 
 
 RESUMED = ("int8:rounding=stochastic", "topk:ratio=0.05", "powersgd:rank=2")
