@@ -87,7 +87,8 @@ def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
         if not first.is_contiguous() or first.is_neg():
             return None
         return first if first.dim() == 1 else first.view(-1)
-    end, storage = first.data_ptr(), first.untyped_storage().data_ptr()
+    end = first.data_ptr()
+    storage = first.untyped_storage().data_ptr()
     for tensor in tensors:
         if not tensor.is_contiguous() or tensor.is_neg() or tensor.data_ptr() != end:
             return None
@@ -104,15 +105,15 @@ class Pieces:
     """
 
     def __init__(self, tensors: Iterable[torch.Tensor]) -> None:
-        self.tensors = [each for each in tensors if each.numel()]
-        self._ends = [*accumulate(each.numel() for each in self.tensors)]
+        self.tensors = [tensor for tensor in tensors if tensor.numel()]
+        self._ends = list(accumulate(tensor.numel() for tensor in self.tensors))
         self.numel = self._ends[-1] if self._ends else 0
 
     def is_plain(self) -> bool:
         """Returns whether all tensors are contiguous float32 in the CPU's memory."""
         return all(
-            each.dtype is torch.float32 and each.is_cpu and each.is_contiguous() and not each.is_neg()
-            for each in self.tensors
+            tensor.dtype is torch.float32 and tensor.is_cpu and tensor.is_contiguous() and not tensor.is_neg()
+            for tensor in self.tensors
         )
 
     def spans(self) -> Iterator[Span]:
@@ -123,14 +124,16 @@ class Pieces:
     def views(self, span: Span) -> list[torch.Tensor]:
         """Returns views of the tensors that hold the elements of ``span``, in order."""
         start, stop = span
-        found = []
-        k = bisect_right(self._ends, start)
+        views = []
+        index = bisect_right(self._ends, start)
         while start < stop:
-            tensor, end = self.tensors[k], self._ends[k]
-            first = end - tensor.numel()
-            found += blocks(tensor, start - first, min(stop, end) - first)
-            start, k = end, k + 1
-        return found
+            tensor = self.tensors[index]
+            end = self._ends[index]
+            offset = end - tensor.numel()
+            views += blocks(tensor, start - offset, min(stop, end) - offset)
+            start = end
+            index += 1
+        return views
 
     def gather(self, span: Span, dtype: torch.dtype | None = None, *, read: bool = True) -> torch.Tensor:
         """Returns the elements of ``span`` as a vector: a view if possible, else a copy.
@@ -152,11 +155,11 @@ class Pieces:
 
     def scatter(self, span: Span, values: torch.Tensor) -> None:
         """Writes the vector ``values`` to the elements of ``span``, unless it is a view of them."""
-        k = bisect_right(self._ends, span[0])
-        first = self.tensors[k]
-        offset = (span[0] - self._ends[k] + first.numel()) * first.element_size()
-        if first.data_ptr() + offset == values.data_ptr():
-            return
+        index = bisect_right(self._ends, span[0])
+        first = self.tensors[index]
+        offset = span[0] - (self._ends[index] - first.numel())
+        if first.data_ptr() + offset * first.element_size() == values.data_ptr():
+            return  # the common case, recognized without making views
         views = self.views(span)
         if views[0].data_ptr() != values.data_ptr():
             with torch.inference_mode(views[0].is_inference()):
@@ -171,15 +174,23 @@ def blocks(tensor: torch.Tensor, start: int, stop: int) -> list[torch.Tensor]:
         return [tensor[start:stop]]
     if tensor.is_contiguous():
         return [tensor.view(-1)[start:stop]]
-    row = tensor.numel() // len(tensor)
-    first, last = -(-start // row), stop // row  # of the whole rows
-    if first > last:
-        return blocks(tensor[last], start - last * row, stop - last * row)
-    before = blocks(tensor[first - 1], start % row, row) if start % row else []
-    after = blocks(tensor[last], 0, stop % row) if stop % row else []
-    return [*before, *([tensor[first:last]] if last > first else []), *after]
+    # The end of one row, then whole rows, then the beginning of another.
+    row_numel = tensor.numel() // len(tensor)
+    start_row, start_column = divmod(start, row_numel)
+    stop_row, stop_column = divmod(stop, row_numel)
+    if start_column and start_row == stop_row:
+        return blocks(tensor[start_row], start_column, stop_column)
+    views = []
+    if start_column:
+        views += blocks(tensor[start_row], start_column, row_numel)
+        start_row += 1
+    if stop_row > start_row:
+        views.append(tensor[start_row:stop_row])
+    if stop_column:
+        views += blocks(tensor[stop_row], 0, stop_column)
+    return views
 
 
 def shaped(vector: torch.Tensor, like: Sequence[torch.Tensor]) -> list[torch.Tensor]:
     """Returns consecutive views of ``vector`` with the shapes of ``like``."""
-    return [*torch._utils._unflatten_dense_tensors(vector, like)]  # type: ignore[no-untyped-call]
+    return list(torch._utils._unflatten_dense_tensors(vector, like))  # type: ignore[no-untyped-call]

@@ -15,7 +15,9 @@ from dance.errors import DanceError, NonFiniteError
 from dance.local_sgd.update import Update
 from dance.local_sgd.vectors import Spans, Vector
 
-NOT_READY, NOT_FINITE = 0, 1  # notes that end a call even if all ranks send them
+# Notes that end a call even if all ranks send them.
+NOT_READY = 0
+NOT_FINITE = 1
 
 
 class NotesDifferError(DanceError):
@@ -39,10 +41,12 @@ class Note:
     unchecked: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
 
     def number(self, *, checked: bool = True) -> int:
-        """Returns the 64-bit value that the ranks compare."""
+        """Returns the 64-bit value that the ranks compare; if ``checked``, it calls `is_finite`."""
         if checked and not self.is_finite():
             return NOT_FINITE
-        return NOT_READY if self.position is None else digest_of(self.position) | 2
+        if self.position is None:
+            return NOT_READY
+        return digest_of(self.position) | 2  # never one of the two special notes
 
 
 def digest_of(value: object) -> int:
@@ -107,9 +111,12 @@ class Message:
         for work in self.works:
             stats = work.stats()
             self.bytes_sent += stats.bytes_sent + stats.framing_bytes
-            self.raw_bytes += 0 if self.failed or self.refused else stats.raw_bytes
+            if not self.failed and not self.refused:
+                self.raw_bytes += stats.raw_bytes
             # The last work is the pseudo-gradients.
-            self.seconds, self.wire_s, self.codec = stats.seconds, stats.wire_s, stats.codec
+            self.seconds = stats.seconds
+            self.wire_s = stats.wire_s
+            self.codec = stats.codec
             self.late_s = stats.late_s
             self.late_rank = stats.late_rank
         if self.works and self.update is not None:

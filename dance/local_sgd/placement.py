@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 import torch
@@ -43,13 +44,19 @@ class Placement:
 
     def divide(self, sites: GroupLike) -> None:
         """Divides the ranks into ``sites``, or else into machines, unless all or none share a site."""
-        over = SitesOver(sites_of(sites), self.group)
-        levels = hierarchy_of(over, self.model.device)
-        if levels is not None and 1 < len(levels.sites) < levels.world:
-            self.sites, self.given = over, self.group
-            self.group = levels.lanes[levels.index] if self.sharded else self.everyone()
+        sites_in_group = SitesOver(sites_of(sites), self.group)
+        levels = hierarchy_of(sites_in_group, self.model.device)
+        if levels is None or not 1 < len(levels.sites) < levels.world:
+            return
+        self.sites = sites_in_group
+        self.given = self.group
+        if self.sharded:
+            self.group = levels.lanes[levels.index]
+        else:
+            self.group = self.everyone()
 
     def levels(self) -> Hierarchy | None:
+        """Returns the groups of the sites and of their lanes; a lane has one rank of each site."""
         return None if self.sites is None else hierarchy_of(self.sites, self.model.device)
 
     def everyone(self) -> dist.ProcessGroup | None:
@@ -68,13 +75,16 @@ class Placement:
     def learners(self, *, together: bool) -> float:
         """Returns how many batches like this rank's the mean covers; ``together``: a site has one batch."""
         levels = self.levels()
-        return dist.get_world_size(self.everyone()) / (levels.size if levels and together else 1)
+        ranks_per_batch = levels.size if levels is not None and together else 1
+        return dist.get_world_size(self.everyone()) / ranks_per_batch
 
     def share(self) -> float:
         """Returns the fraction of the model that the busiest rank sends."""
-        if (levels := self.levels()) is None:
+        levels = self.levels()
+        if levels is None:
             return 1.0
-        return -(-levels.num_lanes // min(map(len, levels.sites))) / levels.num_lanes
+        smallest_site = min(len(ranks) for ranks in levels.sites)
+        return math.ceil(levels.num_lanes / smallest_site) / levels.num_lanes
 
     def shard(self) -> str | None:
         """Returns the name of this rank's shard, if the model is sharded."""
@@ -84,6 +94,6 @@ class Placement:
     def most(self, value: float) -> float:
         """Returns the largest ``value`` of all ranks; all of them call it."""
         gather = GroupGather(self.everyone(), self.model.device)
-        most = float(gather(torch.tensor([value], dtype=torch.float64, device="cpu")).max())
+        values = gather(torch.tensor([value], dtype=torch.float64, device="cpu"))
         self.bytes_sent += gather.bytes_sent
-        return most
+        return float(values.max())

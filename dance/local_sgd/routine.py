@@ -3,6 +3,8 @@
 NCCL needs collectives of equal sizes at all ranks, but comparing the next messages first blocks the host. So
 ranks remember which kind of message followed which, and only the predicted kind is sent without waiting. A
 rank with another kind waits, learns whether any peer went ahead, and if so sends zeros of the predicted size.
+
+A *note* is the number with which a rank describes its next message; those of all peers must be equal.
 """
 
 from __future__ import annotations
@@ -25,20 +27,22 @@ from dance.distributed.two_level import TwoLevel
 from dance.errors import DanceError
 from dance.local_sgd.message import NOT_FINITE, Note, digest_of
 
-_MOST_KINDS = 4096
-_ROUTINES: WeakKeyDictionary[GroupState, tuple[Routine, Routine]] = WeakKeyDictionary()  # models, shards
+_MAX_KINDS = 4096
+# For each group, by whether the model is sharded.
+_ROUTINES: WeakKeyDictionary[GroupState, dict[bool, Routine]] = WeakKeyDictionary()
 
 
-class Move:
+class RecordedCollective:
     """The call ``start(*tensors)`` of one of torch's collectives; keeps neither tensors nor group alive."""
 
     def __init__(self, start: partial[Any], tensors: Sequence[torch.Tensor]) -> None:
-        self._start, self._group = partial(start, group=None), ref(start.keywords["group"])
-        self._tensors = [(each.shape, each.dtype, each.device) for each in tensors]
+        self._start = partial(start, group=None)
+        self._group = ref(start.keywords["group"])
+        self._layouts = [(tensor.shape, tensor.dtype, tensor.device) for tensor in tensors]
 
     def send_zeros(self) -> None:
         """Repeats the collective with tensors of zeros."""
-        zeros = [torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in self._tensors]
+        zeros = [torch.zeros(shape, dtype=dtype, device=device) for shape, dtype, device in self._layouts]
         self._start(*zeros, group=self._group(), async_op=True).wait()
 
 
@@ -46,89 +50,116 @@ class Routine:
     """The order in which kinds of messages were sent; ranks that exchange them update it identically."""
 
     def __init__(self) -> None:
-        self._last: int | None = None
-        self._next: dict[int | None, tuple[int, Sequence[Move]]] = {}
+        self._last_kind: int | None = None
+        # For each kind, the one that followed it, with its collectives.
+        self._successors: dict[int | None, tuple[int, Sequence[RecordedCollective]]] = {}
 
     def expects(self, kind: int) -> bool:
         """Returns whether ``kind`` followed the previous message the last time."""
-        return self._last in self._next and self._next[self._last][0] == kind
+        if self._last_kind not in self._successors:
+            return False
+        expected_kind, _ = self._successors[self._last_kind]
+        return kind == expected_kind
 
-    def advance(self) -> Sequence[Move]:
+    def advance(self) -> Sequence[RecordedCollective]:
         """Notes that some rank went ahead with the expected message, and returns its collectives."""
-        self._last, moves = self._next[self._last]
-        return moves
+        self._last_kind, collectives = self._successors[self._last_kind]
+        return collectives
 
-    def learn(self, kind: int, moves: Sequence[Move]) -> None:
+    def learn(self, kind: int, collectives: Sequence[RecordedCollective]) -> None:
         """Notes a message that all ranks have waited for and agreed on."""
-        if len(self._next) >= _MOST_KINDS:
-            self._next.clear()
-        self._next[self._last], self._last = (kind, moves), kind
+        if len(self._successors) >= _MAX_KINDS:
+            self._successors.clear()
+        self._successors[self._last_kind] = (kind, collectives)
+        self._last_kind = kind
 
 
 @dataclass(kw_only=True)
 class DeviceCall:
-    """The two stages of a `StreamedMean` over NCCL.
+    """Compares the notes and sends the message, over NCCL.
 
     Attributes:
-        via: The device of the model.
-        peers: The sets of ranks that average with each other.
-        check: Raises unless the notes of all ranks allow the message.
+        peer_sets: The sets of ranks that average with each other.
+        check_notes: Raises unless the notes of all ranks allow the message.
         average: Sends the message.
     """
 
     execution: Execution
     group: dist.ProcessGroup
-    via: torch.device
-    sharded: bool
-    peers: Sequence[Sequence[int]]
-    check: Callable[[Sequence[int]], None]
+    model_device: torch.device
+    is_sharded: bool
+    peer_sets: Sequence[Sequence[int]]
+    check_notes: Callable[[Sequence[int]], None]
     average: Callable[[Transport], None]
 
     def run(self, note: Note, transport: Transport) -> None:
         """Sends the message of ``note``: at once if it is delayed and expected, else after the notes."""
-        execution, rank = self.execution, self.group.rank()
-        routine = _ROUTINES.setdefault(execution.state, (Routine(), Routine()))[self.sharded]
+        execution = self.execution
+        routines = _ROUTINES.setdefault(execution.state, {})
+        routine = routines.setdefault(self.is_sharded, Routine())
         kind = digest_of((note.kind, execution.request.two_hops))
         if execution.request.async_op and execution.device.type == "cuda" and routine.expects(kind):
-            finite, undo = note.unchecked()
-            gathered = self._gather(note.number(checked=False), finite)
-            execution.work.check = partial(_check_late, execution, self.check, gathered, undo)
-            routine.advance()
-            return self.average(transport)
-        notes, went = self._gather(note.number()).wait().T.tolist()
-        ahead = any(went[other] for each in self.peers if rank in each for other in each)
-        expected = routine.advance() if ahead else ()
-        try:
-            self.check(notes)
-        except DanceError:
-            for move in expected:
-                move.send_zeros()
-            raise
-        moves: list[Move] = []
-        inner = transport.inner if isinstance(transport, TwoLevel) else transport
-        inner.observer = lambda start, tensors: moves.append(Move(start, tensors))
-        self.average(transport)
-        return None if ahead else routine.learn(kind, moves)
+            self._send_ahead(note, transport, routine)
+        else:
+            self._send_after_notes(note, transport, routine, kind)
 
-    def _gather(self, number: int, finite: torch.Tensor | None = None) -> Download:
-        """Returns each rank's note, and whether it sends without waiting, which ``finite`` implies."""
-        group, state = self.group, self.execution.state
-        own = torch.tensor([number, finite is not None], dtype=torch.int64, device="cpu")
-        own = upload(own, self.via if self.via.type == "cuda" else state.device)
-        if finite is not None:
-            own[:1].masked_fill_(~finite, NOT_FINITE)
-        torch_all_gather(rows := own.new_empty(2 * group.size()), own, group=group, async_op=True).wait()
-        self.execution.stats.bytes_sent += own.nbytes * (state.world - 1)
+    def _send_ahead(self, note: Note, transport: Transport, routine: Routine) -> None:
+        """Enqueues notes and message together; the notes are checked when the message is awaited."""
+        is_finite, undo = note.unchecked()
+        rows = self._gather_notes(note.number(checked=False), is_finite)
+        self.execution.work.check = partial(_check_late, self.execution, self.check_notes, rows, undo)
+        routine.advance()
+        self.average(transport)
+
+    def _send_after_notes(self, note: Note, transport: Transport, routine: Routine, kind: int) -> None:
+        """Waits for the notes, and sends the message if they agree; ``routine`` learns its collectives."""
+        rows = self._gather_notes(note.number()).wait()
+        notes, went_ahead = rows.T.tolist()
+        peers = next(ranks for ranks in self.peer_sets if self.group.rank() in ranks)
+        peer_went_ahead = any(went_ahead[peer] for peer in peers)
+        started_collectives = routine.advance() if peer_went_ahead else ()
+        try:
+            self.check_notes(notes)
+        except DanceError:
+            for collective in started_collectives:
+                collective.send_zeros()
+            raise
+
+        collectives: list[RecordedCollective] = []
+        nccl = transport.inner if isinstance(transport, TwoLevel) else transport
+        nccl.observer = lambda start, tensors: collectives.append(RecordedCollective(start, tensors))
+        self.average(transport)
+        if not peer_went_ahead:
+            routine.learn(kind, collectives)
+
+    def _gather_notes(self, number: int, is_finite: torch.Tensor | None = None) -> Download:
+        """Gathers a row from each rank: its note, and whether it goes ahead.
+
+        A rank that goes ahead passes ``is_finite``, which only its GPU knows yet.
+        """
+        state = self.execution.state
+        device = self.model_device if self.model_device.type == "cuda" else state.device
+        goes_ahead = is_finite is not None
+        row = upload(torch.tensor([number, goes_ahead], dtype=torch.int64, device="cpu"), device)
+        if is_finite is not None:
+            row[:1].masked_fill_(~is_finite, NOT_FINITE)
+        rows = row.new_empty(2 * self.group.size())
+        torch_all_gather(rows, row, group=self.group, async_op=True).wait()
+        self.execution.stats.bytes_sent += row.nbytes * (state.world - 1)
         return Download(rows.view(-1, 2))
 
 
 def _check_late(
-    execution: Execution, check: Callable[[Sequence[int]], None], notes: Download, undo: Callable[[], None]
+    execution: Execution,
+    check_notes: Callable[[Sequence[int]], None],
+    rows: Download,
+    undo: Callable[[], None],
 ) -> None:
     """Checks the notes of a message that went ahead. It holds no `DeviceCall`, which would hold the group."""
     execution.stats.found_nonfinite()  # completes the statistics
+    notes = rows.wait()[:, 0].tolist()
     try:
-        check(notes.wait()[:, 0].tolist())
+        check_notes(notes)
     except DanceError:
         undo()
         raise

@@ -6,7 +6,7 @@ import time
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from itertools import chain
-from typing import Any
+from typing import TypedDict
 
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
@@ -23,50 +23,69 @@ from dance.local_sgd.shards import check_shards
 from dance.local_sgd.warning import warn
 
 _PATIENCE_S = 20.0  # wait for the other ranks of a site, which have just built their DDP modules together
-_MADE: Counter[Sites] = Counter()
+_NUM_MEETINGS: Counter[Sites] = Counter()  # calls of `_all_take_part`, each of which needs new keys
+
+
+class _ModelSite(TypedDict):
+    """The global ranks that train one model together, by sharding it or else by DDP."""
+
+    ranks: list[int]
+    sharded: bool
 
 
 def place(
-    model: TrackedModel, settings: Mapping[str, Any], group: GroupLike, *, hierarchical: bool
+    model: TrackedModel, settings: Mapping[str, object], group: GroupLike, *, hierarchical: bool
 ) -> tuple[Placement, bool]:
     """Compares the settings of all ranks, finds their sites, and copies differing tensors from rank 0.
 
     Returns the placement of this rank, and whether the models form sites.
     """
-    given, device = process_group(group), model.device
-    placement, sites = Placement(model=model, group=given), None
-    ranks, gather = dist.get_process_group_ranks(group_and_state(given)[0]), GroupGather(given, device)
-    own = {**settings, "site": own_site(model) if hierarchical else None}
-    if len(ranks) > 1 and (everyone := gather_settings(own, gather)):
-        placement.bytes_sent += check_same("local_sgd", settings, given, device)
-        sites, placement.sharded = sites_of_models([each["site"] for each in everyone], ranks)
-    found = sites is not None
-    if sites is not None and len(sites) == len(ranks) and not placement.sharded and not all_take_part(sites):
-        sites = None
+    torch_group = process_group(group)
+    placement = Placement(model=model, group=torch_group)
+    ranks = dist.get_process_group_ranks(group_and_state(torch_group)[0])
+    gather = GroupGather(torch_group, model.device)
+    local_report: dict[str, object] = {**settings, "site": _find_model_site(model) if hierarchical else None}
+    reports = gather_settings(local_report, gather) if len(ranks) > 1 else None  # None if all are equal
+    placement.bytes_sent += gather.bytes_sent
+
+    sites = None
+    if reports:
+        placement.bytes_sent += check_same("local_sgd", settings, torch_group, model.device)
+        sites, placement.sharded = _join_sites([report["site"] for report in reports], ranks)
+    models_form_sites = sites is not None
+    if sites is not None and not placement.sharded:
+        has_one_rank_per_site = len(sites) == len(ranks)
+        if has_one_rank_per_site and not _all_take_part(sites):
+            sites = None
     if hierarchical:
         placement.divide(sites or group)
     check_shards(model, placement.group)
-    tensors, adds = model.tensors(), placement.sites is not None and not placement.sharded
-    compared, placement.copied_nbytes = tensors.synchronize(
+    _copy_from_first_rank(placement)
+    return placement, models_form_sites
+
+
+def _copy_from_first_rank(placement: Placement) -> None:
+    """Gives all ranks the parameters and buffers of the first, and counts the bytes."""
+    tensors = placement.model.tensors()
+    has_two_levels = placement.sites is not None and not placement.sharded
+    compared_nbytes, placement.copied_nbytes = tensors.synchronize(
         tensors.trained,
         tensors.frozen,
         tensors.buffers,
-        group=placement.sites if adds else placement.group,
-        hierarchical=adds,
+        group=placement.sites if has_two_levels else placement.group,
+        hierarchical=has_two_levels,
     )
-    placement.bytes_sent += gather.bytes_sent + compared + placement.copied_nbytes
-    return placement, found
+    placement.bytes_sent += compared_nbytes + placement.copied_nbytes
 
 
-def own_site(model: TrackedModel) -> dict[str, Any] | None:
-    """Returns the ranks over which the model is sharded or wrapped in DDP, and which of the two it is."""
+def _find_model_site(model: TrackedModel) -> _ModelSite | None:
     mesh = _find_largest_mesh(model)
     if mesh is not None:
-        return {"ranks": mesh.mesh.flatten().tolist(), "sharded": True}
+        return _ModelSite(ranks=mesh.mesh.flatten().tolist(), sharded=True)
     ddp = _find_ddp(model)
-    return (
-        None if ddp is None else {"ranks": dist.get_process_group_ranks(ddp.process_group), "sharded": False}
-    )
+    if ddp is not None:
+        return _ModelSite(ranks=dist.get_process_group_ranks(ddp.process_group), sharded=False)
+    return None
 
 
 def groups_of_model(model: TrackedModel) -> list[dist.ProcessGroup]:
@@ -89,18 +108,20 @@ def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
     return checks.ddp_of(modules, model.trained.values())
 
 
-def all_take_part(sites: Sites) -> bool:
+def _all_take_part(sites: Sites) -> bool:
     """Returns whether all ranks of ``sites`` make a `LocalSGD`, and warns if not; all get the same answer.
 
     A program may average at one rank of each site only, and copy the result within the site by itself.
     """
-    _MADE[sites] += 1
-    store = PrefixStore(f"dance/local_sgd/{sites}/{_MADE[sites]}", store_of())
+    _NUM_MEETINGS[sites] += 1
+    store = PrefixStore(f"dance/local_sgd/{sites}/{_NUM_MEETINGS[sites]}", store_of())
     store.set(str(dist.get_rank()), "")
-    keys, end_s = [str(rank) for rank in chain(*sites)], time.monotonic() + _PATIENCE_S
-    while not (found := store.check(keys)) and not store.check(["all"]) and time.monotonic() < end_s:
+    keys = [str(rank) for rank in chain(*sites)]
+    deadline_s = time.monotonic() + _PATIENCE_S
+    while not store.check(keys) and not store.check(["all"]) and time.monotonic() < deadline_s:
         time.sleep(0.02)
-    if store.compare_set("all", "", str(found)) == b"True":
+    verdict = store.compare_set("all", "", str(store.check(keys)))  # the first rank here decides for all
+    if verdict == b"True":
         return True
     warn(
         f"not all ranks of the sites {sites} made a LocalSGD within {_PATIENCE_S:g} s, so each "
@@ -109,21 +130,26 @@ def all_take_part(sites: Sites) -> bool:
     return False
 
 
-def sites_of_models(
-    given: Sequence[dict[str, Any] | None], ranks: Sequence[int]
-) -> tuple[Sites | None, bool]:
-    """Returns the sites formed by the `own_site` of each global rank, and whether they are sharded.
+def _join_sites(model_sites: Sequence[_ModelSite | None], ranks: Sequence[int]) -> tuple[Sites | None, bool]:
+    """Returns the sites that the global ``ranks`` have reported, and whether they are sharded.
 
     Returns None unless ``ranks`` are all ranks of the sites or one of each, and some site has several.
     """
-    sites = tuple(
-        sorted({tuple(each["ranks"]) if each else (rank,) for each, rank in zip(given, ranks, strict=True)})
-    )
-    everyone, sharded = [*chain(*sites)], any(each and each["sharded"] for each in given)
-    fits = len({*everyone}) == len(everyone) and len(ranks) in (len(everyone), len(sites))
-    if not fits or not 1 < len(sites) < len(everyone):
+    distinct_sites: set[tuple[int, ...]] = set()
+    sharded = False
+    for rank, site in zip(ranks, model_sites, strict=True):
+        if site is None:
+            distinct_sites.add((rank,))
+        else:
+            distinct_sites.add(tuple(site["ranks"]))
+            sharded = sharded or site["sharded"]
+    sites = tuple(sorted(distinct_sites))
+    all_ranks = list(chain(*sites))
+    are_disjoint = len(set(all_ranks)) == len(all_ranks)
+    fits_group = len(ranks) in (len(all_ranks), len(sites))
+    if not are_disjoint or not fits_group or not 1 < len(sites) < len(all_ranks):
         return None, False
-    if sharded and len({*map(len, sites)}) > 1:
+    if sharded and len({len(site_ranks) for site_ranks in sites}) > 1:
         raise ValueError(
             f"local_sgd: the model is sharded over sites of unequal size, {sites}, so no ranks hold the same "
             "shard; shard it over equally many ranks at each site, or use DistributedDataParallel there"

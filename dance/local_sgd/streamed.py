@@ -4,6 +4,9 @@ The call has two stages. First each rank checks its input and sends all others a
 notes are equal the call ends there, with nothing changed at any rank. Then one all-reduce reads, encodes,
 adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL the
 expected message of a `Routine` does not wait for the notes, and is rolled back if they differ.
+
+If the ranks form sites, a *lane* is a group with one rank of each site, and carries a share of the message. In
+a *star* all traffic passes through rank 0, which therefore adds up everything.
 """
 
 from __future__ import annotations
@@ -25,12 +28,15 @@ from dance.distributed.sockets import NETWORK
 from dance.distributed.staging import lent_to_threads
 from dance.distributed.transport import Transport
 from dance.errors import NonFiniteError
+from dance.local_sgd import two_level
 from dance.local_sgd.message import NOT_FINITE, NOT_READY, Note, NotesDifferError
 from dance.local_sgd.placement import Placement
+from dance.local_sgd.routine import DeviceCall
 from dance.plan import CHUNK_NUMEL, plan
 
 _WINDOW_NBYTES = 1 << 22
-_HUB_PARTS, _HUB_NUMEL = 32, 1 << 15
+_STAR_BUFFERS = 32  # so that sums go out while other parts still come in
+_MIN_STAR_NUMEL = 1 << 15
 _DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
 
 
@@ -45,6 +51,13 @@ class StreamedMean:
         two_hops: See `Request`.
         placement: The ranks that send. If those of a site hold different shards, only their own lanes average
             them, and ``sizes`` are those of all shards together.
+        device: That of the model.
+
+    Attributes:
+        codecs: The keys of each chosen codec, and that codec.
+        device: Where buffers are encoded and residuals are stored.
+        buffer_numel: The most elements that one buffer should have.
+        rank: The sender of this rank's packets, for their seeds.
     """
 
     def __init__(
@@ -58,48 +71,61 @@ class StreamedMean:
         feedback: ErrorFeedback | None,
         two_hops: bool,
     ) -> None:
-        levels, sharded = placement.levels(), placement.sharded
-        if levels is not None:  # imported here, and not in the group's thread
-            from dance.local_sgd import two_level
+        self._caller = caller
+        self._model_device = device
+        self._levels = placement.levels()
+        self._is_sharded = placement.sharded
+        self._adds_within_site = self._levels is not None and not placement.sharded
+        self._group, self._state = group_and_state(placement.everyone())
+        self._num_served_lanes = 1
+        self._num_lanes = 1
+        if self._levels is not None:
+            self._state = self._levels.state  # in which a site counts as one rank
+            self._num_served_lanes, self._num_lanes = self._levels.shares("all_reduce")
 
-            self._sites = two_level
-        self._caller, self._levels, self._sharded = caller, levels, sharded
-        self._group, state = group_and_state(placement.everyone())
-        self._state = state = state if levels is None else levels.state
-        self.rank = state.rank
-        """The sender of this rank's packets, for their seeds."""
-        self._adds = levels is not None and not sharded  # whether the ranks of a site are added up first
-        self._via = device
-        star = NETWORK.is_star and state.world > 2
-        plain = isinstance(codec, Codec) or not sizes
-        keyed = [(tuple(sizes), sum(sizes.values()))] if plain else [((k,), n) for k, n in sizes.items()]
-        codec = codec if sizes and state.world > 1 else "none"
-        inputs = [Bundle(codec, [placeholder(n, torch.float32, device)], keys, ()) for keys, n in keyed]
+        is_star = NETWORK.is_star and self._state.world > 2
         self._request = Request(
             collective="all_reduce",
-            inputs=inputs,
+            inputs=self._make_inputs(sizes, codec),
             op=dist.ReduceOp.AVG,
             feedback=feedback,
             nonfinite="zero",
             has_direct=False,
             two_hops=two_hops,
-            window_nbytes=8 * _WINDOW_NBYTES if star else _WINDOW_NBYTES,  # each empties the pipeline
-            star=star,
+            window_nbytes=8 * _WINDOW_NBYTES if is_star else _WINDOW_NBYTES,  # each empties the pipeline
+            star=is_star,
         )
-        with state.beside(device):
-            self._execution = execution = Execution(self._request, state, levels)
-        self._shares = (1, 1) if levels is None else levels.shares("all_reduce")
-        self.codecs = [
-            ([key for key in each.keys if key is not None], each.codec) for each in execution.bundles
+        with self._state.beside(device):
+            self._execution = Execution(self._request, self._state, self._levels)
+
+        self.rank = self._state.rank
+        self.device = self._execution.device
+        self.codecs: list[tuple[list[str], Codec]] = []
+        for bundle in self._execution.bundles:
+            keys = [key for key in bundle.keys if key is not None]
+            self.codecs.append((keys, bundle.codec))
+        self.buffer_numel = self._choose_buffer_numel(sum(sizes.values()))
+
+    def _make_inputs(self, sizes: Mapping[str, int], codec: CodecLike) -> list[Bundle]:
+        """Returns inputs without memory, for which the executor chooses the codecs."""
+        if isinstance(codec, Codec) or not sizes:
+            numel_by_keys = {tuple(sizes): sum(sizes.values())}
+        else:  # a policy chooses for each tensor
+            numel_by_keys = {(key,): numel for key, numel in sizes.items()}
+        if not sizes or self._state.world == 1:
+            codec = "none"
+        return [
+            Bundle(codec, [placeholder(numel, torch.float32, self._model_device)], keys, ())
+            for keys, numel in numel_by_keys.items()
         ]
-        """Each codec with its keys."""
-        self.device, self._over_wire = execution.device, execution.over_wire
-        """The device on which buffers are encoded and residuals are stored."""
-        lanes = self._shares[1] if self._adds else 1
-        self.buffer_numel = lanes * CHUNK_NUMEL * max(2, state.world) if self._over_wire else _DEVICE_NUMEL
-        """The most elements that one buffer should have."""
-        if star and self._over_wire:  # in many parts, so that sums go out while others still come in
-            self.buffer_numel = min(max(sum(sizes.values()) // _HUB_PARTS, _HUB_NUMEL), CHUNK_NUMEL)
+
+    def _choose_buffer_numel(self, message_numel: int) -> int:
+        if not self._execution.over_wire:
+            return _DEVICE_NUMEL
+        if self._request.star:
+            return min(max(message_numel // _STAR_BUFFERS, _MIN_STAR_NUMEL), CHUNK_NUMEL)
+        numel = CHUNK_NUMEL * max(2, self._state.world)  # each rank adds up as much as its cache holds
+        return numel * self._num_lanes if self._adds_within_site else numel
 
     def start(self, buffers: Sequence[EncodeBuffer], note: Note, *, numel: int, wait: bool) -> Work:
         """Replaces ``buffers`` by their means, in the group's stream, or its thread unless ``wait``.
@@ -107,49 +133,61 @@ class StreamedMean:
         They represent ``numel`` elements. The `Work` raises NonFiniteError if the input of any rank is not
         finite, and `NotesDifferError` if one is not ready or their notes differ.
         """
-        state, execution, group = self._state, self._execution, self._group
+        execution = self._execution
+        group = self._group
         del self._group  # the group's thread must not hold the last reference to the group
-        stats, (served, lanes) = execution.stats, self._shares
-        execution.is_typical = 2 * numel * (lanes if self._sharded else 1) > stats.numel
-        if numel != stats.numel or self._levels is not None:  # the executor has counted all of ``sizes``
-            sent = numel * served // lanes if self._adds else numel
-            stats.numel, stats.raw_bytes = numel, plan("all_reduce", "none", sent, state.world).bytes_sent
-        stats.algorithm = "direct" if all(each.uncompressed for each in execution.bundles) else "streamed"
+        self._correct_stats(numel)
         self._request.async_op = not wait
         # Without keys: ranks that differ in them find that out by their notes.
-        call = state.next_call(self._request, ())._replace(mean=not self._adds)
-        body = partial(self._on_host, buffers, note)
-        if not self._over_wire:
-            from dance.local_sgd.routine import DeviceCall
-
-            execution.work.check = stats.found_nonfinite  # completes the statistics
-            on_device = DeviceCall(
+        call = self._state.next_call(self._request, ())._replace(mean=not self._adds_within_site)
+        if execution.over_wire:
+            body = partial(self._run_over_gloo, buffers, note)
+        else:
+            execution.work.check = execution.stats.found_nonfinite  # completes the statistics
+            device_call = DeviceCall(
                 execution=execution,
                 group=group,
-                via=self._via,
-                sharded=self._sharded,
-                peers=self._peers(group.size()),
-                check=self._check,
+                model_device=self._model_device,
+                is_sharded=self._is_sharded,
+                peer_sets=self._list_peer_sets(group.size()),
+                check_notes=self._check_notes,
                 average=partial(self._average, buffers=buffers),
             )
-            body = partial(on_device.run, note)
-        with state.beside(self.device), lent_to_threads(self._via):
+            body = partial(device_call.run, note)
+        with self._state.beside(self.device), lent_to_threads(self._model_device):
             execution.start(group, call, body, held=buffers)
             execution.share_figures(group)
         return execution.work
 
-    def _on_host(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
-        own = note.number()
+    def _correct_stats(self, numel: int) -> None:
+        """Records that ``numel`` elements are sent; the executor has counted unchanged tensors, too."""
+        execution = self._execution
+        stats = execution.stats
+        site_numel = numel * self._num_lanes if self._is_sharded else numel
+        execution.is_typical = 2 * site_numel > stats.numel  # otherwise its time would mislead a policy
+        if numel != stats.numel or self._levels is not None:
+            sent_numel = numel
+            if self._adds_within_site:
+                sent_numel = numel * self._num_served_lanes // self._num_lanes
+            stats.numel = numel
+            stats.raw_bytes = plan("all_reduce", "none", sent_numel, self._state.world).bytes_sent
+        is_uncompressed = all(bundle.uncompressed for bundle in execution.bundles)
+        stats.algorithm = "direct" if is_uncompressed else "streamed"
+
+    def _run_over_gloo(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
+        """Compares the notes of all ranks, and then averages ``buffers``."""
+        number = note.number()
         if self._state.world == 1:
-            self._check([own])
+            self._check_notes([number])
             for buffer in buffers:
-                span = 0, buffer.values.numel()
+                span = (0, buffer.values.numel())
                 buffer.store(span, buffer.read(span))
             return
-        if self._levels is not None:
-            self._check(self._sites.gather_notes(transport, self._request, own))
+        if self._levels is None:
+            notes = transport.gather_number(number)
         else:
-            self._check(transport.gather_number(own))
+            notes = two_level.gather_notes(transport, self._request, number)
+        self._check_notes(notes)
         self._average(transport, buffers)
 
     def _average(self, transport: Transport, buffers: Sequence[EncodeBuffer]) -> None:
@@ -157,22 +195,25 @@ class StreamedMean:
             return
         if self._levels is None:
             transport.run(self._request, buffers, buffers[0].values)
+        elif self._is_sharded:
+            two_level.average_shards(transport, self._request, buffers)
         else:
-            self._sites.average(
-                transport, self._request, buffers, None if self._sharded else self.buffer_numel
-            )
+            two_level.average_replicas(transport, self._request, buffers, self.buffer_numel)
 
-    def _peers(self, world: int) -> list[Sequence[int]]:
-        """Returns the sets of ranks that average with each other."""
-        return [*zip(*self._levels.sites, strict=True)] if self._levels and self._sharded else [range(world)]
+    def _list_peer_sets(self, world: int) -> list[Sequence[int]]:
+        """Returns the sets of ranks that average with each other: the holders of a shard, or else all."""
+        if self._levels is not None and self._is_sharded:
+            return list(zip(*self._levels.sites, strict=True))
+        return [range(world)]
 
-    def _check(self, notes: Sequence[int]) -> None:
+    def _check_notes(self, notes: Sequence[int]) -> None:
         """Raises unless the notes of all ranks that average with each other are equal."""
-        alike = all(len({notes[rank] for rank in each}) == 1 for each in self._peers(len(notes)))
-        if alike and NOT_READY not in notes and NOT_FINITE not in notes:
+        peer_sets = self._list_peer_sets(len(notes))
+        are_equal = all(notes[rank] == notes[peers[0]] for peers in peer_sets for rank in peers)
+        if are_equal and NOT_READY not in notes and NOT_FINITE not in notes:
             return
         self._execution.is_typical = False
-        ranks = [str(rank) for rank, each in enumerate(notes) if each == NOT_FINITE]
+        ranks = [str(rank) for rank, note in enumerate(notes) if note == NOT_FINITE]
         if ranks:
             raise NonFiniteError(
                 f"{self._caller}: a parameter of rank {', '.join(ranks)} is NaN or infinite, so no rank took "

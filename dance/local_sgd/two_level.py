@@ -1,7 +1,7 @@
 """The messages of a `StreamedMean` between sites.
 
 Whole buffers are read and reduced in two levels. Their errors are then divided equally among the ranks of the
-site, so that replicas within a site keep equal states.
+site, so that replicas within a site keep equal states. A *lane* is a group with one rank of each site.
 """
 
 from __future__ import annotations
@@ -19,27 +19,33 @@ from dance.distributed.two_level import Share, TwoLevel, TwoLevelCall
 from dance.local_sgd.update import Derived
 
 
-def gather_notes(transport: Transport, request: Request, own: int) -> list[int]:
-    """Returns the note of each rank of all sites."""
+def gather_notes(transport: Transport, request: Request, note: int) -> list[int]:
+    """Returns the note of each rank of all sites: the number that describes its next message."""
     assert isinstance(transport, TwoLevel)
     notes = torch.empty(transport.levels.world, dtype=torch.int64, device="cpu")
     gather = replace(request, collective="all_gather")
-    TwoLevelCall(transport.levels, gather, _Notes(transport.inner, own), [notes[:1]]).run(notes)
+    TwoLevelCall(transport.levels, gather, _Notes(transport.inner, note), [notes[:1]]).run(notes)
     return notes.tolist()
 
 
-def average(
-    transport: Transport, request: Request, buffers: Sequence[EncodeBuffer], numel: int | None
-) -> None:
-    """Averages ``buffers`` in batches of about ``numel`` elements; None: they are a shard, for one lane."""
+def average_shards(transport: Transport, request: Request, buffers: Sequence[EncodeBuffer]) -> None:
+    """Averages ``buffers`` along this rank's lane, whose ranks hold the same shard of the model."""
     assert isinstance(transport, TwoLevel)
-    levels, inner = transport.levels, transport.inner
-    if numel is None:
-        inner.over(levels.lanes[levels.index]).run(request, buffers, buffers[0].values)
-        return
-    for some in _batches(buffers, numel):
-        read = [*map(_read_whole, some)]
-        _in_two_levels(TwoLevelCall(levels, request, inner, [each.values for each in read], read), read)
+    lane = transport.levels.lanes[transport.levels.index]
+    transport.inner.over(lane).run(request, buffers, buffers[0].values)
+
+
+def average_replicas(
+    transport: Transport, request: Request, buffers: Sequence[EncodeBuffer], batch_numel: int
+) -> None:
+    """Averages ``buffers`` over all ranks of all sites, in batches of about ``batch_numel`` elements."""
+    assert isinstance(transport, TwoLevel)
+    for batch in _make_batches(buffers, batch_numel):
+        loaded_buffers = [_read_whole(buffer) for buffer in batch]
+        vectors = [buffer.values for buffer in loaded_buffers]
+        call = TwoLevelCall(transport.levels, request, transport.inner, vectors, loaded_buffers)
+        call.run(vectors[0])
+        _store_results(call, loaded_buffers)
 
 
 class _Whole(Share):
@@ -50,50 +56,69 @@ class _Whole(Share):
 
 
 class _Undivided(_Whole):
+    """One that a single lane sends, because it is encoded as a whole."""
+
     gathers = True
 
 
 class _Notes(Transport):
-    """Wraps a transport, so that its all-gather sends the note ``own`` in empty headers."""
+    """Wraps a transport, so that its all-gather sends ``note`` in empty headers."""
 
-    def __init__(self, inner: Transport, own: int) -> None:
-        self._inner, self._own, self.stats = inner, own, inner.stats
+    def __init__(self, inner: Transport, note: int) -> None:
+        self._inner = inner
+        self._note = note
+        self.stats = inner.stats
 
     def over(self, group: dist.ProcessGroup) -> _Notes:
-        return _Notes(self._inner.over(group), self._own)
+        return _Notes(self._inner.over(group), self._note)
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
-        out.copy_(out.new_tensor(self._inner.gather_number(self._own)))
+        out.copy_(out.new_tensor(self._inner.gather_number(self._note)))
 
 
 def _source(buffer: EncodeBuffer) -> EncodeBuffer:
+    """Returns the buffer that holds the pseudo-gradients behind ``buffer``."""
     return buffer.source if isinstance(buffer, Derived) else buffer
 
 
-def _batches(buffers: Sequence[EncodeBuffer], most_numel: int) -> Iterator[list[EncodeBuffer]]:
-    """Yields the buffers in groups of about ``most_numel`` elements, each of which takes a round trip."""
-    some, numel = [], 0
+def _make_batches(buffers: Sequence[EncodeBuffer], batch_numel: int) -> Iterator[list[EncodeBuffer]]:
+    """Yields the buffers in groups of about ``batch_numel`` elements, each of which takes a round trip."""
+    batch = []
+    numel = 0
     for buffer in buffers:
-        some.append(buffer)
+        batch.append(buffer)
         numel += len(_source(buffer).values)
-        if numel >= most_numel or buffer is buffers[-1]:
-            yield some
-            some, numel = [], 0
+        if numel >= batch_numel:
+            yield batch
+            batch = []
+            numel = 0
+    if batch:
+        yield batch
 
 
 def _read_whole(buffer: EncodeBuffer) -> Share:
-    source, kind = _source(buffer), _Undivided if buffer.gathers else _Whole
-    span = 0, len(source.values)
-    read = kind(source.codec, source.read(span), whole=buffer, errors=source.residual_of(span))
-    read.key, read.seed, read.step, read.rank = source.key, source.seed, source.step, source.rank
-    return read
+    """Returns all elements of ``buffer`` in memory, with their residuals."""
+    source = _source(buffer)
+    span = (0, len(source.values))
+    buffer_class = _Undivided if buffer.gathers else _Whole
+    return buffer_class(
+        source.codec,
+        source.read(span),
+        key=source.key,
+        seed=source.seed,
+        step=source.step,
+        rank=source.rank,
+        whole=buffer,
+        errors=source.residual_of(span),
+    )
 
 
-def _in_two_levels(call: TwoLevelCall, read: Sequence[Share]) -> None:
-    call.run(read[0].values)
-    for each, spans in zip(read, call.lane_spans(), strict=True):
-        source, span = _source(each.whole), (0, len(each.values))
-        if each.errors is not None:
-            call.settle([each.errors], [spans])
-            source.keep(span, each.errors / call.levels.size, None)
-        source.store(span, each.values)
+def _store_results(call: TwoLevelCall, loaded_buffers: Sequence[Share]) -> None:
+    """Gives the original buffers their means, and an equal share of the site's encoding errors."""
+    for buffer, lane_spans in zip(loaded_buffers, call.lane_spans(), strict=True):
+        source = _source(buffer.whole)
+        span = (0, len(buffer.values))
+        if buffer.errors is not None:
+            call.settle([buffer.errors], [lane_spans])  # broadcasts each lane's errors within the site
+            source.keep(span, buffer.errors / call.levels.size, None)
+        source.store(span, buffer.values)

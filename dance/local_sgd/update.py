@@ -2,6 +2,10 @@
 
 Each span is subtracted, encoded, and later added up and applied while it is in the CPU's cache, so that no
 vector of the model's size exists beside the start and the residuals.
+
+The *start* holds the weights that all ranks shared after the last outer step, and the pseudo-gradient is the
+start minus a rank's weights. `Pieces` presents several tensors as one vector: its ``gather`` returns a view or
+a copy of a span, and ``scatter`` writes that back.
 """
 
 from __future__ import annotations
@@ -9,7 +13,7 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -22,13 +26,13 @@ from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.pieces import Pieces, shaped
-from dance.distributed.staging import in_turn, is_staged
+from dance.distributed.staging import in_turn
+from dance.distributed.streams import use_stream
 from dance.local_sgd.outer import steps_of
 from dance.local_sgd.vectors import Spans, Vector, count, cut, pieces_of
 from dance.plan import Span
 
-_FLOAT = torch.float32
-_LEAST_SEGMENTS = 16  # larger segments are used only if this many remain, so encoding overlaps sending
+_MIN_SEGMENTS = 16  # larger segments are used only if this many remain, so encoding overlaps sending
 
 
 @dataclass(kw_only=True)
@@ -71,22 +75,12 @@ class Update:
     def computing(self) -> Iterator[None]:
         """Times the block; in other threads, also sets the training thread's stream and inference mode."""
         start_s = time.perf_counter()
-        stream = None if threading.get_ident() == self._thread else self._stream
-        if is_staged(device := self.start.values.device):
-            with in_turn(device), torch.inference_mode(self._inference):
-                yield
-        elif stream is None and self._inference == torch.is_inference_mode_enabled():
+        with in_turn(self.start.values.device), ExitStack() as contexts:
+            if self._inference != torch.is_inference_mode_enabled():
+                contexts.enter_context(torch.inference_mode(self._inference))
+            if self._stream is not None and threading.get_ident() != self._thread:
+                contexts.enter_context(use_stream(self._stream))
             yield
-        elif stream is None:
-            with torch.inference_mode(self._inference):
-                yield
-        else:
-            with (
-                torch.inference_mode(self._inference),
-                torch.cuda.device(stream.device),
-                torch.cuda.stream(stream),
-            ):
-                yield
         self.seconds.append(time.perf_counter() - start_s)
 
     def cut(self, spans: Spans, codec: Codec, numel: int) -> list[Spans]:
@@ -94,10 +88,15 @@ class Update:
 
         Fused passes need not fit in the cache, and each segment costs a millisecond of Python and gloo.
         """
-        tensors = self.start.values, *(self.weights[name] for name in spans)
-        if not isinstance(codec, SPARSE) and all(each.dtype is _FLOAT for each in tensors):
-            numel *= 2 if count(spans) >= 2 * numel * _LEAST_SEGMENTS else 1
+        is_fused = not isinstance(codec, SPARSE) and self.is_float32(spans)
+        if is_fused and count(spans) >= 2 * numel * _MIN_SEGMENTS:
+            numel *= 2
         return cut(spans, numel)
+
+    def is_float32(self, spans: Spans) -> bool:
+        """Returns whether the start and the weights of ``spans`` are all float32."""
+        tensors = [self.start.values, *(self.weights[name] for name in spans)]
+        return all(tensor.dtype is torch.float32 for tensor in tensors)
 
     def sent(self, spans: Spans) -> Pieces:
         """Returns the weights to send: the current ones or, with a delay, their copy."""
@@ -107,30 +106,40 @@ class Update:
         """Returns whether all weights that are sent are finite, or infinite as they were at the start."""
         with self.computing():
             sent = self.sent(spans)
-            if not sent.numel or torch.stack([each.sum() for each in sent.tensors]).isfinite().all():
+            if sent.numel == 0:
                 return True
-            return bool(self._each_is_finite(spans))  # or a sum has overflowed
+            sums = torch.stack([tensor.sum() for tensor in sent.tensors])
+            if sums.isfinite().all():
+                return True
+            return bool(self._check_elements(spans))  # a sum of finite weights may have overflowed
 
-    def _each_is_finite(self, spans: Spans) -> torch.Tensor:
-        self.infinite, sent, start = True, self.sent(spans), self.start.pieces(spans)
-        found = self.start.values.new_ones((), dtype=torch.bool)
+    def _check_elements(self, spans: Spans) -> torch.Tensor:
+        """Returns `is_finite` as a tensor. From now on the arithmetic allows for infinite constants."""
+        self.infinite = True
+        sent = self.sent(spans)
+        start = self.start.pieces(spans)
+        is_finite = self.start.values.new_ones((), dtype=torch.bool)
         for span in sent.spans():
-            values = sent.gather(span, _FLOAT)
-            found &= (values.isfinite() | (values == start.gather(span))).all()
-        return found
+            weights = sent.gather(span, torch.float32)
+            is_finite &= (weights.isfinite() | (weights == start.gather(span))).all()
+        return is_finite
 
     def unchecked(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
         """Returns `is_finite` as a tensor, and a function that reverts a delayed message."""
-        changed = [each.pieces(spans) for each in (self.start, self.residuals, self.velocities) if each]
-        changed += [pieces_of(self.momenta, spans)] if self.momenta else []
-        saved = [(each, each.clone()) for pieces in changed for each in pieces.tensors]
+        tensors = []  # all that the message changes
+        for vector in (self.start, self.residuals, self.velocities):
+            if vector is not None:
+                tensors += vector.pieces(spans).tensors
+        if self.momenta:
+            tensors += pieces_of(self.momenta, spans).tensors
+        backups = [tensor.clone() for tensor in tensors]
 
         def undo() -> None:
             with self.computing():
-                for each, former in saved:
-                    each.copy_(former)
+                for tensor, backup in zip(tensors, backups, strict=True):
+                    tensor.copy_(backup)
 
-        return self._each_is_finite(spans), undo
+        return self._check_elements(spans), undo
 
     def keep_progress(self, spans: Spans) -> None:
         """Sets the weights to the new start plus their change since they were sent.
@@ -138,16 +147,17 @@ class Update:
         Weights that have not changed become bit-identical to the start.
         """
         with self.computing():
-            weights, before, start = (
-                pieces_of(self.weights, spans),
-                self.sent(spans),
-                self.start.pieces(spans),
-            )
+            weights = pieces_of(self.weights, spans)
+            sent = self.sent(spans)
+            start = self.start.pieces(spans)
             for span in weights.spans():
-                values = weights.gather(span, _FLOAT).sub_(before.gather(span))
+                new_start = start.gather(span)
+                values = weights.gather(span, torch.float32)
+                values.sub_(sent.gather(span))
                 if self.infinite:
-                    values.masked_fill_(start.gather(span).isinf(), 0.0)
-                weights.scatter(span, values.add_(start.gather(span)))
+                    values.masked_fill_(new_start.isinf(), 0.0)
+                values.add_(new_start)
+                weights.scatter(span, values)
 
 
 class Derived(EncodeBuffer):
@@ -164,8 +174,13 @@ class Derived(EncodeBuffer):
 class Segment(EncodeBuffer):
     """Spans of an `Update` that are encoded as one vector, on ``device``.
 
-    Means are multiplied by ``rate``, and residuals by ``decay``. Without ``carries`` earlier
-    residuals are dropped and no new ones kept. ``seeds`` are key, seed, step and rank of `EncodeBuffer`.
+    The all-reduce calls `read` and `residual_of` for the input of a span, `keep` with its encoding error, and
+    `store` with the mean of all ranks.
+
+    Args:
+        carries: Whether encoding errors are kept. Otherwise earlier residuals are dropped, too.
+        rate: Multiplies the means.
+        decay: Multiplies the new residuals.
     """
 
     def __init__(
@@ -174,114 +189,153 @@ class Segment(EncodeBuffer):
         spans: Spans,
         codec: Codec,
         device: torch.device,
-        seeds: tuple[str, int, int, int] = ("", 0, 0, 0),
+        *,
         carries: bool = False,
         rate: float = 1.0,
         decay: float = 1.0,
     ) -> None:
-        def of(vector: Vector | None) -> Pieces | None:
+        def select(vector: Vector | None) -> Pieces | None:
             return None if vector is None else vector.pieces(spans)
 
-        self.update, self._rate, self._decay = update, rate, decay
-        self._weights, self._start = pieces_of(update.weights, spans), update.start.pieces(spans)
-        self._before, self._means = of(update.before), of(update.means)
-        self._residuals = of(update.residuals) if carries else None
-        self._velocities = of(update.velocities) if carries else None
-        self._dropped = [] if carries else [of(update.residuals), of(update.velocities)]
-        self._momenta = None if update.momenta is None else pieces_of(update.momenta, spans)
+        super().__init__(codec, placeholder(count(spans), torch.float32, device))
+        self.update = update
+        self.is_one_chunk = update.is_float32(spans)
+        self._rate = rate
+        self._decay = decay
         self._folds = carries and update.folds
-        self._dtypes = {each.dtype for each in self._weights.tensors}
-        super().__init__(codec, placeholder(self._start.numel, _FLOAT, device))
-        self.key, self.seed, self.step, self.rank = seeds
-        self.is_one_chunk = self._dtypes | {update.start.values.dtype} == {_FLOAT}
-        # Whether the core can work on the tensors in place.
-        vectors = filter(None, (self._before or self._weights, self._start, self._residuals))
-        plain = all(each.is_plain() for each in vectors) and len(self._start.tensors) == 1
-        self._fuses = plain and not (
-            isinstance(codec, (*SPARSE, Lossless)) or self._folds or self._velocities
-        )
+
+        self._weights = pieces_of(update.weights, spans)
+        self._weight_dtypes = {tensor.dtype for tensor in self._weights.tensors}
+        self._before = select(update.before)
+        self._sent = self._before or self._weights
+        self._start = update.start.pieces(spans)
+        self._means = select(update.means)
+        self._momenta = None if update.momenta is None else pieces_of(update.momenta, spans)
+        self._residuals = select(update.residuals)
+        self._velocities = select(update.velocities)
+        self._dropped: list[Pieces] = []
+        if not carries:
+            self._dropped = [pieces for pieces in (self._residuals, self._velocities) if pieces is not None]
+            self._residuals = None
+            self._velocities = None
+        self._is_fused = self._can_fuse()
+
+    def _can_fuse(self) -> bool:
+        """Returns whether the CPU's kernels can subtract and encode, or add and apply, in one pass."""
+        if isinstance(self.codec, (*SPARSE, Lossless)) or self._folds or self._velocities is not None:
+            return False
+        if self._residuals is not None and not self._residuals.is_plain():
+            return False
+        return self._sent.is_plain() and self._start.is_plain() and len(self._start.tensors) == 1
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
-        if not self._fuses or self.update.infinite or self.update.factor != 1.0:
-            return super()._encode(span, packet, codec, seed, feedback=feedback)
-        residual, start_s = self.residual_of(span) if feedback else None, time.perf_counter()
-        weights = (self._before or self._weights).views(span)
-        if (index := encode_update(self._start.gather(span), weights, residual, seed, packet)) >= 0:
-            self._note_nonfinite(span[0] + index)
+        """Encodes the pseudo-gradient of ``span`` into ``packet``, in one pass if possible."""
+        if not self._is_fused or self.update.infinite or self.update.factor != 1.0:
+            super()._encode(span, packet, codec, seed, feedback=feedback)
+            return
+        residual = self.residual_of(span) if feedback else None
+        start_s = time.perf_counter()
+        nonfinite_at = encode_update(self._start.gather(span), self._sent.views(span), residual, seed, packet)
+        if nonfinite_at >= 0:
+            self._note_nonfinite(span[0] + nonfinite_at)
         self.encode_s += time.perf_counter() - start_s
-        return None if residual is None else self.keep(span, residual, packet)
+        if residual is not None:
+            self.keep(span, residual, packet)
 
     def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
-        if not self._fuses or self._means or self._momenta or any(self._dropped):
-            return super().store_sum(span, packets, divisor)
-        weights = [] if self._before else self._weights.views(span)
-        start, factors = self._start.gather(span), (1.0 / divisor, self._rate, self.update.outer["lr"])
+        """Does `store` with the sum of ``packets`` over ``divisor``, in one pass if possible."""
+        if not self._is_fused or self._means or self._momenta or self._dropped:
+            super().store_sum(span, packets, divisor)
+            return
+        start = self._start.gather(span)
+        weights = [] if self._before else self._weights.views(span)  # during a delay they are in use
+        factors = (1.0 / divisor, self._rate, self.update.outer["lr"])
         outer_step(packets, factors, start, weights)
-        return torch.autograd.graph.increment_version([start, *weights])
+        torch.autograd.graph.increment_version([start, *weights])
 
     def read(self, span: Span) -> torch.Tensor:
         """Returns the pseudo-gradient: the start minus the weights."""
         with self.update.computing():
-            sent = (self._before or self._weights).gather(span, _FLOAT)
-            delta = torch.sub(self._started(span), sent).to(self.values.device)
+            grad = self._round_start(span) - self._sent.gather(span, torch.float32)
+            grad = grad.to(self.values.device)
             if self.update.infinite:
-                delta.nan_to_num_(0.0, 0.0, 0.0)
+                grad.nan_to_num_(0.0, 0.0, 0.0)
             if self.update.factor != 1.0:
-                delta.mul_(self.update.factor)
-            if self._residuals is not None and self._velocities is not None:
-                assert self.update.feedback is not None
-                state = self._residuals.gather(span), self._velocities.gather(span)
-                corrected = kind_of(delta, "residual").corrected(*state, self.update.feedback.momentum, delta)
-                self._residuals.scatter(span, corrected[0])
-                self._velocities.scatter(span, corrected[1])
-            return delta
+                grad.mul_(self.update.factor)
+            self._correct_momentum(span, grad)
+            return grad
 
-    def _started(self, span: Span) -> torch.Tensor:
+    def _round_start(self, span: Span) -> torch.Tensor:
         """Returns the values that the weights started from: the start, rounded to their dtypes."""
         start = self._start.gather(span)
-        if self._dtypes == {_FLOAT}:
+        if self._weight_dtypes == {torch.float32}:
             return start
-        if len(self._dtypes) == 1:
-            return start.to(next(iter(self._dtypes))).float()
-        start, views = start.to(_FLOAT, copy=True), self._weights.views(span)
-        for part, view in zip(shaped(start, views), views, strict=True):
-            if view.dtype != _FLOAT:
-                part.copy_(part.to(view.dtype))
+        if len(self._weight_dtypes) == 1:
+            [dtype] = self._weight_dtypes
+            return start.to(dtype)
+        start = start.to(torch.float32, copy=True)
+        weights = self._weights.views(span)
+        for start_part, weight in zip(shaped(start, weights), weights, strict=True):
+            if weight.dtype != torch.float32:
+                start_part.copy_(start_part.to(weight.dtype))
         return start
 
+    def _correct_momentum(self, span: Span, grad: torch.Tensor) -> None:
+        """Advances velocity and residual by ``grad``, if the error feedback has a momentum."""
+        feedback = self.update.feedback
+        if feedback is None or self._residuals is None or self._velocities is None:
+            return
+        residual = self._residuals.gather(span)
+        velocity = self._velocities.gather(span)
+        residual, velocity = kind_of(grad, "residual").corrected(residual, velocity, feedback.momentum, grad)
+        self._residuals.scatter(span, residual)
+        self._velocities.scatter(span, velocity)
+
     def residual_of(self, span: Span) -> torch.Tensor | None:
+        """Returns the vector that an encode adds to its input, and then fills with its error."""
         with self.update.computing():
-            if self._folds:
+            if self._folds:  # the weights hold the earlier errors
                 return self.room(span).zero_()
             return None if self._residuals is None else self._residuals.gather(span)
 
     def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+        """Keeps the encoding error ``residual`` for the next message."""
         with self.update.computing():
-            if self._residuals is not None:
-                self._residuals.scatter(span, residual if self._decay == 1.0 else residual.mul_(self._decay))
-                self._mask(span, sent)
+            if self._residuals is None:
+                self._fold_into_weights(span, residual)
                 return
-            residual = residual.to(self.update.start.values.device)
-            if self.update.factor != 1.0:  # the next message multiplies it again
-                residual = residual / self.update.factor
-            if self._before is not None:  # the error then counts as a change made during the delay
-                self._before.scatter(span, self._before.gather(span).add_(residual))
-            else:
-                self._weights.scatter(span, self._start.gather(span) - residual)
+            if self._decay != 1.0:
+                residual.mul_(self._decay)
+            self._residuals.scatter(span, residual)
+            if sent is not None:
+                self._mask_momentum(span, sent)
 
-    def _mask(self, span: Span, sent: Packet | None) -> None:
+    def _fold_into_weights(self, span: Span, error: torch.Tensor) -> None:
+        """Leaves the weights at the distance ``error`` from the start, so that it is sent next time."""
+        error = error.to(self.update.start.values.device)
+        if self.update.factor != 1.0:  # the next message multiplies it again
+            error = error / self.update.factor
+        if self._before is None:
+            self._weights.scatter(span, self._start.gather(span) - error)
+        else:  # the error then counts as a change made during the delay
+            _add_to(self._before, span, error)
+
+    def _mask_momentum(self, span: Span, sent: Packet) -> None:
+        """Clears the velocity of the elements that were ``sent``, if the error feedback asks for that."""
         feedback = self.update.feedback
-        if self._velocities is not None and sent is not None and feedback is not None and feedback.masking:
-            velocity = self._velocities.gather(span)
-            if isinstance(sent.codec, SPARSE):
-                kind_of(velocity, "residual").clear(velocity, sent.indices())
-            else:
-                velocity.zero_()
-            self._velocities.scatter(span, velocity)
+        if self._velocities is None or feedback is None or not feedback.masking:
+            return
+        velocity = self._velocities.gather(span)
+        if isinstance(sent.codec, SPARSE):
+            kind_of(velocity, "residual").clear(velocity, sent.indices())
+        else:
+            velocity.zero_()
+        self._velocities.scatter(span, velocity)
 
     def room(self, span: Span) -> torch.Tensor:
+        """Returns an uninitialized vector for the mean of ``span``."""
         with torch.inference_mode(False):  # so that any thread may change it
-            return torch.empty(span[1] - span[0], dtype=_FLOAT, device=self.values.device)
+            return torch.empty(span[1] - span[0], dtype=torch.float32, device=self.values.device)
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         """Takes the outer step with the mean pseudo-gradient ``result``, or keeps that for later."""
@@ -289,24 +343,37 @@ class Segment(EncodeBuffer):
             mean = result.to(self.update.start.values.device)
             if self._rate != 1.0:
                 mean.mul_(self._rate)
-            for pieces in filter(None, self._dropped):
+            for pieces in self._dropped:
                 torch._foreach_zero_(pieces.views(span))
             if self._means is not None:
                 self._means.scatter(span, mean)
             else:
-                self._step(span, mean)
+                self._take_outer_step(span, mean)
 
-    def _step(self, span: Span, mean: torch.Tensor) -> None:
+    def _take_outer_step(self, span: Span, mean: torch.Tensor) -> None:
+        """Moves the start by the step of `OuterSGD`; without a delay the weights follow at once."""
         momenta = [] if self._momenta is None else [self._momenta.gather(span)]
         [step] = steps_of([mean], momenta, self.update.outer)
         if self._momenta is not None:
             self._momenta.scatter(span, momenta[0])
-        start = self._start.gather(span, _FLOAT).sub_(step)
+        start = self._start.gather(span, torch.float32)
+        start.sub_(step)
         self._start.scatter(span, start)
-        if self._before is None:
-            self._weights.scatter(
-                span, self._weights.gather(span, _FLOAT).sub_(step) if self._folds else start
-            )
-        elif self.update.start.values.dtype != _FLOAT:  # the weights keep the start's rounding error
-            rounding = torch.sub(self._start.gather(span), start).nan_to_num_(0.0, 0.0, 0.0)
-            self._before.scatter(span, self._before.gather(span).add_(rounding))
+
+        if self._before is not None:
+            if self.update.start.values.dtype != torch.float32:  # the weights keep its rounding error
+                rounding_error = self._start.gather(span) - start
+                rounding_error.nan_to_num_(0.0, 0.0, 0.0)
+                _add_to(self._before, span, rounding_error)
+        elif self._folds:
+            weights = self._weights.gather(span, torch.float32)
+            weights.sub_(step)
+            self._weights.scatter(span, weights)
+        else:
+            self._weights.scatter(span, start)
+
+
+def _add_to(pieces: Pieces, span: Span, addend: torch.Tensor) -> None:
+    values = pieces.gather(span)
+    values.add_(addend)
+    pieces.scatter(span, values)
