@@ -11,7 +11,7 @@ import torch
 
 from dance.codecs import DTYPES, SPARSE, Codec, Lossless, Uncompressed, coding
 from dance.codecs.packet import Packet, derive_seed
-from dance.distributed.pieces import Pieces
+from dance.distributed.pieces import Pieces, divide_exactly
 from dance.errors import NonFiniteError
 from dance.plan import Span
 
@@ -216,14 +216,6 @@ class ScatteredBuffer(EncodeBuffer):
 
     def store(self, span: Span, result: torch.Tensor) -> None:
         self.pieces.scatter(span, result)
-
-
-def divide_exactly(values: torch.Tensor, divisor: int) -> None:
-    """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
-    if values.is_cuda and divisor & (divisor - 1):
-        values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
-    else:
-        values.div_(divisor)
 
 
 def placeholder(numel: int, dtype: torch.dtype, device: torch.device) -> torch.Tensor:

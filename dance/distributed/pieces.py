@@ -10,6 +10,14 @@ import torch
 
 from dance.plan import CHUNK_NUMEL, Span
 
+GPU_SPAN_NUMEL = 1 << 24
+"""Elements that a GPU works on at a time. There a kernel launch costs more than a cache miss."""
+
+
+def span_numel_for(device: torch.device) -> int:
+    """Returns how many elements to compute with at a time on ``device``."""
+    return GPU_SPAN_NUMEL if device.type == "cuda" else CHUNK_NUMEL
+
 
 class FlatBuffer:
     """One or more tensors of one dtype as the vector ``values`` on ``device``, without a copy if possible.
@@ -47,7 +55,7 @@ class FlatBuffer:
         """Divides ``values`` in place, on any thread."""
         if divisor != 1:
             with torch.inference_mode(self.values.is_inference()):
-                self.values.div_(divisor)
+                divide_exactly(self.values, divisor)
 
     def copy_back(self) -> torch.cuda.Event | None:
         """Writes ``values`` to the tensors; returns the event of a copy from the host to a GPU."""
@@ -78,6 +86,14 @@ class FlatBuffer:
     def _parts(self) -> list[torch.Tensor]:
         parts = torch.split(self.values, [tensor.numel() for tensor in self._tensors])
         return [part.view(tensor.shape) for part, tensor in zip(parts, self._tensors, strict=True)]
+
+
+def divide_exactly(values: torch.Tensor, divisor: int) -> None:
+    """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
+    if values.is_cuda and divisor & (divisor - 1):
+        values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
+    else:
+        values.div_(divisor)
 
 
 def as_vector(tensors: Sequence[torch.Tensor]) -> torch.Tensor | None:
@@ -116,10 +132,10 @@ class Pieces:
             for tensor in self.tensors
         )
 
-    def spans(self) -> Iterator[Span]:
-        """Yields spans that cover the vector, each small enough to stay in a CPU's cache."""
-        for start in range(0, self.numel, CHUNK_NUMEL):
-            yield start, min(start + CHUNK_NUMEL, self.numel)
+    def spans(self, span_numel: int = CHUNK_NUMEL) -> Iterator[Span]:
+        """Yields spans that cover the vector; by default each is small enough to stay in a CPU's cache."""
+        for start in range(0, self.numel, span_numel):
+            yield start, min(start + span_numel, self.numel)
 
     def views(self, span: Span) -> list[torch.Tensor]:
         """Returns views of the tensors that hold the elements of ``span``, in order."""

@@ -13,6 +13,7 @@ import dance.distributed as dd
 from dance.codecs import SPARSE, Codec
 from dance.codecs import codec as to_codec
 from dance.codecs.speed import CodecSpeeds
+from dance.distributed.device_packets import coding_device
 from dance.distributed.group import group_and_state
 from dance.distributed.settings_check import gather_nbytes
 from dance.distributed.streams import keep_pace
@@ -39,8 +40,11 @@ def tuner_for(
     sent = placement.bytes_sent
     if limits.nbytes is not None and not shared.options.atomic:  # a node that joins takes the run's count
         sent = int(placement.most(sent))
-    encodes = group_and_state(placement.everyone())[1].route(shared.model.device)[0]
-    speed_of = partial(CodecSpeeds().of, feedback=True, device=str(encodes))
+    _, group_state = group_and_state(placement.everyone())
+    device, over_gloo = group_state.route(shared.model.device)
+    if over_gloo and (placement.sites is None or placement.sharded):  # no sum within a site, on the host
+        device = coding_device(shared.model.device)
+    speed_of = partial(CodecSpeeds().of, feedback=True, device=str(device))
     return Tuner(_sizes(shared), placement.senders(), codecs, delay, limits, clock, None, speed_of, sent)
 
 

@@ -7,7 +7,6 @@ and whether the rank has called `sync`.
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Mapping, Sequence
 from functools import cached_property
@@ -171,10 +170,9 @@ class ExtraStepRounds(Rounds):
 
     def _ask_for_sync(self) -> list[_Row]:
         self.receive()
-        start_s = time.monotonic()
-        work = self._gather_rows(wants_sync=True)
-        work.wait()
-        self.costs.waited_s += time.monotonic() - start_s
+        with self.costs.waits.measure(self.shared.model.device):
+            work = self._gather_rows(wants_sync=True)
+            work.wait()
         self.shared.placement.bytes_sent += work.stats().bytes_sent
         self._has_gathered = True
         return self._read_rows()

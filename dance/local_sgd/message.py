@@ -14,6 +14,7 @@ from dance.distributed.work import capture_exception
 from dance.errors import DanceError, NonFiniteError
 from dance.local_sgd.update import Update
 from dance.local_sgd.vectors import Spans, Vector
+from dance.local_sgd.wait_timer import WaitTimer
 
 # Notes that end a call even if all ranks send them.
 NOT_READY = 0
@@ -69,7 +70,7 @@ class Message:
         seconds: Duration of the call, of which ``wire_s`` were on the wire (None: not known).
         late_s: The part of it spent waiting for the others' notes, longest for that of ``late_rank``.
         work_s: Time of the arithmetic around the codec.
-        waited_s: Time that the training thread has spent in the call, or waiting for it.
+        waits: The time for which sending and awaiting it have held up the training.
         samples: The same few elements of the weights as sent, and of the start before and after the message.
     """
 
@@ -92,13 +93,22 @@ class Message:
     late_s: float = 0.0
     late_rank: int | None = None
     work_s: float = 0.0
-    waited_s: float = 0.0
+    waits: WaitTimer = field(default_factory=WaitTimer)
     codec: str = ""
     samples: tuple[torch.Tensor, ...] = ()
 
     def wait(self) -> None:
         """Waits until the message has arrived, has failed or was refused."""
-        start_s = time.monotonic()
+        if not self.works:
+            return
+        assert self.update is not None
+        with self.waits.measure(self.update.start.values.device):
+            self._wait_for_works()
+        self._read_stats()
+        self.work_s = sum(self.update.seconds)
+        self.works = ()
+
+    def _wait_for_works(self) -> None:
         for work in self.works:
             error = capture_exception(work.wait)
             if isinstance(error, NonFiniteError):
@@ -107,7 +117,8 @@ class Message:
                 self.refused = True
             elif error is not None:
                 raise error
-        self.waited_s += time.monotonic() - start_s
+
+    def _read_stats(self) -> None:
         for work in self.works:
             stats = work.stats()
             self.bytes_sent += stats.bytes_sent + stats.framing_bytes
@@ -119,9 +130,6 @@ class Message:
             self.codec = stats.codec
             self.late_s = stats.late_s
             self.late_rank = stats.late_rank
-        if self.works and self.update is not None:
-            self.work_s = sum(self.update.seconds)
-        self.works = ()
 
 
 @dataclass(kw_only=True)
@@ -134,5 +142,5 @@ class Costs:
 
     began_at: int
     began_s: float = field(default_factory=time.monotonic)
-    waited_s: float = 0.0
+    waits: WaitTimer = field(default_factory=WaitTimer)
     recent: list[Message] = field(default_factory=list)

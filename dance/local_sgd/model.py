@@ -19,13 +19,13 @@ import torch
 from dance.codecs import DTYPES
 from dance.distributed.model_tensors import ModelTensors, Parameters, digest, distinct, is_frozen, values_of
 from dance.local_sgd.loads import LoadWatcher
-from dance.local_sgd.vectors import SAMPLE_NUMEL, pieces_of, sample, whole
+from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
+from dance.local_sgd.vectors import SAMPLE_NUMEL, pieces_of, sample, select_flagged, whole
 
 Tensors = dict[str, torch.Tensor]
 _WRAPPERS = re.compile(
     r"^(module\.)+|(_orig_mod|_checkpoint_wrapped_module|_fsdp_wrapped_module)\.(module\.)?"
 )
-_PROBES = 64  # elements sampled from a frozen tensor, to detect changes that bypass its version counter
 
 
 def plain(name: str) -> str:
@@ -62,6 +62,10 @@ class TrackedModel:
     last sent.
     """
 
+    # Defaults, also for pickles of earlier versions.
+    _probe_watcher: ProbeWatcher | None = None  # on a GPU, while the frozen parameters are as agreed
+    _has_moving_frozen = False  # whether a frozen parameter has ever changed
+
     def __init__(self, source: Parameters, known: ModelTensors, statistics: Tensors | None = None) -> None:
         self._statistics = statistics or {}  # buffers without a module, from pickles of version 0.2
         self._source: torch.nn.Module | Mapping[str, torch.Tensor] = known.trained | known.frozen
@@ -77,7 +81,7 @@ class TrackedModel:
         self.track(known.trained, known.frozen)
 
     def __getstate__(self) -> dict[str, Any]:
-        return {**vars(self), "_watcher": None}
+        return {**vars(self), "_watcher": None, "_probe_watcher": None}
 
     def track(self, trained: Tensors, frozen: Tensors) -> None:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
@@ -154,9 +158,11 @@ class TrackedModel:
 
     def agree(self, frozen: Iterable[str], buffers: Mapping[str, torch.Tensor]) -> None:
         """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""
-        for name in frozen:
-            param = self.frozen[name]
-            self._marks[name] = (*_mark(param), digest(values_of(param)))
+        params = {name: self.frozen[name] for name in frozen}
+        for name, probes in read_probes(params).items():
+            self._marks[name] = (read_stamp(params[name]), probes, digest(values_of(params[name])))
+        if params:
+            self._probe_watcher = None
         for name, buffer in buffers.items():
             self._buffers[name] = buffer.clone()
 
@@ -167,8 +173,11 @@ class TrackedModel:
         self.agree(frozen, self.statistics())
         self.watch()
 
-    def survey(self, *, buffers: bool) -> Survey:
-        """Inspects the model's parameters and, if ``buffers`` is set, its buffers."""
+    def survey(self, *, buffers: bool, may_lag: bool = False) -> Survey:
+        """Inspects the model's parameters and, if ``buffers`` is set, its buffers.
+
+        With ``may_lag`` the first write to the ``.data`` of a frozen CUDA tensor is found one call late.
+        """
         parameters = self._list_parameters()
         former = self._match_parameters(parameters)
         fresh = [name for name in parameters if name not in former or self._was_unfrozen(former[name])]
@@ -178,7 +187,7 @@ class TrackedModel:
             parameters=parameters,
             former=former,
             fresh=fresh,
-            moved=self._find_moved(set(former.values())),
+            moved=self._find_moved(set(former.values()), may_lag=may_lag),
             buffers=self._find_changed_buffers() if buffers else {},
             settled=not fresh and has_all_tracked and is_on_device,
         )
@@ -225,27 +234,42 @@ class TrackedModel:
     def _was_unfrozen(self, name: str) -> bool:
         return name in self.frozen and (name in self._unfrozen or self.frozen[name].requires_grad)
 
-    def _find_moved(self, present: set[str]) -> dict[str, int]:
+    def _find_moved(self, present: set[str], *, may_lag: bool) -> dict[str, int]:
         """Returns the digests of the frozen parameters among ``present`` that have changed."""
+        params = {name: self.frozen[name] for name in self._marks if name in present}
+        # Once they change, all ranks must notice that in the same message, with or without a GPU.
+        may_lag = may_lag and not self._has_moving_frozen
+        if self._probe_watcher is not None and not self._probe_watcher.sees_change(params, may_lag=may_lag):
+            return {}
+        moved = self._compare_with_marks(params)
+        self._probe_watcher = None
+        if moved:
+            self._has_moving_frozen = True
+        elif self.device.type == "cuda":
+            self._probe_watcher = ProbeWatcher(params)
+        return moved
+
+    def _compare_with_marks(self, params: Tensors) -> dict[str, int]:
+        """Returns the digests that differ from the agreed ones; computes only those that may differ."""
         moved = {}
-        for name, (agreed_stamp, agreed_probes, agreed_digest) in self._marks.items():
-            if name not in present:
+        probes = read_probes(params)
+        for name, param in params.items():
+            agreed_stamp, agreed_probes, agreed_digest = self._marks[name]
+            stamp = read_stamp(param)
+            if stamp == agreed_stamp and probes[name] == agreed_probes:
                 continue
-            stamp, probes = _mark(self.frozen[name])
-            if stamp == agreed_stamp and probes == agreed_probes:
-                continue
-            new_digest = digest(values_of(self.frozen[name]))
+            new_digest = digest(values_of(param))
             if new_digest == agreed_digest:
-                self._marks[name] = (stamp, probes, agreed_digest)
+                self._marks[name] = (stamp, probes[name], agreed_digest)
             else:
                 moved[name] = new_digest
         return moved
 
     def _find_changed_buffers(self) -> Tensors:
         buffers = self.statistics()
-        return {
-            name: buffer for name, buffer in buffers.items() if not _equal(buffer, self._buffers.get(name))
-        }
+        differs = {name: _differs(buffer, self._buffers.get(name)) for name, buffer in buffers.items()}
+        changed_names = select_flagged(differs)
+        return {name: buffer for name, buffer in buffers.items() if name in changed_names}
 
     def watch(self) -> None:
         """Registers a `load_state_dict` hook on every module that has parameters."""
@@ -263,15 +287,12 @@ class TrackedModel:
                 self.loaded[name] = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
 
 
-def _mark(tensor: torch.Tensor) -> tuple[int, bytes]:
-    """Returns a number that changes with the address and version of ``tensor``, and a few of its elements."""
-    values = values_of(tensor)
-    flat = values.view(-1) if values.is_contiguous() else values[(0,) * (values.dim() - 1)]
-    probes = flat[:: len(flat) // _PROBES + 1].cpu().double().numpy().tobytes()
-    return values.data_ptr() + (0 if tensor.is_inference() else tensor._version), probes
-
-
-def _equal(now: torch.Tensor, then: torch.Tensor | None) -> bool:
-    if then is None or (now.shape, now.dtype, now.device) != (then.shape, then.dtype, then.device):
-        return False
-    return torch.equal(now, then) or bool(((now == then) | (now.isnan() & then.isnan())).all())
+def _differs(buffer: torch.Tensor, agreed: torch.Tensor | None) -> torch.Tensor:
+    """Returns whether ``buffer`` differs from its ``agreed`` copy, as a tensor; NaN equals NaN."""
+    layout = (buffer.shape, buffer.dtype, buffer.device)
+    if agreed is None or layout != (agreed.shape, agreed.dtype, agreed.device):
+        return buffer.new_ones((), dtype=torch.bool)
+    if buffer.is_cpu and torch.equal(buffer, agreed):  # faster, but the host would wait for a GPU
+        return buffer.new_zeros((), dtype=torch.bool)
+    both_nan = buffer.isnan() & agreed.isnan()
+    return ((buffer != agreed) & ~both_nan).any()

@@ -27,7 +27,7 @@ def _keys(*same: str, **renamed: str) -> dict[str, str]:
 # An attribute whose key is missing from an earlier version's pickle keeps its default.
 _SCHEDULE = _keys("every", "delay", "round", "_since", "_whole_tensors", "_extra_steps", "_extra_taken")
 _SCHEDULE |= _keys(lockstep="_in_lockstep", steps="_inner_steps")
-_PLACEMENT = _keys("_sites", "_sharded", "bytes_sent", "raw_bytes", "_copied_nbytes")
+_PLACEMENT = _keys("_sites", "_sharded", "_all_on_gpus", "bytes_sent", "raw_bytes", "_copied_nbytes")
 _OPTIONS = _keys("codec", "sync_codec", "decay", "feedback", "_make_outer", "_has_rule", "_low_rank")
 _OPTIONS |= _keys("_owns_feedback", "_low_memory", "_folds", "_atomic")
 _SHARED = _keys("_origin", "_landed", "_skipped", "_folded", "_resumed", "_warned")

@@ -29,6 +29,7 @@ class Placement:
         sites: The sites, if there are any.
         sharded: Whether each rank of a site holds a shard of the model.
         given: With sites, the caller's group.
+        all_on_gpus: Whether all ranks have said at the beginning that they encode on GPUs.
         raw_bytes: The bytes that the messages would have taken uncompressed.
         copied_nbytes: The part of ``bytes_sent`` that copied tensors from rank 0 at the beginning.
     """
@@ -38,6 +39,7 @@ class Placement:
     sites: GroupLike = None
     sharded: bool = False
     given: dist.ProcessGroup | None = None
+    all_on_gpus: bool = False
     bytes_sent: int = 0
     raw_bytes: int = 0
     copied_nbytes: int = 0

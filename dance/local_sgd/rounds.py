@@ -62,7 +62,7 @@ class Rounds:
     def _warn_if_mostly_waiting(self) -> None:
         if self.checks.told_waiting or self.checks.automatic:
             return
-        if self.costs.waited_s > _PATIENCE_S:
+        if self.costs.waits.seconds > _PATIENCE_S:
             self.checks.told_waiting = check_waiting(self.schedule, self.shared, self.costs)
 
     def sync(self) -> None:
@@ -149,7 +149,7 @@ class Rounds:
     def _apply(self, message: Message) -> None:
         """Waits for ``message``, takes its outer step, and records what it has cost."""
         self.shared.apply(message)
-        self.costs.waited_s += message.waited_s
+        self.costs.waits.add(message.waits)
         if message.refused or not message.samples:
             return
         without_vectors = replace(message, update=None, buffers={}, buffer_means=None)

@@ -7,7 +7,6 @@ describes it; if the notes differ, the message is refused and changes nothing.
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -29,7 +28,7 @@ from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shards import by_sharding
 from dance.local_sgd.streamed import StreamedMean
 from dance.local_sgd.update import Segment, Update
-from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, spread, whole
+from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, select_flagged, spread, whole
 from dance.local_sgd.warning import warn
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
@@ -131,12 +130,12 @@ class SharedModel:
 
     def changed(self, update: Update, spans: Spans) -> Spans:
         """Returns those of ``spans`` that an inner step may have changed, or that differ from the start."""
-        touched = self.model.touched
-        return {
-            name: span
-            for name, span in spans.items()
-            if name in touched or _differs_from_start(update, {name: span})
-        }
+        untouched = [name for name in spans if name not in self.model.touched]
+        differing = select_flagged(
+            {name: update.differs_from_start({name: spans[name]}) for name in untouched}
+        )
+        changed_names = self.model.touched | differing
+        return {name: span for name, span in spans.items() if name in changed_names}
 
     def is_elementwise(self) -> bool:
         """Returns whether the outer step may be taken span by span, without calling the optimizer."""
@@ -165,7 +164,7 @@ class SharedModel:
         With a ``delay`` the weights are copied and sent by the group's background thread. A ``codec``
         replaces the usual one for this message, which then includes the full residuals.
         """
-        survey = self.model.survey(buffers=buffers)
+        survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
         is_ready = self._is_ready(survey)
         flushes = codec is not None
         update = self.update()
@@ -177,6 +176,7 @@ class SharedModel:
         if count(spans):
             message.samples = (spread(update.sent(spans)), spread(self.start.pieces(spans)))
         call = self._plan_call(part, codec)
+        update.stream = call.stream
         encode_buffers: list[EncodeBuffer] = []
         for codec_spans, chosen_codec in self._divide_by_codec(spans, call):
             encode_buffers += self._make_segments(
@@ -207,9 +207,8 @@ class SharedModel:
 
         self.model.touched.difference_update(spans)
         numel = count(spans) + count(whole(message.buffers))
-        start_s = time.monotonic()
-        message.works = [call.start(encode_buffers, note, numel=numel, wait=not delay)]
-        message.waited_s = time.monotonic() - start_s
+        with message.waits.measure(self.model.device):
+            message.works = [call.start(encode_buffers, note, numel=numel, wait=not delay)]
         return message
 
     def _is_ready(self, survey: Survey) -> bool:
@@ -220,7 +219,8 @@ class SharedModel:
                 del loaded[name]
         if loaded or not survey.settled:
             return False
-        return all(buffer.isfinite().all() for buffer in survey.buffers.values())
+        is_finite = {name: buffer.isfinite().all() for name, buffer in survey.buffers.items()}
+        return select_flagged(is_finite) == survey.buffers.keys()
 
     def _prepare_update(self, update: Update, spans: Spans, *, is_delayed: bool) -> None:
         """Allocates the vectors that a message of ``spans`` needs, and begins a step of error feedback."""
@@ -300,6 +300,8 @@ class SharedModel:
             segment = Segment(
                 update, segment_spans, codec, call.device, carries=uses_residuals, rate=rate, decay=decay
             )
+            if call.has_large_packets:
+                segment.is_one_chunk = True
             # These four determine the random numbers of the codec.
             name, (start, _) = next(iter(segment_spans.items()))
             segment.key = f"{name} {start}" if start else name
@@ -377,6 +379,7 @@ class SharedModel:
         except BaseException:
             self.model.touched.update(spans)
             raise
+        update.stream = None  # the rest belongs in the current stream, whichever thread applies it
         self.placement.bytes_sent += message.bytes_sent
         self.placement.raw_bytes += message.raw_bytes
         if message.failed or message.refused:
@@ -410,7 +413,7 @@ class SharedModel:
             if update.before is None:
                 copy({name: update.weights[name] for name in means.spans}, self.tensors)
             return
-        for spans in cut(means.spans, CHUNK_NUMEL):
+        for spans in cut(means.spans, update.span_numel):
             segment = Segment(update, spans, EXACT, self.model.device)
             full_span = (0, count(spans))
             segment.store(full_span, means.pieces(spans).gather(full_span))
@@ -445,13 +448,3 @@ class SharedModel:
         # These parameters may have changed during a delay, so the next message compares them again.
         agreed_frozen = [] if is_delayed else message.frozen
         self.model.agree(agreed_frozen, agreed_buffers)
-
-
-def _differs_from_start(update: Update, spans: Spans) -> bool:
-    weights = pieces_of(update.weights, spans)
-    start = update.start.pieces(spans)
-    for span in weights.spans():
-        values = weights.gather(span)
-        if not torch.equal(values, start.gather(span).to(values.dtype)):
-            return True
-    return False

@@ -12,6 +12,7 @@ import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
+from dance.distributed.device_packets import coding_device
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import GroupLike, Sites, process_group
 from dance.distributed.settings_check import GroupGather, check_same, gather_settings
@@ -45,8 +46,10 @@ def place(
     ranks = dist.get_process_group_ranks(group_and_state(torch_group)[0])
     gather = GroupGather(torch_group, model.device)
     local_report: dict[str, object] = {**settings, "site": _find_model_site(model) if hierarchical else None}
+    local_report["gpu"] = int(coding_device(model.device).type == "cuda")
     reports = gather_settings(local_report, gather) if len(ranks) > 1 else None  # None if all are equal
     placement.bytes_sent += gather.bytes_sent
+    placement.all_on_gpus = all(report["gpu"] for report in reports or [local_report])
 
     sites = None
     if reports:

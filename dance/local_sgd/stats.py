@@ -24,6 +24,7 @@ def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str,
     placement = shared.placement
     codec = shared.options.codec
     recent = costs.recent
+    costs.waits.synchronize()
     nbytes = sum(model.numel(name) * param.element_size() for name, param in model.trained.items())
     ddp_step_bytes = direct_nbytes("all_reduce", round(nbytes * placement.share()), placement.senders())
     return {
@@ -34,8 +35,8 @@ def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str,
         "codec": recent[-1].codec if recent and not isinstance(codec, Codec) else codec_in_words(codec),
         "bytes_sent": placement.bytes_sent,
         "ddp_bytes": schedule.steps * ddp_step_bytes,
-        "wait_s": costs.waited_s,
-        "wait_share": costs.waited_s / max(1e-9, time.monotonic() - costs.began_s),
+        "wait_s": costs.waits.seconds,
+        "wait_share": costs.waits.seconds / max(1e-9, time.monotonic() - costs.began_s),
         **_link(recent, placement),
         "drift": _drift(recent),
     }

@@ -5,7 +5,7 @@ notes are equal the call ends there, with nothing changed at any rank. Then one 
 adds and stores the vectors span by span. Uncompressed vectors are sent in packets, too. Over NCCL the
 expected message of a `Routine` does not wait for the notes, and is rolled back if they differ.
 
-If the ranks form sites, a *lane* is a group with one rank of each site, and carries a share of the message. In
+If the ranks form sites, a *lane* is a group with one rank of each site, and carries part of the message. In
 a *star* all traffic passes through rank 0, which therefore adds up everything.
 """
 
@@ -21,8 +21,10 @@ from dance.codecs import Codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed import Work
 from dance.distributed.buffers import EncodeBuffer, placeholder
+from dance.distributed.device_packets import coding_device
 from dance.distributed.execution import Execution
 from dance.distributed.group import group_and_state
+from dance.distributed.pieces import GPU_SPAN_NUMEL
 from dance.distributed.request import Bundle, CodecLike, Request
 from dance.distributed.sockets import NETWORK
 from dance.distributed.staging import lent_to_threads
@@ -37,7 +39,7 @@ from dance.plan import CHUNK_NUMEL, plan
 _WINDOW_NBYTES = 1 << 22
 _STAR_BUFFERS = 32  # so that sums go out while other parts still come in
 _MIN_STAR_NUMEL = 1 << 15
-_DEVICE_NUMEL = 1 << 23  # of a buffer on a GPU, where a kernel launch costs more than a cache miss
+_MAX_PACKET_NBYTES = 1 << 25  # bounds the host memory of a packet that is sized for GPUs
 
 
 class StreamedMean:
@@ -57,6 +59,8 @@ class StreamedMean:
         codecs: The keys of each chosen codec, and that codec.
         device: Where buffers are encoded and residuals are stored.
         buffer_numel: The most elements that one buffer should have.
+        has_large_packets: Whether packets over gloo are sized for GPUs, and must not be divided further.
+        stream: The side stream of a GPU model's call over gloo.
         rank: The sender of this rank's packets, for their seeds.
     """
 
@@ -97,6 +101,11 @@ class StreamedMean:
         )
         with self._state.beside(device):
             self._execution = Execution(self._request, self._state, self._levels)
+        self.stream = None
+        if self._execution.over_wire and device.type == "cuda":
+            self.stream = self._state.worker_side.stream_of(device)
+            if self._is_sharded:  # no sum within the site needs the floats on the host
+                self._execution.device = coding_device(device)
 
         self.rank = self._state.rank
         self.device = self._execution.device
@@ -104,7 +113,9 @@ class StreamedMean:
         for bundle in self._execution.bundles:
             keys = [key for key in bundle.keys if key is not None]
             self.codecs.append((keys, bundle.codec))
-        self.buffer_numel = self._choose_buffer_numel(sum(sizes.values()))
+        message_numel = sum(sizes.values())
+        self.has_large_packets = placement.all_on_gpus and self._suits_large_packets(message_numel)
+        self.buffer_numel = self._choose_buffer_numel(message_numel)
 
     def _make_inputs(self, sizes: Mapping[str, int], codec: CodecLike) -> list[Bundle]:
         """Returns inputs without memory, for which the executor chooses the codecs."""
@@ -119,11 +130,21 @@ class StreamedMean:
             for keys, numel in numel_by_keys.items()
         ]
 
+    def _suits_large_packets(self, message_numel: int) -> bool:
+        """Returns whether to send in large packets; a small message is divided as on CPUs, bit for bit."""
+        if message_numel < GPU_SPAN_NUMEL or self._adds_within_site:
+            return False
+        return all(codec.packet_nbytes(GPU_SPAN_NUMEL) <= _MAX_PACKET_NBYTES for _, codec in self.codecs)
+
     def _choose_buffer_numel(self, message_numel: int) -> int:
+        """Returns the size of buffers, which shapes the messages and so is the same at all ranks."""
         if not self._execution.over_wire:
-            return _DEVICE_NUMEL
+            return GPU_SPAN_NUMEL
         if self._request.star:
-            return min(max(message_numel // _STAR_BUFFERS, _MIN_STAR_NUMEL), CHUNK_NUMEL)
+            numel = max(message_numel // _STAR_BUFFERS, _MIN_STAR_NUMEL)
+            return min(numel, GPU_SPAN_NUMEL if self.has_large_packets else CHUNK_NUMEL)
+        if self.has_large_packets:
+            return GPU_SPAN_NUMEL
         numel = CHUNK_NUMEL * max(2, self._state.world)  # each rank adds up as much as its cache holds
         return numel * self._num_lanes if self._adds_within_site else numel
 
@@ -140,7 +161,9 @@ class StreamedMean:
         self._request.async_op = not wait
         # Without keys: ranks that differ in them find that out by their notes.
         call = self._state.next_call(self._request, ())._replace(mean=not self._adds_within_site)
-        if execution.over_wire:
+        if self.stream is not None and self.device.type == "cpu":
+            body = partial(self._run_staged, buffers, note)
+        elif execution.over_wire:
             body = partial(self._run_over_gloo, buffers, note)
         else:
             execution.work.check = execution.stats.found_nonfinite  # completes the statistics
@@ -173,6 +196,11 @@ class StreamedMean:
             stats.raw_bytes = plan("all_reduce", "none", sent_numel, self._state.world).bytes_sent
         is_uncompressed = all(bundle.uncompressed for bundle in execution.bundles)
         stats.algorithm = "direct" if is_uncompressed else "streamed"
+
+    def _run_staged(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
+        """Runs the call of a GPU model that the CPU encodes; its copies must not hold up the training."""
+        with self._state.worker_side.completed(self._model_device):
+            self._run_over_gloo(buffers, note, transport)
 
     def _run_over_gloo(self, buffers: Sequence[EncodeBuffer], note: Note, transport: Transport) -> None:
         """Compares the notes of all ranks, and then averages ``buffers``."""

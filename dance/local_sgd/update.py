@@ -1,10 +1,10 @@
 """The arithmetic of a round, span by span: pseudo-gradient, residual, outer step and new weights.
 
-Each span is subtracted, encoded, and later added up and applied while it is in the CPU's cache, so that no
+Each span is subtracted, encoded, and later added up and applied on its own, so that no
 vector of the model's size exists beside the start and the residuals.
 
 The *start* holds the weights that all ranks shared after the last outer step, and the pseudo-gradient is the
-start minus a rank's weights. `Pieces` presents several tensors as one vector: its ``gather`` returns a view or
+start minus a rank's weights. `Pieces` presents several tensors as one vector: ``gather`` returns a view or
 a copy of a span, and ``scatter`` writes that back.
 """
 
@@ -25,7 +25,7 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.outer_step import encode_update, outer_step
 from dance.codecs.packet import Packet
 from dance.distributed.buffers import EncodeBuffer, placeholder
-from dance.distributed.pieces import Pieces, shaped
+from dance.distributed.pieces import GPU_SPAN_NUMEL, Pieces, shaped, span_numel_for
 from dance.distributed.staging import in_turn
 from dance.distributed.streams import use_stream
 from dance.local_sgd.outer import steps_of
@@ -48,6 +48,7 @@ class Update:
         outer: Settings of an `OuterSGD`, with its ``momenta`` by name.
         folds: Whether encoding errors stay in the weights; otherwise in ``residuals``, if there are any.
         infinite: Whether some weights are infinite constants, whose differences count as zero.
+        stream: The CUDA stream in which other threads than that of the training compute.
         seconds: Duration of each piece of this arithmetic.
     """
 
@@ -63,23 +64,24 @@ class Update:
     velocities: Vector | None = None
     folds: bool = False
     infinite: bool = False
+    stream: torch.cuda.Stream | None = None
     seconds: list[float] = field(default_factory=list)
 
     def __post_init__(self) -> None:
         values = self.start.values
         self._inference = values.is_inference()
-        self._stream = torch.cuda.current_stream(values.device) if values.is_cuda else None
+        self.span_numel = span_numel_for(values.device)
         self._thread = threading.get_ident()
 
     @contextmanager
     def computing(self) -> Iterator[None]:
-        """Times the block; in other threads, also sets the training thread's stream and inference mode."""
+        """Times the block, and runs it in the start's inference mode; in other threads, in ``stream``."""
         start_s = time.perf_counter()
         with in_turn(self.start.values.device), ExitStack() as contexts:
             if self._inference != torch.is_inference_mode_enabled():
                 contexts.enter_context(torch.inference_mode(self._inference))
-            if self._stream is not None and threading.get_ident() != self._thread:
-                contexts.enter_context(use_stream(self._stream))
+            if self.stream is not None and threading.get_ident() != self._thread:
+                contexts.enter_context(use_stream(self.stream))
             yield
         self.seconds.append(time.perf_counter() - start_s)
 
@@ -89,7 +91,7 @@ class Update:
         Fused passes need not fit in the cache, and each segment costs a millisecond of Python and gloo.
         """
         is_fused = not isinstance(codec, SPARSE) and self.is_float32(spans)
-        if is_fused and count(spans) >= 2 * numel * _MIN_SEGMENTS:
+        if is_fused and numel < GPU_SPAN_NUMEL and count(spans) >= 2 * numel * _MIN_SEGMENTS:
             numel *= 2
         return cut(spans, numel)
 
@@ -101,6 +103,16 @@ class Update:
     def sent(self, spans: Spans) -> Pieces:
         """Returns the weights to send: the current ones or, with a delay, their copy."""
         return pieces_of(self.weights, spans) if self.before is None else self.before.pieces(spans)
+
+    def differs_from_start(self, spans: Spans) -> torch.Tensor:
+        """Returns whether any weight differs from its start, as a tensor."""
+        weights = pieces_of(self.weights, spans)
+        start = self.start.pieces(spans)
+        differs = self.start.values.new_zeros((), dtype=torch.bool)
+        for span in weights.spans(self.span_numel):
+            values = weights.gather(span)
+            differs |= (values != start.gather(span).to(values.dtype)).any()
+        return differs
 
     def is_finite(self, spans: Spans) -> bool:
         """Returns whether all weights that are sent are finite, or infinite as they were at the start."""
@@ -119,7 +131,7 @@ class Update:
         sent = self.sent(spans)
         start = self.start.pieces(spans)
         is_finite = self.start.values.new_ones((), dtype=torch.bool)
-        for span in sent.spans():
+        for span in sent.spans(self.span_numel):
             weights = sent.gather(span, torch.float32)
             is_finite &= (weights.isfinite() | (weights == start.gather(span))).all()
         return is_finite
@@ -150,7 +162,7 @@ class Update:
             weights = pieces_of(self.weights, spans)
             sent = self.sent(spans)
             start = self.start.pieces(spans)
-            for span in weights.spans():
+            for span in weights.spans(self.span_numel):
                 new_start = start.gather(span)
                 values = weights.gather(span, torch.float32)
                 values.sub_(sent.gather(span))

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import accumulate
+from itertools import accumulate, compress
 
 import torch
 
 from dance.distributed.pieces import Pieces, blocks
+from dance.distributed.streams import Download
 from dance.plan import Span
 
 Spans = dict[str, Span]
@@ -90,6 +91,15 @@ def copy(into: Mapping[str, torch.Tensor], source: Mapping[str, torch.Tensor]) -
     if into:
         with torch.no_grad():
             torch._foreach_copy_([*into.values()], [source[name] for name in into])
+
+
+def select_flagged(flags: Mapping[str, torch.Tensor]) -> set[str]:
+    """Returns the names whose boolean scalars are True; the host waits once for all of them."""
+    if not flags:
+        return set()
+    device = next(iter(flags.values())).device
+    values = torch.stack([flag.to(device) for flag in flags.values()])
+    return set(compress(flags, Download(values).wait().tolist()))
 
 
 def sample(pieces: Pieces, most: int) -> torch.Tensor:

@@ -56,11 +56,13 @@ def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool
     """Warns, and returns True, if this rank spends much of its time waiting for messages."""
     steps = schedule.steps - costs.began_at
     elapsed_s = time.monotonic() - costs.began_s
-    share = costs.waited_s / elapsed_s
+    waited_s = costs.waits.seconds
+    share = waited_s / elapsed_s
     if share <= _WAIT_SHARE or steps < _LEAST_ROUNDS * schedule.every:
         return False
-    trained_s = elapsed_s - costs.waited_s
-    recent_wait_s = sum(message.waited_s for message in costs.recent)
+    costs.waits.synchronize()  # the latest wait counts, too
+    trained_s = elapsed_s - waited_s
+    recent_wait_s = sum(message.waits.seconds for message in costs.recent)
     if recent_wait_s <= _WAIT_SHARE * (recent_wait_s + trained_s * schedule.every / steps):
         return False  # it has waited once, and no longer does
     path = path_of(shared.placement.everyone())
