@@ -7,10 +7,11 @@ are as many lanes as the largest site has ranks, so ranks of a smaller site serv
 from __future__ import annotations
 
 import hashlib
+import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import NamedTuple, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -27,9 +28,11 @@ Sites: TypeAlias = tuple[tuple[int, ...], ...]
 GroupLike: TypeAlias = "dist.ProcessGroup | DeviceMesh | Sequence[Sequence[int]] | SitesOver | None"
 
 # By process group: its hierarchy for given sites, and under None for those of torchrun.
-_HIERARCHIES: WeakKeyDictionary[Any, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
+_HIERARCHIES: WeakKeyDictionary[dist.ProcessGroup, dict[Sites | None, Hierarchy | None]] = WeakKeyDictionary()
 # The groups of meshes, by their ranks and backends; dropped together with the default group.
-_GROUPS: WeakKeyDictionary[Any, dict[tuple[Any, ...], dist.ProcessGroup]] = WeakKeyDictionary()
+_GROUPS: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[tuple[int, ...], str], dist.ProcessGroup]] = (
+    WeakKeyDictionary()
+)
 
 
 @dataclass(frozen=True)
@@ -38,6 +41,15 @@ class SitesOver:
 
     sites: Sites | None
     like: dist.ProcessGroup | None
+
+
+class SitePlace(NamedTuple):
+    """A rank's site and the lanes that it serves."""
+
+    site: int
+    num_sites: int
+    lanes: range
+    num_lanes: int
 
 
 class Hierarchy:
@@ -52,31 +64,40 @@ class Hierarchy:
     """
 
     def __init__(self, group: dist.ProcessGroup, sites: Sites) -> None:
-        self.sites = [[dist.get_group_rank(group, rank) for rank in each] for each in sites]
+        self.sites = [[dist.get_group_rank(group, rank) for rank in site] for site in sites]
         self.site, self.index = self.place(group.rank())
-        self.world, self.size, self.num_lanes = group.size(), len(sites[self.site]), max(map(len, sites))
-        self.within = _subgroup(group, sites[self.site], f"{group.group_name} {sites} within")
-        self.lanes = {
-            lane: _subgroup(
-                group, [each[lane % len(each)] for each in sites], f"{group.group_name} {sites} {lane}"
-            )
-            for lane in range(self.index, self.num_lanes, self.size)
-        }
+        self.world = group.size()
+        site_sizes = [len(site) for site in sites]
+        self.size = site_sizes[self.site]
+        self.num_lanes = max(site_sizes)
+
+        prefix = f"{group.group_name} {sites}"
+        self.within = _new_subgroup(group, sites[self.site], f"{prefix} within")
+        self.lanes: dict[int, dist.ProcessGroup] = {}
+        for lane in range(self.index, self.num_lanes, self.size):
+            lane_ranks = [site[lane % len(site)] for site in sites]
+            self.lanes[lane] = _new_subgroup(group, lane_ranks, f"{prefix} {lane}")
         # torch names use_local_synchronization groups by a rank's group count, so keep those counts equal.
-        for spare in range(len(self.lanes), -(-self.num_lanes // min(map(len, sites)))):
-            _subgroup(group, [dist.get_rank()], f"{group.group_name} {sites} spare {spare}")
-        self.state = group_and_state(group)[1].for_sites(self.site, len(sites))
+        max_lanes_per_rank = math.ceil(self.num_lanes / min(site_sizes))
+        for spare in range(len(self.lanes), max_lanes_per_rank):
+            _new_subgroup(group, [dist.get_rank()], f"{prefix} spare {spare}")
+
+        _, group_state = group_and_state(group)
+        self.state = group_state.for_sites(self.site, len(sites))
         self.in_call = False
 
     def place(self, rank: int) -> tuple[int, int]:
         """Returns the site of a group rank, and its index there."""
-        return next((site, each.index(rank)) for site, each in enumerate(self.sites) if rank in each)
+        return next((site, ranks.index(rank)) for site, ranks in enumerate(self.sites) if rank in ranks)
 
     def shares(self, collective: str, source: int | None = None) -> tuple[int, int]:
         """Returns (k, n): this rank sends k / n times its input to other sites."""
         if source is not None:  # only the lane of the source crosses between sites
-            return int(self.place(source)[1] in self.lanes), 1
-        return len(self.lanes), 1 if collective == "all_gather" else self.num_lanes
+            _, source_lane = self.place(source)
+            return int(source_lane in self.lanes), 1
+        if collective == "all_gather":
+            return len(self.lanes), 1
+        return len(self.lanes), self.num_lanes
 
 
 def sites_of(group: GroupLike) -> Sites | None:
@@ -87,11 +108,10 @@ def sites_of(group: GroupLike) -> Sites | None:
         raise ValueError(
             f"dance.distributed: expected as group lists of ranks, got the array {group}; pass group.tolist()"
         )
-    rows: Any = group.mesh.tolist() if isinstance(group, DeviceMesh) and group.ndim > 1 else group
+    rows: object = group.mesh.tolist() if isinstance(group, DeviceMesh) and group.ndim > 1 else group
     if not isinstance(rows, (list, tuple)):
         return None
-    ranks = [rank for row in rows for rank in (row if isinstance(row, (list, tuple, range)) else [None])]
-    if not (rows and all(rows) and all(type(each) is int for each in ranks) and len({*ranks}) == len(ranks)):
+    if not _are_rows_of_distinct_ranks(rows):
         raise ValueError(
             "dance.distributed: expected as group a 2-D DeviceMesh or lists of distinct ranks, one row for "
             f"each site, got {rows}; of a larger mesh pass two dimensions: mesh['replicate', 'shard']"
@@ -99,18 +119,35 @@ def sites_of(group: GroupLike) -> Sites | None:
     return tuple(map(tuple, rows))
 
 
+def _are_rows_of_distinct_ranks(rows: Sequence[object]) -> bool:
+    ranks: list[object] = []
+    for row in rows:
+        if not isinstance(row, (list, tuple, range)) or not row:
+            return False
+        ranks.extend(row)
+    if not ranks or any(type(rank) is not int for rank in ranks):
+        return False
+    return len(set(ranks)) == len(ranks)
+
+
 def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     """Returns the process group of all ranks of ``group``; those of a mesh are in the order of its rows."""
     if group is None or isinstance(group, dist.ProcessGroup):
         return group
     sites = sites_of(group)
-    like: Any = group if sites is None else None  # other values are rejected where they are used
-    if isinstance(group, (DeviceMesh, SitesOver)):
-        like = group.get_group(0) if isinstance(group, DeviceMesh) else group.like
+    parent = None  # the group whose backends and timeout count
+    if isinstance(group, DeviceMesh):
+        parent = group.get_group(0)
+    elif isinstance(group, SitesOver):
+        parent = group.like
+    elif sites is None:
+        return cast("dist.ProcessGroup", group)  # it is invalid, and rejected where it is used
     if sites is None:
-        return like  # type: ignore[no-any-return]
-    ranks, (world, _) = sum(sites, ()), group_and_state(None)
-    backends = dist.get_backend_config(like)
+        return parent
+
+    ranks = sum(sites, ())
+    world, _ = group_and_state(None)
+    backends = dist.get_backend_config(parent)
     if ranks == tuple(range(world.size())) and backends == dist.get_backend_config(world):
         return None
     if world.rank() not in ranks or not all(0 <= rank < world.size() for rank in ranks):
@@ -118,10 +155,10 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
             f"dance.distributed: expected sites of ranks below {world.size()}, with this rank "
             f"{world.rank()} among them, got {sites}; call it in members only"
         )
-    known = _GROUPS.setdefault(world, {})
-    if (ranks, backends) not in known:
-        known[ranks, backends] = _subgroup(like or world, ranks, backends)
-    return known[ranks, backends]
+    cache = _GROUPS.setdefault(world, {})
+    if (ranks, backends) not in cache:
+        cache[ranks, backends] = _new_subgroup(parent or world, ranks, backends)
+    return cache[ranks, backends]
 
 
 def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
@@ -130,72 +167,74 @@ def hierarchy_of(group: GroupLike, device: torch.device) -> Hierarchy | None:
     None for a single machine, and for one rank on each. The first call for a group is a collective on
     ``device``.
     """
-    sites = sites_of(group)
-    if sites is None and not _may_have_sites():
+    requested_sites = sites_of(group)
+    if requested_sites is None and not _may_have_sites():
         return None
-    of, _ = group_and_state(process_group(group))
-    known = _HIERARCHIES.setdefault(of, {})
-    if sites not in known:
-        found = sites or _machines(of, device)
-        known[sites] = known.get(found) or Hierarchy(of, found) if found else None
-        known[found] = known[sites]
-    return known[sites]
+    flat_group, _ = group_and_state(process_group(group))
+    cache = _HIERARCHIES.setdefault(flat_group, {})
+    if requested_sites not in cache:
+        sites = requested_sites or _gather_machines(flat_group, device)
+        if sites is not None and sites not in cache:
+            cache[sites] = Hierarchy(flat_group, sites)
+        cache[requested_sites] = cache.get(sites)
+    return cache[requested_sites]
 
 
 def place_between_sites(
     group: GroupLike, device: torch.device, sites: Sites | None = None
-) -> tuple[int, int, range, int] | None:
-    """Returns this rank's site, the number of sites, the lanes that it serves and the number of all lanes.
-
-    None if calls in ``group``, or in its ``sites``, have a single level.
-    """
-    levels = hierarchy_of(group if sites is None else SitesOver(sites, process_group(group)), device)
-    if levels is None:
+) -> SitePlace | None:
+    """Returns this rank's place; None if calls in ``group``, or in its ``sites``, have a single level."""
+    if sites is not None:
+        group = SitesOver(sites, process_group(group))
+    hierarchy = hierarchy_of(group, device)
+    if hierarchy is None:
         return None
-    return (
-        levels.site,
-        len(levels.sites),
-        range(levels.index, levels.num_lanes, levels.size),
-        levels.num_lanes,
-    )
+    lanes = range(hierarchy.index, hierarchy.num_lanes, hierarchy.size)
+    return SitePlace(hierarchy.site, len(hierarchy.sites), lanes, hierarchy.num_lanes)
 
 
 def hierarchies(group: dist.ProcessGroup) -> set[Hierarchy]:
     """Returns the hierarchies that calls have made of ``group``."""
-    return {each for each in _HIERARCHIES.get(group, {}).values() if each is not None}
+    return {hierarchy for hierarchy in _HIERARCHIES.get(group, {}).values() if hierarchy is not None}
 
 
 def _may_have_sites() -> bool:
     """Returns False if torchrun's variables rule out sites; the same at all ranks, without a message."""
-    local = os.environ.get("LOCAL_WORLD_SIZE")
-    if local is None or not dist.is_initialized():
+    ranks_per_machine = os.environ.get("LOCAL_WORLD_SIZE")
+    if ranks_per_machine is None or not dist.is_initialized():
         return False
-    return str(dist.get_world_size()) not in (local, os.environ.get("GROUP_WORLD_SIZE"))
+    num_machines = os.environ.get("GROUP_WORLD_SIZE")
+    return str(dist.get_world_size()) not in (ranks_per_machine, num_machines)
 
 
-def _machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
+def _gather_machines(group: dist.ProcessGroup, device: torch.device) -> Sites | None:
+    """Returns the ranks of each of torchrun's machines; None if two levels do not apply. A collective."""
     if group.size() < 3 or may_end(group):
         return None
     rank = dist.get_rank()
-    first = rank - int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
-    own = torch.tensor([int(os.environ.get("GROUP_RANK", first))], dtype=torch.int64, device="cpu")
+    local_rank = int(os.environ.get("LOCAL_RANK", rank % int(os.environ["LOCAL_WORLD_SIZE"])))
+    machine = int(os.environ.get("GROUP_RANK", rank - local_rank))
     gather = gather_over(group, device)
-    found: dict[int, tuple[int, ...]] = {}
-    for rank, (machine,) in zip(dist.get_process_group_ranks(group), gather(own).tolist(), strict=True):
-        found[machine] = (*found.get(machine, ()), rank)
-    return tuple(found.values()) if 1 < len(found) < group.size() else None
+    rows = gather(torch.tensor([machine], dtype=torch.int64, device="cpu")).tolist()
+
+    ranks_by_machine: dict[int, list[int]] = {}
+    for peer, (peer_machine,) in zip(dist.get_process_group_ranks(group), rows, strict=True):
+        ranks_by_machine.setdefault(peer_machine, []).append(peer)
+    if len(ranks_by_machine) in (1, group.size()):
+        return None
+    return tuple(tuple(ranks) for ranks in ranks_by_machine.values())
 
 
-def _subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> dist.ProcessGroup:
+def _new_subgroup(parent: dist.ProcessGroup, ranks: Sequence[int], purpose: str) -> dist.ProcessGroup:
     """Returns a group of ``ranks``, in their order, with the backends and timeout of ``parent``.
 
     Only these ranks call it. torch's new_group needs all processes, or else names groups by a process's group
     count, which differs between sites of unequal size.
     """
-    name = "dance-" + hashlib.sha256(f"{purpose} {[*ranks]}".encode()).hexdigest()[:24]
+    name = "dance-" + hashlib.sha256(f"{purpose} {list(ranks)}".encode()).hexdigest()[:24]
     return new_group(
         name,
-        {each: k for k, each in enumerate(ranks)},
+        {global_rank: group_rank for group_rank, global_rank in enumerate(ranks)},
         backend=dist.get_backend(parent),
         store=store_of(),
         timeout=timeout_of(parent),

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
+import math
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
-from functools import partial
-from typing import Any
 
 import numpy as np
 import torch
@@ -22,78 +22,120 @@ from dance.distributed.timeouts import lost
 from dance.distributed.work import CallStats
 from dance.errors import PeerError
 from dance.plan import plan
-from dance.policy import Auto, Outcome, Send
+from dance.policy import Auto, Outcome, Policy, Send
 from dance.policy.per_layer import for_tensor
 
-_EARLY_CALLS = 3
+_EARLY_CALLS = 3  # whose measurements reach the policy without delay
 _GPU_CALLS = 8  # calls by which the host may run ahead of a GPU without waiting for measurements
 
 
-def resolve(given: Any, key: str, state: GroupState, *, feedback: bool) -> Any:
-    """Returns the policy that ``given`` names or is, or the codec that its rules have for ``key``."""
-    if not isinstance(given, str):
-        return for_tensor(given, key)[0]
-    if given.strip() != "auto":
+def resolve(policy: str | Policy, key: str, state: GroupState, *, feedback: bool) -> Codec | Policy:
+    """Returns the policy that ``policy`` names or is, or the codec that its rules have for ``key``."""
+    if not isinstance(policy, str):
+        codec_or_policy, _ = for_tensor(policy, key)
+        return codec_or_policy
+    if policy.strip() != "auto":
         raise ValueError(
-            f"codec {given!r}: did you mean 'auto'? It takes no options as a text; with options pass a "
+            f"codec {policy!r}: did you mean 'auto'? It takes no options as a text; with options pass a "
             "policy such as codec=dance.policy.Auto(budget_s=0.05)"
         )
+    return get_auto(state, feedback=feedback)
+
+
+def get_auto(state: GroupState, *, feedback: bool) -> Auto:
+    """Returns the group's policy behind "auto"; calls with and without feedback each have one."""
     if feedback not in state.auto:
         state.auto[feedback] = Auto()
-    return state.auto[feedback]
+    auto: Auto = state.auto[feedback]
+    return auto
 
 
 def ask(
-    request: Request, state: GroupState, named: list[Bundle], asked: Sequence[Bundle], num_shares: int
+    request: Request,
+    state: GroupState,
+    with_codec: list[Bundle],
+    with_policy: Sequence[Bundle],
+    num_shares: int,
 ) -> tuple[list[Bundle], str, list[Choice]]:
-    """Asks the policies of the bundles ``asked``, and returns the result of `choose_codecs`.
+    """Asks each policy of a call for one codec for all of its bundles.
 
-    ``named`` are the other bundles of the call. A rank sends one of ``num_shares`` parts of its input.
+    Args:
+        request: The call.
+        state: The state of its group.
+        with_codec: The call's bundles that name a codec.
+        with_policy: Those that name a policy.
+        num_shares: A rank sends one of that many parts of its input.
+
+    Returns:
+        All bundles with their codecs; "policy" if the call is to be uncompressed, else ""; the choices.
     """
-    by_policy: dict[int, list[Bundle]] = {}
-    for bundle in asked:
-        by_policy.setdefault(id(bundle.codec), []).append(bundle)
-    name, dtype, two_hops = request.collective, dtype_text(request.first.dtype), request.two_hops
-    chosen, reason, choices = [*named], "", []
-    for bundles in by_policy.values():
-        policy, bundle = bundles[0].codec, join(bundles, None)
-        if policy not in state.agreements:
-            state.agreements[policy] = Agreement(policy)
-        send = Send(
-            kind=name,
-            target=bundle.keys[0] or "",
-            round=state.agreements[policy].begin(),
-            numel=-(-bundle.numel // num_shares),
-            world=state.world,
-            dtype=dtype,
-            feedback=request.feedback is not None,
-            device=state.route(request.first.device)[0].type,
-            two_hops=two_hops,
-        )
-        bundle.codec = policy.choose(send)
-        request.check_codec(bundle.codec)
-        choices.append(Choice(policy, send, bundle.codec, state.path()))
-        chosen.append(bundle)
+    bundles_by_policy: dict[int, list[Bundle]] = {}
+    for bundle in with_policy:
+        bundles_by_policy.setdefault(id(bundle.codec), []).append(bundle)
+
+    bundles = list(with_codec)
+    choices = []
+    direct_reason = ""
+    for policy_bundles in bundles_by_policy.values():
+        policy = policy_bundles[0].codec
+        bundle = join(policy_bundles, None)
+        choice = _choose_codec(policy, bundle, request, state, num_shares)
+        bundle.codec = choice.codec
+        bundles.append(bundle)
+        choices.append(choice)
         if bundle.uncompressed and request.has_direct:
-            reason = "policy"  # for all bundles: if large ones gain nothing, a second message won't pay
-    if len(chosen) > 1:
-        sizes = [
-            plan(
-                name, NONE if reason else each.codec, each.numel, state.world, dtype=dtype, two_hops=two_hops
-            )
-            for each in chosen
-        ]
-        total = max(1, sum(each.bytes_sent for each in sizes))
-        for choice, size in zip(choices, sizes[len(named) :], strict=True):
-            choice.share = size.bytes_sent / total
-    return chosen, reason, choices
+            # For all bundles: if large ones gain nothing, a second message won't pay.
+            direct_reason = "policy"
+
+    if len(bundles) > 1:
+        shares = _compute_byte_shares(request, bundles, state.world, is_direct=bool(direct_reason))
+        for choice, share in zip(choices, shares[len(with_codec) :], strict=True):
+            choice.share = share
+    return bundles, direct_reason, choices
+
+
+def _choose_codec(
+    policy: Policy, bundle: Bundle, request: Request, state: GroupState, num_shares: int
+) -> Choice:
+    if policy not in state.agreements:
+        state.agreements[policy] = Agreement(policy)
+    call_number = state.agreements[policy].begin()
+    common_device = state.route(request.first.device)[0]
+    send = Send(
+        kind=request.collective,
+        target=bundle.keys[0] or "",
+        round=call_number,
+        numel=math.ceil(bundle.numel / num_shares),
+        world=state.world,
+        dtype=dtype_text(request.first.dtype),
+        feedback=request.feedback is not None,
+        device=common_device.type,
+        two_hops=request.two_hops,
+    )
+    codec = policy.choose(send)
+    request.check_codec(codec)
+    return Choice(policy, send, codec, state.path())
+
+
+def _compute_byte_shares(
+    request: Request, bundles: Sequence[Bundle], world: int, *, is_direct: bool
+) -> list[float]:
+    """Returns the fraction of the call's bytes that each bundle causes."""
+    dtype = dtype_text(request.first.dtype)
+    sizes = []
+    for bundle in bundles:
+        codec = NONE if is_direct else bundle.codec
+        cost = plan(request.collective, codec, bundle.numel, world, dtype=dtype, two_hops=request.two_hops)
+        sizes.append(cost.bytes_sent)
+    total = max(1, sum(sizes))
+    return [size / total for size in sizes]
 
 
 @dataclass
 class Choice:
     """The ``codec`` that ``policy`` chose for ``send``, which causes ``share`` of the call's cost."""
 
-    policy: Any
+    policy: Policy
     send: Send
     codec: Codec
     path: PathEstimate | None
@@ -118,6 +160,22 @@ class Choice:
             state.totals.count_agreement()
 
 
+@dataclass
+class _PendingExchange:
+    """Measurements of all ranks that are on their way, for the policy to get at call ``due_call``."""
+
+    due_call: int
+    work: dist.Work | None  # None on a GPU, whose stream waits for it
+    measurements: Download
+
+    def wait(self) -> None:
+        with _as_peer_error():
+            if self.work is None:
+                self.measurements.wait()
+            else:
+                self.work.wait()
+
+
 class Agreement:
     """Shares a policy's measurements (all-reduce MAX), so that it makes the same choice at all ranks.
 
@@ -126,9 +184,9 @@ class Agreement:
     9 to 16 calls later, in batches. A lost peer shows here first: `begin` and `share` raise PeerError.
     """
 
-    def __init__(self, policy: Any) -> None:
+    def __init__(self, policy: Policy) -> None:
         self._policy = policy
-        self._pending: deque[tuple[int, Any, Download]] = deque()  # due call, gloo's work, measurements
+        self._pending: deque[_PendingExchange] = deque()
         self._calls = 0
         self._round = 0
 
@@ -137,13 +195,14 @@ class Agreement:
         ``round`` if it has one, so that a resumed run keeps counting.
         """
         self._calls += 1
-        due = []
-        while self._pending and self._pending[0][0] <= self._calls:
-            due.append(self._pending.popleft())
-        for _, work, figures in reversed(due):  # the others have arrived before the last
-            _or_peer_error(figures.wait if work is None else work.wait)
-        for _, _, figures in due:
-            self._policy.agree(figures.wait().numpy().max(axis=0))
+        due_exchanges = []
+        while self._pending and self._pending[0].due_call <= self._calls:
+            due_exchanges.append(self._pending.popleft())
+        for exchange in reversed(due_exchanges):  # the others have arrived before the last
+            exchange.wait()
+        for exchange in due_exchanges:
+            rows = exchange.measurements.wait().numpy()
+            self._policy.agree(rows.max(axis=0))
         self._round = getattr(self._policy, "round", self._round) + 1
         return self._round
 
@@ -151,29 +210,37 @@ class Agreement:
         """Starts sharing this rank's measurements if the policy asks for it; returns whether it did."""
         if not self._policy.shares(self._round):
             return False
-        figures = upload(torch.from_numpy(np.array(self._policy.figures(), dtype=np.float64)), device)
-        work, figures = _or_peer_error(partial(_start_exchange, figures, group))
-        due = self._calls + 2
-        if figures.is_cuda:
+        host_measurements = np.array(self._policy.figures(), dtype=np.float64)
+        measurements = upload(torch.from_numpy(host_measurements), device)
+        with _as_peer_error():
+            work, rows = _start_exchange(measurements, group)
+
+        if self._calls <= _EARLY_CALLS:
+            due_call = self._calls + 1
+        elif rows.is_cuda:
+            due_call = (self._calls // _GPU_CALLS + 2) * _GPU_CALLS
+        else:
+            due_call = self._calls + 2
+        if rows.is_cuda:
             work.wait()  # the stream waits, not the host
-            work, due = None, (self._calls // _GPU_CALLS + 2) * _GPU_CALLS
-        self._pending.append(
-            (self._calls + 1 if self._calls <= _EARLY_CALLS else due, work, Download(figures))
-        )
+        self._pending.append(_PendingExchange(due_call, None if rows.is_cuda else work, Download(rows)))
         return True
 
 
-def _start_exchange(figures: torch.Tensor, group: dist.ProcessGroup) -> tuple[Any, torch.Tensor]:
+def _start_exchange(figures: torch.Tensor, group: dist.ProcessGroup) -> tuple[dist.Work, torch.Tensor]:
     """Returns torch's work, and the rows whose maximum is that of all ranks' ``figures`` once it is done."""
-    state = group_and_state(group)[1]
+    _, state = group_and_state(group)
     if state.over_host and state.wire.is_distant:
         rows = figures.new_empty(state.world, *figures.shape)
         return gather_at_once(rows.view(-1), figures.view(-1), group), rows
-    return dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True), figures[None]
+    work = dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True)
+    assert work is not None
+    return work, figures.unsqueeze(0)
 
 
-def _or_peer_error(body: Callable[[], Any]) -> Any:
+@contextmanager
+def _as_peer_error() -> Iterator[None]:
     try:
-        return body()
+        yield
     except RuntimeError as error:
         raise PeerError(lost("policy: the exchange of measurements", error)) from error

@@ -11,7 +11,7 @@ from __future__ import annotations
 import copy
 import math
 from collections.abc import Callable, Hashable, Sequence
-from typing import Any
+from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
 import torch
@@ -35,8 +35,11 @@ class CallFeedback:
     def __init__(
         self, residuals: ErrorFeedback, request: Request, state: GroupState, device: torch.device
     ) -> None:
-        self.residuals, self._state, self._device = residuals, state, device
-        self._sends, self._is_in_place = request.num_targets != 0, request.outputs is None
+        self.residuals = residuals
+        self._state = state
+        self._device = device
+        self._sends = request.num_targets != 0
+        self._is_in_place = request.outputs is None
 
     def begin(self, bundles: Sequence[Bundle], in_order: bool) -> list[int]:
         """Checks and counts an encoded call before anything is sent; returns the step of each bundle.
@@ -44,11 +47,11 @@ class CallFeedback:
         ``in_order``: the call runs after the earlier ones of the group's thread anyway.
         """
         if not in_order:
-            self._state.wait_for_residuals(self.residuals, [key for each in bundles for key in each.keys])
-        steps = [self.residuals.step(each.keys[0]) for each in bundles]
-        for each in bundles:
-            check_shapes(self.residuals, each.keys, each.shapes, self._device)
-            self.residuals.count_all(each.keys)
+            self._state.wait_for_residuals(self.residuals, [key for bundle in bundles for key in bundle.keys])
+        steps = [self.residuals.step(bundle.keys[0]) for bundle in bundles]
+        for bundle in bundles:
+            check_shapes(self.residuals, bundle.keys, bundle.shapes, self._device)
+            self.residuals.count_all(bundle.keys)
         return steps
 
     def residual(self, bundle: Bundle) -> Residual | None:
@@ -58,14 +61,15 @@ class CallFeedback:
     def added(self, bundle: Bundle) -> FlatBuffer:
         """Counts an uncompressed call, and returns its input plus the residuals."""
         self._state.wait_for_residuals(self.residuals, bundle.keys)
-        tensors, adds = bundle.tensors, self._sends and self.residuals.has_any_residual(bundle.keys)
-        if adds and not self._is_in_place:  # the caller's input must not change
-            tensors = [each.detach().clone(memory_format=torch.contiguous_format) for each in tensors]
-        given = FlatBuffer(tensors, self._device)
-        if adds:
-            add_residuals(self.residuals, bundle.keys, bundle.shapes, given.values)
+        tensors = bundle.tensors
+        has_residuals = self._sends and self.residuals.has_any_residual(bundle.keys)
+        if has_residuals and not self._is_in_place:  # the caller's input must not change
+            tensors = [tensor.detach().clone(memory_format=torch.contiguous_format) for tensor in tensors]
+        flat_input = FlatBuffer(tensors, self._device)
+        if has_residuals:
+            add_residuals(self.residuals, bundle.keys, bundle.shapes, flat_input.values)
         self.residuals.count_all(bundle.keys)
-        return given
+        return flat_input
 
 
 class Residual:
@@ -78,24 +82,28 @@ class Residual:
     def __init__(self, feedback: ErrorFeedback, keys: Keys, shapes: Shapes, device: torch.device) -> None:
         self._feedback = feedback
         self._keys = keys
-        former: list[torch.Tensor] = []
-        self.values = _joined(feedback, "residual", keys, shapes, device, former)
+        replaced_arrays: list[torch.Tensor] = []
+        self.values = _join_arrays(feedback, "residual", keys, shapes, device, replaced_arrays)
         self.momentum = feedback.momentum
+        velocity = None
         if self.momentum:
-            self.velocity = _joined(feedback, "velocity", keys, shapes, device)
-        self._former: list[torch.Tensor] = []
-        if not self.momentum and feedback.save_former(keys, former):
-            self._former = former
-        self._before = feedback.save(keys, self.values, self.velocity if self.momentum else None)
-        start = self._before[0]
-        if start is None and (feedback.drops or self._former):
-            start = self.values
-        self._sample = None if start is None else _sample(start).float().clone()
+            velocity = self.velocity = _join_arrays(feedback, "velocity", keys, shapes, device)
+
+        # Keep the state from before the step for `drop_spike`. Arrays that were just replaced save a copy.
+        self._replaced_arrays: list[torch.Tensor] = []
+        if not self.momentum and feedback.save_former(keys, replaced_arrays):
+            self._replaced_arrays = replaced_arrays
+        self._saved_values, self._saved_velocity = feedback.save(keys, self.values, velocity)
+        start_values = self._saved_values
+        if start_values is None and (feedback.drops or self._replaced_arrays):
+            start_values = self.values
+        self._start_sample = None if start_values is None else _take_sample(start_values).float().clone()
 
     def part(self, take: Callable[[torch.Tensor], torch.Tensor]) -> Residual:
         """Returns the residual of the elements that ``take`` picks from a vector; it drops no spikes."""
         part = copy.copy(self)
-        part.values, part._sample = take(self.values), None
+        part.values = take(self.values)
+        part._start_sample = None
         if self.momentum:
             part.velocity = take(self.velocity)
         return part
@@ -119,25 +127,29 @@ class Residual:
 
     def drop_spike(self, codec: Codec) -> None:
         """Restores the earlier residual if this step was a spike (`Spikes`); after the last encode."""
-        if self._sample is None or not self.values.numel():
+        if self._start_sample is None or not self.values.numel():
             return
-        before, velocity = self._before
         spikes = _SPIKES.setdefault(self._feedback, Spikes())
-        change = _sample(self.values).float() - self._sample
+        change = _take_sample(self.values).float() - self._start_sample
         # Per codec, because a coarser one leaves a larger residual.
-        name = self._keys[0], self.values.numel(), codec
-        ordinary = spikes.ordinary(name, torch.linalg.vector_norm(change))
-        if not ordinary.is_cuda and ordinary:
+        key = (self._keys[0], self.values.numel(), codec)
+        is_ordinary = spikes.ordinary(key, torch.linalg.vector_norm(change))
+        if not is_ordinary.is_cuda and is_ordinary:
             return
-        if self._former:
-            before = torch.cat([each.reshape(-1) for each in self._former])
-        changed = [(self.values, before)]
+
+        saved_values = self._saved_values
+        if self._replaced_arrays:
+            saved_values = torch.cat([array.reshape(-1) for array in self._replaced_arrays])
+        _restore_unless(is_ordinary, self.values, saved_values)
         if self.momentum:
-            changed.append((self.velocity, velocity))
-        for values, saved in changed:
-            if saved is None:
-                saved = values.new_zeros(())
-            torch.where(ordinary, values, saved, out=values)
+            _restore_unless(is_ordinary, self.velocity, self._saved_velocity)
+
+
+def _restore_unless(condition: torch.Tensor, values: torch.Tensor, saved: torch.Tensor | None) -> None:
+    """Sets ``values`` to ``saved`` (None: zeros) unless ``condition``, which the host does not read."""
+    if saved is None:
+        saved = values.new_zeros(())
+    torch.where(condition, values, saved, out=values)
 
 
 def add_residuals(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, x: torch.Tensor) -> None:
@@ -167,92 +179,113 @@ def add_keeping_rounding_error(x: torch.Tensor, residual: torch.Tensor, scale: f
 
     Where the sum is not finite the residual is unchanged.
     """
-    size = max(1, x.numel()) if x.is_cuda else CHUNK_NUMEL  # of the intermediate results
-    for part, kept in zip(torch.split(x, size), torch.split(residual, size), strict=True):
-        total = part.float() + kept.float() * scale
-        part.copy_(total)
-        left = (total - part.float()) / scale
-        kept.copy_(torch.where(torch.isfinite(left), left, kept))
+    chunk_numel = max(1, x.numel()) if x.is_cuda else CHUNK_NUMEL  # of the intermediate results
+    for chunk, residual_chunk in zip(
+        torch.split(x, chunk_numel), torch.split(residual, chunk_numel), strict=True
+    ):
+        total = chunk.float() + residual_chunk.float() * scale
+        chunk.copy_(total)
+        rounding_error = (total - chunk.float()) / scale
+        residual_chunk.copy_(torch.where(torch.isfinite(rounding_error), rounding_error, residual_chunk))
 
 
 def check_shapes(feedback: ErrorFeedback, keys: Keys, shapes: Shapes, device: torch.device) -> None:
     """Raises ValueError if a residual of ``keys`` has another shape."""
-    if _known(feedback, "residual", keys, shapes, device) is None:
+    if _find_joined(feedback, "residual", keys, shapes, device) is None:
         for key, shape in zip(keys, shapes, strict=True):
             feedback.slot("residual", key, shape)
 
 
-# Cache of the vectors built from a feedback's arrays, by "residual" or "velocity" and keys, with the arrays'
-# shapes and the arrays themselves: checking thousands one by one takes longer than encoding all of them.
-_VECTORS: WeakKeyDictionary[
-    ErrorFeedback, dict[tuple[str, Keys], tuple[Shapes, torch.Tensor, Sequence[Any]]]
-] = WeakKeyDictionary()
+@dataclass
+class _JoinedArrays:
+    """A feedback's ``arrays`` of ``shapes``, which are views of ``vector``."""
+
+    vector: torch.Tensor
+    shapes: Shapes
+    arrays: Sequence[torch.Tensor]
 
 
-def _known(
+# By "residual" or "velocity", and keys. Checking thousands of arrays one by one takes longer than encoding.
+_JOINED: WeakKeyDictionary[ErrorFeedback, dict[tuple[str, Keys], _JoinedArrays]] = WeakKeyDictionary()
+
+
+def _find_joined(
     feedback: ErrorFeedback, name: str, keys: Keys, shapes: Shapes, device: torch.device
 ) -> torch.Tensor | None:
     """Returns the vector that was made of these arrays, if they are still views of it."""
-    known = _VECTORS.get(feedback, {}).get((name, keys))
-    if known is None or known[0] != shapes or known[1].device != device:
+    joined = _JOINED.get(feedback, {}).get((name, keys))
+    if joined is None or joined.shapes != shapes or joined.vector.device != device:
         return None
-    return known[1] if feedback.has(name, keys, known[2]) else None
+    return joined.vector if feedback.has(name, keys, joined.arrays) else None
 
 
-def _joined(
+def _join_arrays(
     feedback: ErrorFeedback,
     name: str,
     keys: Keys,
     shapes: Shapes,
     device: torch.device,
-    former: list[torch.Tensor] | None = None,
+    replaced_arrays: list[torch.Tensor] | None = None,
 ) -> torch.Tensor:
     """Returns the arrays of ``keys`` as one vector, and makes them views of it.
 
-    If that replaces all of them, the arrays as they were are appended to ``former``.
+    If that replaces all of them, the arrays as they were are appended to ``replaced_arrays``.
     """
-    vector = _known(feedback, name, keys, shapes, device)
+    vector = _find_joined(feedback, name, keys, shapes, device)
     feedback.touch(keys)
     if vector is not None:
         return vector
-    found = [feedback.slot(name, key, shape) for key, shape in zip(keys, shapes, strict=True)]
-    for key, array in zip(keys, found, strict=True):
+    arrays = [feedback.slot(name, key, shape) for key, shape in zip(keys, shapes, strict=True)]
+    for key, array in zip(keys, arrays, strict=True):
         if array is not None and not isinstance(array, torch.Tensor):
             raise ValueError(
                 f"ErrorFeedback: the {name} of {key!r} is of another library than torch; use one for each"
             )
-    if all(array is not None and array.device == device for array in found):
-        vector = as_vector(found)
+
+    if all(array is not None and array.device == device for array in arrays):
+        vector = as_vector(arrays)
         # A part of a larger vector would keep all of it alive.
         if vector is not None and vector.nbytes < vector.untyped_storage().nbytes():
             vector = None
-        if vector is None and former is not None:
+        if vector is None and replaced_arrays is not None:
             feedback.free_spare_copies()
-            former += found
+            replaced_arrays.extend(arrays)
     if vector is None:
-        sizes = [shape.numel() for shape in shapes]
-        with torch.inference_mode(False):  # tensors made in inference mode cannot be changed outside it
-            vector = torch.zeros(sum(sizes), dtype=getattr(torch, feedback.residual_dtype), device=device)
-        for key, shape, array, part in zip(keys, shapes, found, torch.split(vector, sizes), strict=True):
-            if array is not None:
-                part.copy_(array.reshape(-1))
-                if array.is_cuda:  # it is freed now, and may have been loaded in another stream
-                    array.record_stream(torch.cuda.current_stream(array.device))
-            feedback.put(name, key, part.view(shape))
-    known = _VECTORS.setdefault(feedback, {})
-    for (other, some), (_, _, parts) in list(known.items()):
-        if not feedback.has(other, some, parts):
-            del known[other, some]  # frees its memory
-    arrays = [feedback.slot(name, key, shape) for key, shape in zip(keys, shapes, strict=True)]
-    known[name, keys] = shapes, vector, arrays
+        vector, arrays = _copy_into_vector(arrays, shapes, getattr(torch, feedback.residual_dtype), device)
+        for key, array in zip(keys, arrays, strict=True):
+            feedback.put(name, key, array)
+
+    cache = _JOINED.setdefault(feedback, {})
+    for (cached_name, cached_keys), joined in list(cache.items()):
+        if not feedback.has(cached_name, cached_keys, joined.arrays):
+            del cache[cached_name, cached_keys]  # frees its memory
+    cache[name, keys] = _JoinedArrays(vector, shapes, arrays)
     return vector
+
+
+def _copy_into_vector(
+    arrays: Sequence[torch.Tensor | None], shapes: Shapes, dtype: torch.dtype, device: torch.device
+) -> tuple[torch.Tensor, list[torch.Tensor]]:
+    """Returns a new vector of ``arrays``, with zeros for missing ones, and its views of ``shapes``."""
+    sizes = [shape.numel() for shape in shapes]
+    with torch.inference_mode(False):  # tensors made in inference mode cannot be changed outside it
+        vector = torch.zeros(sum(sizes), dtype=dtype, device=device)
+    views = []
+    for array, shape, part in zip(arrays, shapes, torch.split(vector, sizes), strict=True):
+        if array is not None:
+            part.copy_(array.reshape(-1))
+            if array.is_cuda:  # it is about to be freed, and may have been loaded in another stream
+                array.record_stream(torch.cuda.current_stream(array.device))
+        views.append(part.view(shape))
+    return vector, views
 
 
 # ------------------------------------------------------------------------------------------------- spikes
 
 _MAX_GROWTH = 30.0  # from the usual size of a step to that of the next; in ordinary training it is below 3
 _DECAY = 0.999  # of the usual size, per step
-_STRETCHES, _STRETCH = 16, 1 << 10  # sampled to measure a step; all elements would cost a memory pass
+_SAMPLE_RUNS = 16
+_SAMPLE_RUN_NUMEL = 1 << 10
 
 
 class Spikes:
@@ -273,20 +306,28 @@ class Spikes:
         The first size above zero is ordinary. A non-finite size changes nothing. One spike raises the usual
         size 30 times at most, the next in a row 900 times, and so on: after five, any size is usual.
         """
-        seen = torch.where(size.isfinite(), size, 0.0)
-        usual, growth = self._usual.get(key) or (seen, torch.full_like(seen, _MAX_GROWTH))
-        limit = torch.where(usual > 0.0, _MAX_GROWTH * usual, math.inf)
-        spike = seen > limit
-        self._usual[key] = (
-            torch.where(spike, torch.minimum(seen, growth * usual), torch.maximum(seen, _DECAY * usual)),
-            torch.where(spike, growth * growth, _MAX_GROWTH),
-        )
+        finite_size = torch.where(size.isfinite(), size, 0.0)
+        if key not in self._usual:
+            self._usual[key] = (finite_size, torch.full_like(finite_size, _MAX_GROWTH))
+        usual_size, growth = self._usual[key]
+        limit = torch.where(usual_size > 0.0, _MAX_GROWTH * usual_size, math.inf)
+        is_spike = finite_size > limit
+
+        raised_size = torch.minimum(finite_size, growth * usual_size)
+        decayed_size = torch.maximum(finite_size, _DECAY * usual_size)
+        next_size = torch.where(is_spike, raised_size, decayed_size)
+        next_growth = torch.where(is_spike, growth * growth, _MAX_GROWTH)
+        self._usual[key] = (next_size, next_growth)
         return size <= limit
 
 
 _SPIKES: WeakKeyDictionary[ErrorFeedback, Spikes] = WeakKeyDictionary()
 
 
-def _sample(x: torch.Tensor) -> torch.Tensor:
-    apart = x.numel() // _STRETCHES
-    return x if apart <= _STRETCH else x[: _STRETCHES * apart].view(_STRETCHES, apart)[:, :_STRETCH]
+def _take_sample(x: torch.Tensor) -> torch.Tensor:
+    """Returns evenly spaced runs of ``x``: measuring all elements would cost a pass over memory."""
+    stride = x.numel() // _SAMPLE_RUNS
+    if stride <= _SAMPLE_RUN_NUMEL:
+        return x
+    rows = x[: _SAMPLE_RUNS * stride].view(_SAMPLE_RUNS, stride)
+    return rows[:, :_SAMPLE_RUN_NUMEL]

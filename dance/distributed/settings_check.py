@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import hashlib
 import json
+import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -21,37 +22,42 @@ Gather = Callable[[torch.Tensor], torch.Tensor]
 _CPU = torch.device("cpu")
 
 
-def gather_settings(own: Mapping[str, Any], gather: Gather) -> list[dict[str, Any]] | None:
+def gather_settings(settings: Mapping[str, object], gather: Gather) -> list[dict[str, Any]] | None:
     """Returns the settings of all ranks (JSON values) in order of rank, or None if they are equal.
 
     ``gather`` returns the int64 vectors of all ranks, one per row.
     """
-    text = json.dumps(own, sort_keys=True).encode()
+    text = json.dumps(settings, sort_keys=True).encode()
     digest = int.from_bytes(hashlib.sha256(text).digest()[:7], "little")
-    heads = gather(torch.tensor([digest, len(text)], dtype=torch.int64, device="cpu")).tolist()
-    if all(head[0] == digest for head in heads):
+    header = torch.tensor([digest, len(text)], dtype=torch.int64, device="cpu")
+    digests, lengths = gather(header).T.tolist()
+    if set(digests) == {digest}:
         return None
-    words = -(-max(head[1] for head in heads) // 8)
-    rows = gather(torch.frombuffer(bytearray(text.ljust(8 * words)), dtype=torch.int64))
+    padded_text = text.ljust(8 * math.ceil(max(lengths) / 8))
+    rows = gather(torch.frombuffer(bytearray(padded_text), dtype=torch.int64))
     return [json.loads(row.numpy().tobytes()) for row in rows]
 
 
-def by_value(given: Sequence[Mapping[str, Any]], name: str, what: str) -> str | None:
+def by_value(settings_by_rank: Sequence[Mapping[str, object]], name: str, noun: str) -> str | None:
     """Returns the values of a setting with their ranks, such as "0 at nodes 0, 1, 7 at node 2".
 
-    None if they are equal. ``what`` is "rank" or "node".
+    None if they are equal. ``noun`` is "rank" or "node".
     """
-    ranks: dict[str, list[int]] = {}
-    for rank, values in enumerate(given):
-        value = values.get(name)
-        if isinstance(value, list):
+    ranks_by_value: dict[str, list[str]] = {}
+    for rank, settings in enumerate(settings_by_rank):
+        value = settings.get(name)
+        if value is None:
+            value = "not given"
+        elif isinstance(value, list):
             value = " ".join(map(str, value)) or "none"
-        ranks.setdefault("not given" if value is None else str(value), []).append(rank)
-    if len(ranks) == 1:
+        ranks_by_value.setdefault(str(value), []).append(str(rank))
+    if len(ranks_by_value) == 1:
         return None
-    return ", ".join(
-        f"{value} at {what}{'s' * (len(ids) > 1)} {', '.join(map(str, ids))}" for value, ids in ranks.items()
-    )
+    phrases = []
+    for value, ranks in ranks_by_value.items():
+        plural = "s" if len(ranks) > 1 else ""
+        phrases.append(f"{value} at {noun}{plural} {', '.join(ranks)}")
+    return ", ".join(phrases)
 
 
 def has_gloo(group: dist.ProcessGroup | None) -> bool:
@@ -74,7 +80,12 @@ class GroupGather:
     def __init__(self, group: dist.ProcessGroup | None, device: torch.device) -> None:
         watch_connections(group)  # methods compare their settings before they copy a model
         self._group = group
-        self._device = "cpu" if has_gloo(group) else "cuda" if device.type == "cpu" else device
+        if has_gloo(group):
+            self._device = _CPU
+        elif device.type == "cpu":
+            self._device = torch.device("cuda")
+        else:
+            self._device = device
         self.bytes_sent = 0
 
     def __call__(self, values: torch.Tensor) -> torch.Tensor:
@@ -94,7 +105,7 @@ def gather_nbytes(num_bytes: int, world: int) -> int:
 
 
 def check_same(
-    caller: str, own: Mapping[str, Any], group: dist.ProcessGroup | None, device: torch.device = _CPU
+    caller: str, settings: Mapping[str, object], group: dist.ProcessGroup | None, device: torch.device = _CPU
 ) -> int:
     """Raises ValueError, at all ranks of ``group``, if a setting differs; returns the bytes sent.
 
@@ -103,9 +114,9 @@ def check_same(
     if dist.get_world_size(group) == 1:
         return 0
     gather = gather_over(group, device)
-    given = gather_settings(own, gather) or []
-    for name in own:
-        if values := by_value(given, name, "rank"):
+    settings_by_rank = gather_settings(settings, gather) or []
+    for name in settings:
+        if values := by_value(settings_by_rank, name, "rank"):
             raise ValueError(f"{caller}: ranks differ in {name}: {values}; pass the same at all ranks")
     return gather.bytes_sent
 
@@ -117,10 +128,10 @@ def common_seed(seed: int, group: dist.ProcessGroup | None, device: torch.device
     """
     if device.type != "cuda" or not has_nccl(group):
         return seed
-    given = gather_settings({"seed": int(seed)}, gather_over(group, device))
-    return seed if given is None else int(given[0]["seed"])
+    settings_by_rank = gather_settings({"seed": int(seed)}, gather_over(group, device))
+    return seed if settings_by_rank is None else int(settings_by_rank[0]["seed"])
 
 
-def codec_in_words(codec: Any) -> str:
+def codec_in_words(codec: object) -> str:
     """Returns a codec as text, or the class name of a policy, for `check_same`."""
     return str(codec) if isinstance(codec, (str, Codec)) else type(codec).__name__

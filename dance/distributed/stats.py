@@ -44,10 +44,10 @@ def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
     Its `explain` says which codec it would choose for a `Send` and why; its log has past choices. To resume,
     call `state_dict` and `load_state_dict` at all ranks.
     """
-    from dance.distributed.policies import resolve
+    from dance.distributed.policies import get_auto
 
-    auto: Policy = resolve("auto", "", group_and_state(process_group(group))[1], feedback=feedback)
-    return auto
+    _, state = group_and_state(process_group(group))
+    return get_auto(state, feedback=feedback)
 
 
 def links(group: GroupLike = None) -> dict[int, LinkMeter]:

@@ -1,5 +1,6 @@
 """`TwoLevel` wraps a transport: torch's own collectives within each site, and that transport along the lanes.
 
+A site is a set of ranks with fast links, and lane j joins the j-th ranks of all sites (`Hierarchy`).
 A reduction adds up the tensors of a site. Each lane reduces one share of that sum between the sites, and its
 ranks broadcast the result within their sites. So every element crosses the slow link once.
 
@@ -29,33 +30,41 @@ from dance.errors import NonFiniteError, PeerError
 from dance.plan import Span, shards
 
 Tensors = Sequence[torch.Tensor]
+SpansByLane = Sequence[Sequence[Span]]  # for each lane, the spans of one vector that it carries
+
+_NO_RANK = -1
 
 
 class TwoLevel(Transport):
     """Executes a call between the sites of ``levels``, with the transport ``inner`` along their lanes."""
 
     def __init__(self, levels: Hierarchy, inner: Transport) -> None:
-        self.levels, self.inner = levels, inner
-        self.stats, self.encodes, self.watch = inner.stats, inner.encodes, inner.watch
+        self.levels = levels
+        self.inner = inner
+        self.stats = inner.stats
+        self.encodes = inner.encodes
+        self.watch = inner.watch
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Work | None:
-        worker, vectors = self.levels.state.worker, [each.values for each in buffers]
+        worker = self.levels.state.worker
+        vectors = [buffer.values for buffer in buffers]
         if self.encodes:
             if self.watch is not None:
                 worker.drain()  # a site runs one call at a time
             TwoLevelCall(self.levels, request, self.inner, vectors, buffers).run(out)
             return None
+
         # The group's thread must not hold the whole group, which a direct transport does.
-        body = partial(
-            TwoLevelCall(self.levels, request, self.inner.over(self.levels.within), vectors).run, out
-        )
+        site_transport = self.inner.over(self.levels.within)
+        call = TwoLevelCall(self.levels, request, site_transport, vectors)
+        run_call = partial(call.run, out)
         work = Work(self.stats, [out])
         if not (request.async_op and out.is_cpu):
             worker.drain()  # calls within a site are matched by their order
         if out.is_cpu:
-            worker.submit(lambda: work.finish(capture_exception(body)))
+            worker.submit(lambda: work.finish(capture_exception(run_call)))
         else:
-            body()
+            run_call()
             work.finish(None)
         return work
 
@@ -93,14 +102,16 @@ class TwoLevelCall:
 
     def run(self, out: torch.Tensor) -> None:
         """Executes the call. Errors on any lane are raised at all ranks of the site."""
-        name, levels = self.request.collective, self.levels
+        name = self.request.collective
+        levels = self.levels
         if levels.in_call:
             raise PeerError(f"{name}: an earlier call was interrupted within this site; restart all ranks")
         levels.in_call = True
+        is_inference = any(tensor.is_inference() for tensor in (*self.vectors, out))
         try:
-            with torch.inference_mode(any(each.is_inference() for each in (*self.vectors, out))):
-                self._check_same()
-                getattr(self, f"_{name}")(out)
+            with torch.inference_mode(is_inference):
+                self._check_same_call()
+                self._run_collective(out)
         except _EndedTogetherError as ended:
             levels.in_call = False
             raise ended.args[0] from ended.args[0].__cause__
@@ -113,135 +124,190 @@ class TwoLevelCall:
                     "whole site; fix the input or pass nonfinite='zero'"
                 )
 
-    def _all_reduce(self, out: torch.Tensor) -> None:
-        spans = self.lane_spans()
-        totals = self._reduce([[[span] for span in each] for each in spans], None)
-        self.settle(totals, spans)
+    def _run_collective(self, out: torch.Tensor) -> None:
+        match self.request.collective:
+            case "all_reduce":
+                self._all_reduce()
+            case "reduce_scatter":
+                self._reduce_scatter(out)
+            case "all_gather":
+                self._all_gather(out)
+            case "broadcast":
+                self._broadcast(out)
+            case collective:
+                raise NotImplementedError(f"{collective} does not run in two levels")
+
+    def _all_reduce(self) -> None:
+        spans_by_vector = self.lane_spans()
+        one_span_per_lane = [[[span] for span in spans] for spans in spans_by_vector]
+        totals = self._reduce(one_span_per_lane, out_numel=None)
+        self.settle(totals, spans_by_vector)
         for vector, total in zip(self.vectors, totals, strict=True):
-            vector.copy_(total.div_(self.levels.world) if self.request.mean else total)
+            if self.request.mean:
+                total.div_(self.levels.world)
+            vector.copy_(total)
 
     def lane_spans(self) -> list[Sequence[Span]]:
         """Returns for each vector of an all-reduce the share of each lane."""
-        count = self.levels.num_lanes
-        spans: list[Sequence[Span]] = [shards(len(each), count) for each in self.vectors]
-        for k, buffer in enumerate(self.buffers):
+        num_lanes = self.levels.num_lanes
+        spans_by_vector: list[Sequence[Span]] = [shards(len(vector), num_lanes) for vector in self.vectors]
+        for index, buffer in enumerate(self.buffers):
             if buffer.gathers:  # it cannot be divided, so lanes take turns
-                spans[k] = [(0, len(buffer.values) * (lane == k % count)) for lane in range(count)]
-        return spans
+                spans = [(0, 0)] * num_lanes
+                spans[index % num_lanes] = (0, len(buffer.values))
+                spans_by_vector[index] = spans
+        return spans_by_vector
 
     def _reduce_scatter(self, out: torch.Tensor) -> None:
         """Lane j reduces the parts of the j-th ranks of all sites, with zeros for sites that have none."""
-        numel, levels = len(out), self.levels
-        parts = [
-            [each[lane] if lane < len(each) else levels.world for each in levels.sites]
-            for lane in range(levels.num_lanes)
-        ]
-        [total] = self._reduce([[[(k * numel, (k + 1) * numel) for k in each] for each in parts]], numel)
+        levels = self.levels
+        numel = len(out)
+        spans_by_lane = []
+        for lane in range(levels.num_lanes):
+            # The span of rank ``world`` lies beyond the input, where `_select_spans` reads zeros.
+            receivers = [site[lane] if lane < len(site) else levels.world for site in levels.sites]
+            spans_by_lane.append([(rank * numel, (rank + 1) * numel) for rank in receivers])
+        [total] = self._reduce([spans_by_lane], out_numel=numel)
         self.settle((), ())
-        out.copy_(total.div_(levels.world) if self.request.mean else total)
+        if self.request.mean:
+            total.div_(levels.world)
+        out.copy_(total)
 
     def _all_gather(self, out: torch.Tensor) -> None:
         """Every rank encodes its own input; on other lanes than its own it sends zeros."""
-        levels, numel = self.levels, len(self.vectors[0])
-        rows = out.new_empty(levels.num_lanes, len(levels.sites), numel)
+        levels = self.levels
+        numel = len(self.vectors[0])
+        gathered = out.new_empty(levels.num_lanes, len(levels.sites), numel)
         for lane in levels.lanes:
-            vectors, buffers = self.vectors, self.buffers
+            vector = self.vectors[0]
+            buffers = self.buffers
             if lane != levels.index:
-                vectors = [torch.zeros_like(vectors[0])]
-                buffers = [replace(each, values=vectors[0], residual=None) for each in buffers]
-            self._cross(lane, vectors[0], buffers, rows[lane].view(-1))
-        size = rows[0].numel()
-        self.settle([rows.view(-1)], [[(k * size, (k + 1) * size) for k in range(len(rows))]])
+                vector = torch.zeros_like(vector)
+                buffers = [replace(buffer, values=vector, residual=None) for buffer in buffers]
+            self._run_on_lane(lane, vector, buffers, gathered[lane].view(-1))
+
+        lane_numel = gathered[0].numel()
+        spans = [(lane * lane_numel, (lane + 1) * lane_numel) for lane in range(levels.num_lanes)]
+        self.settle([gathered.view(-1)], [spans])
         for site, ranks in enumerate(levels.sites):
             for lane, rank in enumerate(ranks):
-                out[rank * numel : (rank + 1) * numel] = rows[lane, site]
+                out[rank * numel : (rank + 1) * numel] = gathered[lane, site]
 
     def _broadcast(self, out: torch.Tensor) -> None:
         """The source encodes everything, for its own lane."""
         assert self.request.source is not None
         _, lane = self.levels.place(self.request.source)
         if lane in self.levels.lanes:
-            self._cross(lane, self.vectors[0], self.buffers, out)
-        self.settle([out], [[(0, 0)] * lane + [(0, len(out))]])
+            self._run_on_lane(lane, self.vectors[0], self.buffers, out)
+        spans = [(0, 0)] * self.levels.num_lanes
+        spans[lane] = (0, len(out))
+        self.settle([out], [spans])
 
-    def _reduce(self, spans: Sequence[Sequence[Sequence[Span]]], out_numel: int | None) -> Tensors:
+    def _reduce(self, spans: Sequence[SpansByLane], out_numel: int | None) -> Tensors:
         """Adds up each vector within the site, then its ``spans`` of each lane between the sites.
 
         Returns the sums, complete in the spans of this rank's lanes. With ``out_numel`` the lanes
         reduce-scatter, and the result is that of this rank.
         """
-        totals = [
-            self._site_sum(vector, buffer, by_lane, in_place=out_numel is None)
-            for vector, buffer, by_lane in zip_longest(self.vectors, self.buffers, spans)
-        ]
+        totals = []
+        for vector, buffer, spans_by_lane in zip_longest(self.vectors, self.buffers, spans):
+            totals.append(self._sum_over_site(vector, buffer, spans_by_lane, in_place=out_numel is None))
+
         results = totals
         for lane in self.levels.lanes:
-            taken = [_take(total, each[lane]) for total, each in zip(totals, spans, strict=True)]
-            filled = [k for k, each in enumerate(taken) if len(each)]
-            out = taken[0] if out_numel is None else taken[0].new_empty(out_numel)
+            lane_out = self._reduce_on_lane(lane, totals, spans, out_numel)
             if out_numel is not None and lane == self.levels.index:
-                results = [out]
-            shares = {
-                k: _share(self.buffers[k], taken[k], spans[k][lane], lane) for k in filled if self.buffers
-            }
-            if filled:
-                self._cross(lane, taken[0], [self.buffers[k].sent_as(v) for k, v in shares.items()], out)
-            for k, share in shares.items():
-                _put_back(share, spans[k][lane])
-        for buffer in self.buffers if self._reads_packets and not self._errors else ():
-            if buffer.residual is not None:
-                buffer.residual.drop_spike(buffer.codec)
+                results = [lane_out]
+
+        if self._reads_packets and not self._errors:
+            for buffer in self.buffers:
+                if buffer.residual is not None:
+                    buffer.residual.drop_spike(buffer.codec)
         return results
 
-    def _site_sum(
-        self, x: torch.Tensor, buffer: EncodeBuffer | None, spans: Sequence[Sequence[Span]], *, in_place: bool
+    def _reduce_on_lane(
+        self, lane: int, totals: Tensors, spans: Sequence[SpansByLane], out_numel: int | None
+    ) -> torch.Tensor:
+        """Reduces the lane's part of this site's ``totals`` between the sites, and returns its output."""
+        parts = [_select_spans(total, spans[index][lane]) for index, total in enumerate(totals)]
+        out = parts[0] if out_numel is None else parts[0].new_empty(out_numel)
+        if all(len(part) == 0 for part in parts):
+            return out
+
+        shares = {}
+        for index, buffer in enumerate(self.buffers):
+            if len(parts[index]) > 0:
+                shares[index] = _make_share(buffer, parts[index], spans[index][lane], lane)
+        send_buffers = [share.whole.sent_as(share) for share in shares.values()]
+        self._run_on_lane(lane, parts[0], send_buffers, out)
+        for index, share in shares.items():
+            _store_share_state(share, spans[index][lane])
+        return out
+
+    def _sum_over_site(
+        self, vector: torch.Tensor, buffer: EncodeBuffer | None, spans: SpansByLane, *, in_place: bool
     ) -> torch.Tensor:
         """Returns the sum over the site, with the residuals of other ranks' lanes; it is rounded once."""
-        is_half = x.dtype in (torch.float16, torch.bfloat16)
-        total = x.to(torch.float32 if is_half else x.dtype, copy=not in_place)
-        others = [slice(*span) for k, each in enumerate(spans) if k not in self.levels.lanes for span in each]
-        if buffer is not None and buffer.residual is not None and buffer.residual.momentum:
-            # In the sum they would count as new input, and gain momentum again.
-            for state in (buffer.residual.values, buffer.residual.velocity):
-                self._within([(dist.all_reduce, state)])
-                for part in others:
-                    state[part] = 0.0
-        elif buffer is not None and (errors := buffer.residual_of((0, len(x)))) is not None:
-            for part in others:
-                total[part] += errors[part]
-                errors[part] = 0.0
-        self._within([(dist.all_reduce, total)])
-        # The mean of float16 values is finite where their sum is not.
-        return total if self.buffers and self.request.mean and x.dtype == torch.float16 else total.to(x.dtype)
+        is_half = vector.dtype in (torch.float16, torch.bfloat16)
+        total = vector.to(torch.float32 if is_half else vector.dtype, copy=not in_place)
+        if buffer is not None:
+            self._hand_over_residuals(buffer, total, spans)
+        self._run_within_site([(dist.all_reduce, total)])
+        if self.buffers and self.request.mean and vector.dtype == torch.float16:
+            return total  # the mean of float16 values is finite where their sum is not
+        return total.to(vector.dtype)
 
-    def _cross(self, lane: int, x: torch.Tensor, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
+    def _hand_over_residuals(self, buffer: EncodeBuffer, total: torch.Tensor, spans: SpansByLane) -> None:
+        """Passes this rank's residuals in lanes that it does not serve to the ranks that serve them."""
+        foreign_spans: list[Span] = []
+        for lane, lane_spans in enumerate(spans):
+            if lane not in self.levels.lanes:
+                foreign_spans.extend(lane_spans)
+
+        if buffer.residual is not None and buffer.residual.momentum:
+            # In the total they would count as new input, and gain momentum again.
+            for state in (buffer.residual.values, buffer.residual.velocity):
+                self._run_within_site([(dist.all_reduce, state)])
+                for start, stop in foreign_spans:
+                    state[start:stop] = 0.0
+            return
+
+        residual = buffer.residual_of((0, len(total)))
+        if residual is not None:
+            for start, stop in foreign_spans:
+                total[start:stop] += residual[start:stop]
+                residual[start:stop] = 0.0
+
+    def _run_on_lane(
+        self, lane: int, vector: torch.Tensor, buffers: Sequence[EncodeBuffer], out: torch.Tensor
+    ) -> None:
         """Executes the collective between the ranks of one lane, where a site is one rank.
 
         `settle` raises its error, so that other lanes and the site do not wait.
         """
-        request, levels = self.request, self.levels
-        request = replace(
-            request,
-            op=dist.ReduceOp.SUM if request.mean else request.op,
-            source=None if request.source is None else levels.place(request.source)[0],
-            nonfinite="zero",
-        )
+        source_site = None
+        if self.request.source is not None:
+            source_site, _ = self.levels.place(self.request.source)
+        op = dist.ReduceOp.SUM if self.request.mean else self.request.op
+        request = replace(self.request, op=op, source=source_site, nonfinite="zero")
         try:
-            pending = self.inner.over(levels.lanes[lane]).run(
-                request, buffers or [EncodeBuffer(EXACT, x)], out
-            )
-            if pending is not None:
-                pending.wait()
-            self._nonfinite |= self._reads_packets and bool(self.inner.stats.nonfinite)
+            transport = self.inner.over(self.levels.lanes[lane])
+            work = transport.run(request, buffers or [EncodeBuffer(EXACT, vector)], out)
+            if work is not None:
+                work.wait()
+            if self._reads_packets and self.inner.stats.nonfinite:
+                self._nonfinite = True
         except Exception as error:
             self._errors.append(error)
 
-    def _check_same(self) -> None:
+    def _check_same_call(self) -> None:
         """Compares the calls within the site, because gloo aborts a process that receives too much."""
         request = self.request
-        said = request.collective, request.mean, request.source, [(len(x), x.dtype) for x in self.vectors]
-        digest = zlib.crc32(repr(said).encode())
-        if self._most([digest, -digest], []) != [digest, -digest]:
+        layouts = [(len(vector), vector.dtype) for vector in self.vectors]
+        signature = (request.collective, request.mean, request.source, layouts)
+        digest = zlib.crc32(repr(signature).encode())
+        # All digests are equal if this one is both their maximum and their minimum.
+        if self._max_over_site([digest, -digest], []) != [digest, -digest]:
             raise _EndedTogetherError(
                 PeerError(
                     f"{request.collective}: ranks of this site differ in collective, operation, source, size "
@@ -251,30 +317,36 @@ class TwoLevelCall:
 
     def settle(self, vectors: Tensors, spans: Sequence[Sequence[Span]]) -> None:
         """Broadcasts the span of each lane of each vector within the site, and raises the lanes' errors."""
-        broadcasts = [
-            (partial(dist.broadcast, group_src=lane % self.levels.size), vector[start:stop].view(torch.uint8))
-            for vector, each in zip(vectors, spans, strict=True)
-            for lane, (start, stop) in enumerate(each)
-            if stop > start
-        ]
+        broadcasts: list[PlainCall] = []
+        for vector, lane_spans in zip(vectors, spans, strict=True):
+            for lane, (start, stop) in enumerate(lane_spans):
+                if stop > start:
+                    broadcast = partial(dist.broadcast, group_src=lane % self.levels.size)
+                    broadcasts.append((broadcast, vector[start:stop].view(torch.uint8)))
+
         rank = self.levels.sites[self.levels.site][self.levels.index]
-        failed, nonfinite = self._most([rank if self._errors else -1, self._nonfinite], broadcasts)
+        status = [rank if self._errors else _NO_RANK, self._nonfinite]
+        failed_rank, nonfinite = self._max_over_site(status, broadcasts)
         self._nonfinite = bool(nonfinite)
-        if failed >= 0:
-            text = (
-                f"{self.request.collective}: rank {failed} of this site failed between sites; see its error"
-            )
-            raise _EndedTogetherError(self._errors.pop(0) if self._errors else PeerError(text))
+        if self._errors:
+            raise _EndedTogetherError(self._errors.pop(0))
+        if failed_rank != _NO_RANK:
+            name = self.request.collective
+            message = f"{name}: rank {failed_rank} of this site failed between sites; see its error"
+            raise _EndedTogetherError(PeerError(message))
 
-    def _most(self, values: list[int], beside: Sequence[PlainCall]) -> list[int]:
-        """Returns the maxima over the site; over NCCL, where reading would block, just ``values``."""
-        most = torch.tensor(values, dtype=torch.int64, device="cpu")
+    def _max_over_site(self, values: list[int], calls: Sequence[PlainCall]) -> list[int]:
+        """Runs ``calls`` within the site, and with them finds the maxima of ``values`` over its ranks.
+
+        Over NCCL, where reading the maxima would block, it returns just ``values``.
+        """
+        maxima = torch.tensor(values, dtype=torch.int64, device="cpu")
         if self.vectors[0].is_cpu and self.inner.watch is None:
-            beside = [*beside, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), most)]
-        self._within(beside)
-        return most.tolist()
+            calls = [*calls, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), maxima)]
+        self._run_within_site(calls)
+        return maxima.tolist()
 
-    def _within(self, calls: Sequence[PlainCall]) -> None:
+    def _run_within_site(self, calls: Sequence[PlainCall]) -> None:
         """Executes collectives of torch within the site."""
         try:
             self.inner.run_plain(self.levels.within, calls)
@@ -286,31 +358,47 @@ class _EndedTogetherError(Exception):
     """Carries an error that ends a call at all ranks of a site, whose group thus stays usable."""
 
 
-def _take(vector: torch.Tensor, spans: Sequence[Span]) -> torch.Tensor:
+def _select_spans(vector: torch.Tensor, spans: Sequence[Span]) -> torch.Tensor:
     """Returns one span as a view, several as a copy; one beyond the end of ``vector`` is zeros."""
     if len(spans) == 1:
-        return vector[slice(*spans[0])]
-    return torch.cat([vector[a:b] if b <= len(vector) else vector.new_zeros(b - a) for a, b in spans])
+        start, stop = spans[0]
+        return vector[start:stop]
+    parts = []
+    for start, stop in spans:
+        if stop <= len(vector):
+            parts.append(vector[start:stop])
+        else:
+            parts.append(vector.new_zeros(stop - start))
+    return torch.cat(parts)
 
 
-def _share(whole: EncodeBuffer, values: torch.Tensor, spans: Sequence[Span], lane: int) -> Share:
-    residual = None if whole.residual is None else whole.residual.part(partial(_take, spans=spans))
-    errors = whole.residual_of(spans[0]) if residual is None else residual.values
+def _write_spans(vector: torch.Tensor, spans: Sequence[Span], values: torch.Tensor) -> None:
+    """The inverse of `_select_spans`, for spans of equal length."""
+    for (start, stop), part in zip(spans, values.chunk(len(spans)), strict=True):
+        if stop <= len(vector):
+            vector[start:stop] = part
+
+
+def _make_share(whole: EncodeBuffer, values: torch.Tensor, spans: Sequence[Span], lane: int) -> Share:
+    """Returns a buffer that encodes ``values`` with the residual that ``whole`` has in ``spans``."""
+    if whole.residual is None:
+        residual = None
+        errors = whole.residual_of(spans[0])
+    else:
+        residual = whole.residual.part(partial(_select_spans, spans=spans))
+        errors = residual.values
     key = f"{whole.key} lane {lane}"
     return Share(
         whole.codec, values, residual, key, whole.seed, whole.step, whole.rank, whole=whole, errors=errors
     )
 
 
-def _put_back(share: Share, spans: Sequence[Span]) -> None:
+def _store_share_state(share: Share, spans: Sequence[Span]) -> None:
     """Copies the residuals and the non-finite index of an encoded share back to the whole buffer."""
     whole = share.whole
     whole.nonfinite_at = max(whole.nonfinite_at, share.nonfinite_at)
-    if len(spans) > 1 and share.residual is not None and whole.residual is not None:
-        for name in ("values", "velocity") if whole.residual.momentum else ("values",):
-            vector = getattr(whole.residual, name)
-            for (start, stop), part in zip(
-                spans, getattr(share.residual, name).chunk(len(spans)), strict=True
-            ):
-                if stop <= len(vector):
-                    vector[start:stop] = part
+    is_copy = len(spans) > 1
+    if is_copy and share.residual is not None and whole.residual is not None:
+        _write_spans(whole.residual.values, spans, share.residual.values)
+        if whole.residual.momentum:
+            _write_spans(whole.residual.velocity, spans, share.residual.velocity)

@@ -13,7 +13,7 @@ from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, S
 from dance.policy.fixed import Fixed
 
 
-def for_tensor(like: Any, target: str) -> tuple[Any, bool]:
+def for_tensor(like: Codec | Policy, target: str) -> tuple[Codec | Policy, bool]:
     """Returns the codec or policy of the tensor ``target``, and whether a `PerLayer` rule matched.
 
     That is ``like`` itself unless it is a policy with rules.

@@ -15,7 +15,8 @@ from processes import run_ranks
 
 import dance
 import dance.distributed as dd
-from dance.distributed.work import DirectCallTimer, Work
+from dance.distributed.call_stats import DirectCallTimer
+from dance.distributed.work import Work
 from dance.policy import Decision, Fixed, Outcome, Schedule, Send
 
 pytestmark = pytest.mark.processes
