@@ -1,4 +1,7 @@
-"""Three small fine-tuning tasks. Only a model's last block is trained, so its inputs are computed once."""
+"""Three small fine-tuning tasks, and a small transformer that is trained from scratch.
+
+Fine-tuning trains only a model's last block, so the inputs of that block are computed once.
+"""
 
 from __future__ import annotations
 
@@ -13,7 +16,7 @@ from typing import Any
 
 import torch
 from torch.nn.functional import cross_entropy
-from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer
+from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
 
 MOST_RANKS = 4
 _ENCODER, _GPT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilgpt2"
@@ -27,6 +30,12 @@ def _cached(path: Path, compute: Callable[[], Any]) -> Any:
             torch.save(compute(), path.with_suffix(".part"))
         path.with_suffix(".part").replace(path)
     return torch.load(path, mmap=True)
+
+
+def _read_python_sources() -> str:
+    """Returns the beginnings of the modules of the standard library."""
+    paths = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
+    return "".join(path.read_text("utf8")[:8000] for path in paths)
 
 
 class Top(torch.nn.Module):
@@ -115,8 +124,7 @@ class Texts(Task):
         del self._body
 
     def _features(self) -> tuple[torch.Tensor, ...]:
-        sources = sorted(Path(sysconfig.get_path("stdlib")).glob("*.py"))
-        code = "".join(each.read_text("utf8")[:8000] for each in sources)
+        code = _read_python_sources()
         english = "\n".join(dict.fromkeys(part for each in topics.values() for part in each.split("\n\n")))
         tokenizer, chosen = AutoTokenizer.from_pretrained(_GPT), []
         for text in (code, english):
@@ -158,8 +166,47 @@ class Lora(Texts):
         return Top(self, block=inject_adapter_in_model(config, copy.deepcopy(self._block)))
 
 
+class FromScratch(Task):
+    """All 239,000 weights of a GPT-2 with two blocks learn the characters of Python's sources."""
+
+    steps, batch = 300, 4
+    _CONTEXT = 32
+
+    def __init__(self, _folder: Path) -> None:
+        count = self.steps * MOST_RANKS * self.batch
+        self.training, self.held_out = torch.arange(count + 512).tensor_split([count])
+        text = " ".join(_read_python_sources().split())
+        characters = torch.tensor(list(text.encode("ascii", errors="ignore")))
+        windows = characters.unfold(0, self._CONTEXT + 1, self._CONTEXT + 1)
+        order = torch.randperm(len(windows), generator=torch.Generator().manual_seed(0))
+        self._windows = windows[order]
+
+    def model(self) -> Top:
+        config = GPT2Config(
+            vocab_size=128,
+            n_positions=self._CONTEXT,
+            n_embd=96,
+            n_layer=2,
+            n_head=4,
+            activation_function="gelu",
+            resid_pdrop=0.0,
+            embd_pdrop=0.0,
+            attn_pdrop=0.0,
+            bos_token_id=None,
+            eos_token_id=None,
+            use_cache=False,
+        )
+        return Top(self, gpt=GPT2LMHeadModel(config))
+
+    def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
+        windows = self._windows[rows]
+        logits = layers["gpt"](windows[:, :-1]).logits
+        return cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
+
+
 TASKS: dict[str, Callable[[Path], Task]] = {
     "classification": Classification,
     "two texts": TwoTexts,
     "LoRA": Lora,
+    "from scratch": FromScratch,
 }
