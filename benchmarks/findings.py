@@ -15,7 +15,6 @@ from typing import Any
 
 import dance
 from benchmarks.markdown import command_of
-from benchmarks.performance import cpu_name
 
 RESULTS = Path(__file__).parent / "results"
 
@@ -91,6 +90,30 @@ def machine() -> dict[str, Any]:
         "dance": info["version"],
         "date": time.strftime("%Y-%m-%d"),
     }
+
+
+def cpu_name() -> str:
+    """The CPU's model name as the kernel tells it."""
+    try:
+        lines = Path("/proc/cpuinfo").read_text().splitlines()
+    except OSError:
+        lines = []
+    named = (line.split(":", 1)[1].strip() for line in lines if line.startswith("model name"))
+    return next(named, platform.processor() or platform.machine())
+
+
+def heading(found: Findings) -> str:
+    """Which command ran where, and what of it failed."""
+    m = found.machine
+    lines = [
+        f"`{found.command}` on {m['cpu']}, {m['cpus']} CPUs ({m['cpu_target']}), Linux {m['linux']}, "
+        f"torch {m['torch']}, dance {m['dance']}, {found.seconds / 60:.0f} minutes."
+    ]
+    if found.failures:
+        lines.append(f"Not measured: {'; '.join(found.failures)}.")
+    elif not found.complete:
+        lines.append("Interrupted: not all was measured.")
+    return "\n".join(lines)
 
 
 def say(text: str) -> None:

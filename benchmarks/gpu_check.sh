@@ -116,8 +116,8 @@ for each in "$@"; do
     test) stage test 120 "${tests[@]}" ;;
     two)
       if "$python" -c 'import sys, torch; sys.exit(torch.cuda.device_count() < 2)'; then
-        stage overlap 60 "${two[@]}" benchmarks.gpu_overlap
-        stage levels 60 "${two[@]}" benchmarks.hierarchy --check
+        stage overlap 60 "${two[@]}" benchmarks.gpu.overlap
+        stage levels 60 "${two[@]}" benchmarks.collectives.hierarchy --check
       else
         echo "== two: not run, overlap and two levels need two GPUs" | tee -a "$out/summary.txt"
       fi ;;

@@ -8,10 +8,7 @@ import statistics
 import sys
 from collections.abc import Mapping, Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
-
-if TYPE_CHECKING:
-    from benchmarks.findings import Findings
+from typing import Any
 
 
 def table(columns: Sequence[str], rows: Sequence[Sequence[str]], left: int) -> str:
@@ -40,20 +37,6 @@ def write_page(results: Path, title: str, *parts: str) -> None:
     page = results.with_suffix(".md")
     page.write_text("\n\n".join(part for part in (f"# {title}", *parts) if part) + "\n", encoding="utf-8")
     print(f"wrote {page.name}", file=sys.stderr)
-
-
-def heading(found: Findings) -> str:
-    """Which command ran where, and what of it failed."""
-    m = found.machine
-    lines = [
-        f"`{found.command}` on {m['cpu']}, {m['cpus']} CPUs ({m['cpu_target']}), Linux {m['linux']}, "
-        f"torch {m['torch']}, dance {m['dance']}, {found.seconds / 60:.0f} minutes."
-    ]
-    if found.failures:
-        lines.append(f"Not measured: {'; '.join(found.failures)}.")
-    elif not found.complete:
-        lines.append("Interrupted: not all was measured.")
-    return "\n".join(lines)
 
 
 def spread(values: Sequence[float], form: str = ".2f") -> str:

@@ -22,7 +22,7 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from benchmarks.targets import NOTHING_SENT
+from benchmarks.kernels.targets import NOTHING_SENT
 from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"

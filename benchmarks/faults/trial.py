@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 from pathlib import Path
 
-from benchmarks.findings import Findings
-from benchmarks.markdown import heading, write_page
+from benchmarks.findings import Findings, heading
+from benchmarks.markdown import write_page
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -20,8 +20,8 @@ import torch
 import torch.distributed as dist
 
 import dance
-from benchmarks.findings import RESULTS, findings, say
-from benchmarks.markdown import heading, table, write_page
+from benchmarks.findings import RESULTS, findings, heading, say
+from benchmarks.markdown import table, write_page
 from benchmarks.own_gan.networks import Gan
 from benchmarks.own_gan.tasks import Task
 from benchmarks.testbed.namespaces import Testbed

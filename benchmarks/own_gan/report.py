@@ -10,8 +10,8 @@ from pathlib import Path
 import torch
 from matplotlib.figure import Figure
 
-from benchmarks.findings import Findings
-from benchmarks.markdown import heading, table, write_page
+from benchmarks.findings import Findings, heading
+from benchmarks.markdown import table, write_page
 from benchmarks.own_gan.runs import Run
 from benchmarks.own_gan.scores import draw_samples
 from benchmarks.own_gan.studies import STUDIES

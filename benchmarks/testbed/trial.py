@@ -1,6 +1,6 @@
 """A measurement by the ranks of a group over a link: rank 0 tells its parent what was measured.
 
-    with trial("benchmarks.collectives", bed, work) as records:      # in the parent
+    with trial("benchmarks.collectives.all_reduce", bed, work) as records:      # in the parent
         for record in records: ...
     sys.exit(0 if at_rank(measure) else main())                      # in the module
 

@@ -17,8 +17,8 @@ from pathlib import Path
 from statistics import fmean
 from typing import Any, Literal
 
-from benchmarks.findings import RESULTS, Findings, findings, load, save, say
-from benchmarks.markdown import heading, table, write_page
+from benchmarks.findings import RESULTS, Findings, findings, heading, load, save, say
+from benchmarks.markdown import table, write_page
 from benchmarks.testbed.ranks import Loopback, end_on_sigterm
 from benchmarks.testbed.trial import Parent, at_rank, trial
 from benchmarks.trainer_quality.ways import ALONE, DDP, LINE, ONCE, OPTIONS, RATES

@@ -16,7 +16,7 @@ from typing import Any
 
 import torch
 from torch.nn.functional import cross_entropy
-from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer, GPT2Config, GPT2LMHeadModel
+from transformers import AutoModel, AutoModelForCausalLM, AutoTokenizer, LlamaConfig, LlamaForCausalLM
 
 MOST_RANKS = 4
 _ENCODER, _GPT = "sentence-transformers/all-MiniLM-L6-v2", "distilbert/distilgpt2"
@@ -167,7 +167,7 @@ class Lora(Texts):
 
 
 class FromScratch(Task):
-    """All 239,000 weights of a GPT-2 with two blocks learn the characters of Python's sources."""
+    """All 246,000 weights of a Llama with two blocks learn the characters of Python's sources."""
 
     steps, batch = 300, 4
     _CONTEXT = 32
@@ -182,25 +182,19 @@ class FromScratch(Task):
         self._windows = windows[order]
 
     def model(self) -> Top:
-        config = GPT2Config(
+        config = LlamaConfig(
             vocab_size=128,
-            n_positions=self._CONTEXT,
-            n_embd=96,
-            n_layer=2,
-            n_head=4,
-            activation_function="gelu",
-            resid_pdrop=0.0,
-            embd_pdrop=0.0,
-            attn_pdrop=0.0,
-            bos_token_id=None,
-            eos_token_id=None,
+            hidden_size=96,
+            intermediate_size=256,
+            num_hidden_layers=2,
+            num_attention_heads=4,
             use_cache=False,
         )
-        return Top(self, gpt=GPT2LMHeadModel(config))
+        return Top(self, llama=LlamaForCausalLM(config))
 
     def loss(self, layers: torch.nn.ModuleDict, rows: torch.Tensor) -> torch.Tensor:
         windows = self._windows[rows]
-        logits = layers["gpt"](windows[:, :-1]).logits
+        logits = layers["llama"](windows[:, :-1]).logits
         return cross_entropy(logits.flatten(0, 1), windows[:, 1:].flatten())
 
 

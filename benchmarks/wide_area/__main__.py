@@ -12,8 +12,8 @@ import argparse
 import importlib
 from pathlib import Path
 
-from benchmarks.findings import RESULTS, findings, say
-from benchmarks.markdown import heading, write_page
+from benchmarks.findings import RESULTS, findings, heading, say
+from benchmarks.markdown import write_page
 from benchmarks.testbed.namespaces import why_unavailable
 from benchmarks.testbed.ranks import end_on_sigterm
 

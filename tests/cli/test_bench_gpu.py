@@ -20,7 +20,7 @@ import torch
 from processes import run_ranks
 
 import dance
-from benchmarks import gpu_report
+from benchmarks.gpu import report as gpu_report
 from dance import cli
 from dance.cli import bench
 from dance.codecs import _native

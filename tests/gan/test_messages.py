@@ -6,7 +6,7 @@ import pytest
 
 pytest.importorskip("torch")
 
-from benchmarks import messages
+from benchmarks.generators import messages
 
 pytestmark = pytest.mark.slow
 

@@ -18,7 +18,11 @@ from dance.policy import Auto
 ROOT = Path(__file__).resolve().parents[2]
 sys.path.insert(0, str(ROOT))
 
-from benchmarks import auto_links, auto_tables, collective_tables  # noqa: E402
+from benchmarks.collectives import (  # noqa: E402
+    auto_links,
+    auto_tables,
+    tables,
+)
 from benchmarks.findings import RESULTS, load  # noqa: E402
 from benchmarks.markdown import command_of, table  # noqa: E402
 from benchmarks.testbed.ranks import Loopback  # noqa: E402
@@ -119,11 +123,20 @@ def test_published_tables_are_those_of_their_figures(name: str, tmp_path: Path) 
     found = load(RESULTS / f"{name}.json")
     assert found is not None
     (tmp_path / f"{name}.md").unlink()
-    collective_tables.publish(name, found, tmp_path / f"{name}.json")
+    tables.publish(name, found, tmp_path / f"{name}.json")
     assert (tmp_path / f"{name}.md").read_text() == (RESULTS / f"{name}.md").read_text()
 
 
-SMALL = [sys.executable, "-m", "benchmarks.collectives", "--quick", "--ranks", "2", "--codecs", "int8"]
+SMALL = [
+    sys.executable,
+    "-m",
+    "benchmarks.collectives.all_reduce",
+    "--quick",
+    "--ranks",
+    "2",
+    "--codecs",
+    "int8",
+]
 
 
 def test_a_run_keeps_what_was_measured_before_ctrl_c(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""No module of the package imports itself by way of others, not even in a function or for its types."""
+"""No module of the package or the benchmarks imports itself through others, even in a function."""
 
 from __future__ import annotations
 
@@ -13,7 +13,8 @@ pytestmark = pytest.mark.medium
 ROOT = Path(__file__).parents[2]
 FILES = {
     ".".join(path.relative_to(ROOT).with_suffix("").parts).removesuffix(".__init__"): path
-    for path in (ROOT / "dance").rglob("*.py")
+    for package in ("dance", "benchmarks")
+    for path in (ROOT / package).rglob("*.py")
 }
 
 

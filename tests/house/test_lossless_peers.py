@@ -7,7 +7,7 @@ import torch
 from safetensors.torch import save_file
 
 import dance
-from benchmarks import lossless
+from benchmarks.kernels import lossless
 
 
 def test_sizes_are_those_of_packets_and_wrong_bits_fail(tmp_path, capsys, monkeypatch):

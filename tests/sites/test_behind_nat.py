@@ -1,4 +1,4 @@
-"""The quick form of `benchmarks.sites`: a hub with one open port, and two sites behind NAT."""
+"""The quick form of `benchmarks.sites.behind_nat`: a hub with one open port, and two sites behind NAT."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks import sites
+from benchmarks.sites import behind_nat
 from benchmarks.testbed.namespaces import NatTestbed
 
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
@@ -17,14 +17,14 @@ pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
 @pytest.fixture(scope="module", autouse=True)
 def _available() -> None:
     pytest.importorskip("asyncssh")
-    if reason := sites.unavailable():
+    if reason := behind_nat.unavailable():
         pytest.skip(reason)
 
 
 def test_any_program_runs_with_a_site_of_two_ranks(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("SITES_ARE_APART", "1")
     programs = str(Path(__file__).with_name("joined_programs.py"))
-    with sites.running(NatTestbed(3, rate_mbps=100.0), [programs, "0"], ranks=2) as run:
+    with behind_nat.running(NatTestbed(3, rate_mbps=100.0), [programs, "0"], ranks=2) as run:
         run.finish()
         places = [json.loads((run.folder / f"{rank}.json").read_text()) for rank in range(4)]
     assert places == [[0, 0, 1], [1, 0, 2], [1, 1, 2], [2, 0, 1]]
@@ -32,8 +32,8 @@ def test_any_program_runs_with_a_site_of_two_ranks(monkeypatch: pytest.MonkeyPat
 
 def test_local_sgd_averages_at_the_hub_and_survives_a_site_and_the_hub() -> None:
     numel, everyone = 1_000_000, (0, 1, 2)
-    program = [sites.PROGRAM, "train", str(numel), "100000", "0.1"]
-    with sites.running(bed := NatTestbed(3, rate_mbps=100.0), program) as run:
+    program = [behind_nat.PROGRAM, "train", str(numel), "100000", "0.1"]
+    with behind_nat.running(bed := NatTestbed(3, rate_mbps=100.0), program) as run:
         run.until_round(everyone, 0.0)
         first, before = run.told(1)[-1]["round"], bed.counters(1)
         run.until_round(everyone, time.time(), rounds=12)
@@ -65,7 +65,7 @@ def test_a_distant_tunnel_uses_bbr_and_tells_its_round_trip(tmp_path: Path) -> N
         pytest.skip("the kernel has no BBR")
     program = tmp_path / "distant.py"
     program.write_text(DISTANT_PROGRAM)
-    with sites.running(NatTestbed(2, rate_mbps=100.0, delay_s=0.01), [str(program)]) as run:
+    with behind_nat.running(NatTestbed(2, rate_mbps=100.0, delay_s=0.01), [str(program)]) as run:
         run.finish()
         for node in (0, 1):
             output = run.log(node).partition("round trip")[2]

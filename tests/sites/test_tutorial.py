@@ -19,7 +19,7 @@ from pathlib import Path
 import pytest
 from processes import HANGS_S, wait_for
 
-from benchmarks import sites
+from benchmarks.sites import behind_nat
 from benchmarks.testbed.namespaces import NatTestbed
 
 pytestmark = [pytest.mark.shaped, pytest.mark.processes, pytest.mark.slow]
@@ -85,7 +85,7 @@ class Machines:
 @pytest.fixture(scope="module")
 def machines() -> Iterator[Machines]:
     pytest.importorskip("asyncssh")
-    if reason := sites.unavailable():
+    if reason := behind_nat.unavailable():
         pytest.skip(reason)
     with ExitStack() as stack:
         root = Path(stack.enter_context(tempfile.TemporaryDirectory()))

@@ -14,7 +14,8 @@ import torch.distributed as dist
 from processes import run_ranks
 from test_gpu_streams import before_messages
 
-from benchmarks import gpu_overlap, hierarchy
+from benchmarks.collectives import hierarchy
+from benchmarks.gpu import overlap as gpu_overlap
 from dance.distributed.streams import SideStream
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.benchmarks]

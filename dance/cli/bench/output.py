@@ -90,7 +90,7 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
 def _why_no_peers(config: BenchConfig) -> str:
     sizes = [elements(text) for text in config.numel]
     if "lossless" in config.codec:
-        return "`python -m benchmarks.lossless` compares that codec"
+        return "`python -m benchmarks.kernels.lossless` compares that codec"
     if config.dtype != "float32":
         return "they need --dtype float32"
     if all(numel % 256 for numel in sizes):

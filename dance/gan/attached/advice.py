@@ -18,7 +18,7 @@ from dance.gan.attached.codecs import MODEL, Codecs
 from dance.gan.attached.role import AVERAGE_EVERY, LOG, Side
 from dance.plan import plan
 
-_MOST_SKEW = 0.3  # benchmarks/results/skew.md has up to 0.2 for equal data, and from 0.8 for separate classes
+_MOST_SKEW = 0.3  # benchmarks.generators.skew finds up to 0.2 for equal data, from 0.8 for separate classes
 
 
 def compare_layouts(used: str, nbytes: float, other_nbytes: float) -> None:

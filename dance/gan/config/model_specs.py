@@ -24,7 +24,7 @@ class ModelSpec:
     d_norm: str | None = None
     """The default normalization of its discriminator; None: it offers no choice."""
     learning_rate: float = 2e-4
-    """That of Radford et al. 2016 and Miyato et al. 2018; benchmarks/studies/models.py sweeps it."""
+    """That of Radford et al. 2016 and Miyato et al. 2018."""
     g_node: str = "node:GNode"
     """The class that trains its generator, as module:name below `dance.gan.nodes`."""
     d_node: str = "node:DNode"
@@ -78,7 +78,7 @@ MODEL_SPECS: Mapping[str, ModelSpec] = {
         g_arguments={"widths": "g_widths"},
         d_arguments={"widths": "d_widths"},
         d_norm="none",
-        learning_rate=1e-3,  # benchmarks/results/study_a.md
+        learning_rate=1e-3,
     ),
     "dcgan": ModelSpec(module="dcgan", g_arguments=_MAPS, d_arguments=_MAPS, d_norm="none"),
     "sngan": ModelSpec(module="sngan", g_arguments=_MAPS, d_arguments=_MAPS, d_norm="spectral"),

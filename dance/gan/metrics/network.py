@@ -1,7 +1,7 @@
 """The networks whose features and classes evaluate images: one per dataset, trained from a seed.
 
 Those of digits, MNIST, Fashion-MNIST and CIFAR-10 come with the package, in networks/, because training on
-another CPU rounds differently and moves every FID by up to a tenth. `python -m benchmarks.networks` trains
+another CPU rounds differently and moves every FID by up to a tenth. `benchmarks.generators.networks` trains
 them. Networks of other data are trained here, once, and cached.
 """
 

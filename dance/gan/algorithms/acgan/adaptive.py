@@ -3,7 +3,7 @@
 Per byte the data parallel layout learns faster at first, but on skewed data it stops at a poor average, where
 the model parallel one continues. So at every exchange the hub measures how much of the workers' differences
 persists from the one before (gan/skew.py, 4 kB per worker), and decides once, after enough rounds: the run
-switches if the mean of the last measurements is above a threshold (benchmarks/results/skew.md). A switch
+switches if the mean of the last measurements is above a threshold (benchmarks.generators.skew). A switch
 sends one byte per node and direction: after an exchange all nodes hold the same reference and continue from
 it, with a fresh Adam at the G-Nodes.
 """

@@ -47,7 +47,7 @@ class Recipe:
 
 
 # Rounds that each recipe needs to reach the same FID, relative to uncompressed messages in every round.
-# `python -m benchmarks.studies.rounds` measured them: geometric mean over three coarse targets, three seeds,
+# `benchmarks.generators.rounds` measured them: geometric mean over three coarse targets, three seeds,
 # on digits, four D-Nodes with three classes each, through the hub, with beta1=0.5 and a one-bit gossip step
 # of 0.5. Other data, networks and settings give other ratios, and differences of a tenth are noise.
 ROUNDS: dict[Recipe, float] = {

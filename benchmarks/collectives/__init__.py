@@ -1,0 +1,1 @@
+"""Time and bytes of collectives, and the choice of their codec."""

@@ -1,0 +1,139 @@
+"""Tables of what the benchmarks of the collectives found (docs/results.md)."""
+
+from __future__ import annotations
+
+import statistics
+from pathlib import Path
+from typing import Any
+
+from benchmarks.collectives.auto_tables import auto_links
+from benchmarks.findings import Findings, heading
+from benchmarks.markdown import seconds_of, spread, table, write_page
+
+FLOAT32 = "torch float32"
+NO_HOOK = "no hook"
+
+
+def ratios(base: dict[str, Any], other: dict[str, Any]) -> list[float]:
+    """How many times as fast ``other`` is as ``base``, round by round, in order of size."""
+    return sorted(slow / fast for slow, fast in zip(base["seconds"], other["seconds"], strict=True))
+
+
+def collectives(found: Findings) -> str:
+    """What `benchmarks.collectives.all_reduce` found."""
+    parts = [heading(found)]
+    for ranks in found.values("ranks"):
+        rows = []
+        for link in found.values("link"):
+            here = found.of(ranks=ranks, link=link)
+            base = next((record for record in here if record["codec"] == FLOAT32), None)
+            rows += [_collective(record, base) for record in here if base is not None]
+        columns = ["link", "MB", "codec", "time", "x float32", "coding", "checks", "MB sent", "rel. error"]
+        parts.append(f"## {ranks} ranks\n\n" + table(columns, rows, left=3))
+    parts.append(
+        "Coding: seconds in encoders and decoders at the slowest rank, as a share of the time. Checks: the "
+        "same for checksums and headers. Both go on beside the wire. MB sent: counted at the busiest rank, "
+        "headers included; for torch, which does not count, 2 (N - 1) / N of the tensor, as its ring sends."
+    )
+    return "\n\n".join(parts)
+
+
+def _collective(record: dict[str, Any], base: dict[str, Any]) -> list[str]:
+    seconds = statistics.median(record["seconds"])
+    coding, checking = (statistics.median(record[name]) / seconds for name in ("coding_s", "checking_s"))
+    own = record["codec"] == FLOAT32
+    return [
+        record["link"],
+        f"{record['numel'] * 4 / 1e6:.3g}",
+        record["codec"],
+        seconds_of(seconds),
+        "" if own else spread(ratios(base, record)),
+        "" if own else f"{coding:.1%}",
+        "" if own else f"{checking:.1%}",
+        f"{record['bytes_sent'] / 1e6:.3g}",
+        "" if own else f"{record['relative_error']:.2g}",
+    ]
+
+
+def ddp(found: Findings) -> str:
+    """What `benchmarks.ddp.step_time` found."""
+    parts = [heading(found)]
+    for ranks in dict.fromkeys(record["ranks"] for record in found.of(what="time")):
+        here, alone = found.of(what="time", ranks=ranks), found.of(what="time alone", ranks=ranks)
+        rows = [_step(record, here[0]) for record in here]
+        rows += [_step(record, alone[0]) for record in alone[1:]]
+        rows += [[r["hook"], r["how"], "", ""] for r in found.of(what="failure", ranks=ranks)]
+        title = f"## Seconds a step over {here[0]['link']}, {ranks} ranks"
+        columns = ["hook", "step", "x no hook", "MB sent a step"]
+        size = f"{here[0]['parameters']:,} parameters, {4e-6 * here[0]['parameters']:.2f} MB of gradients."
+        parts.append(f"{title}\n\n{size}\n\n{table(columns, rows, left=1)}")
+    return "\n\n".join(parts)
+
+
+def _step(record: dict[str, Any], base: dict[str, Any]) -> list[str]:
+    sent = record["bytes_a_step"]
+    return [
+        record["hook"],
+        seconds_of(statistics.median(record["seconds"])),
+        "" if record is base else spread(ratios(base, record)),
+        "" if sent is None else f"{sent / 1e6:.3g}",
+    ]
+
+
+def accuracy(found: Findings) -> str:
+    """What `benchmarks.ddp.accuracy` found."""
+    records = found.records
+    by_hook: dict[str, list[float]] = {}
+    for record in records:
+        by_hook.setdefault(record["hook"], []).append(record["accuracy"])
+    base = statistics.mean(by_hook[NO_HOOK])
+    rows = []
+    for hook, values in by_hook.items():
+        mean = statistics.mean(values)
+        each = " ".join(f"{value:.2%}" for value in values)
+        rows.append([hook, f"{mean:.2%}", f"{100 * (mean - base):+.2f}", each])
+    columns = ["hook", "accuracy", "points from no hook", "each seed"]
+    steps, ranks = records[0]["steps"], records[0]["ranks"]
+    seeds = ", ".join(str(seed) for seed in found.values("seed"))
+    shown = table(columns, rows, left=1)
+    return f"{heading(found)}\n\n## Digits after {steps} steps, {ranks} ranks, seeds {seeds}\n\n{shown}"
+
+
+_METHOD = "[How it was measured, and what falls short](../../docs/results.md)."
+# Of each benchmark its title, what was measured, and its tables.
+_PAGES = {
+    "collectives": (
+        "all_reduce with codecs on shaped links",
+        "Sums of a float32 tensor; Gaussian values, whose seed is the rank.",
+        collectives,
+    ),
+    "auto_links": (
+        "auto against fixed codecs",
+        "Sums of a float32 tensor; Gaussian values, whose seed is the rank; traces drawn with seed 0.",
+        auto_links,
+    ),
+    "ddp": (
+        "DistributedDataParallel: seconds a step",
+        "A small CNN on digits, 32 images a rank and step, seed 0.",
+        ddp,
+    ),
+    "ddp_accuracy": (
+        "DistributedDataParallel: accuracy",
+        "A small CNN on digits, a quarter of them kept for the test, 32 images a rank and step; each hook "
+        "from the same weights and on the same batches.",
+        accuracy,
+    ),
+}
+
+
+def publish(name: str, found: Findings, path: Path | None) -> None:
+    """Prints the tables of a benchmark; writes them next to its JSON as well, if that goes to a file."""
+    if not found.records:
+        return
+    title, about, tables = _PAGES[name]
+    text = tables(found)
+    print(text)
+    if path is not None:
+        plotted = path.with_suffix(".png")
+        picture = f"![What auto believed, and the true rate]({plotted.name})" if plotted.exists() else ""
+        write_page(path, title, f"{about} {_METHOD}", text, picture)

@@ -1,0 +1,1 @@
+"""Time and accuracy of DDP with compressed gradients."""

@@ -1,0 +1,1 @@
+"""Speed of the codecs on a CPU, beside other libraries."""

@@ -1,0 +1,1 @@
+"""Quality, time, memory and bytes of local SGD."""

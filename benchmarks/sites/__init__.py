@@ -1,0 +1,1 @@
+"""Training through NAT, with invitations."""

@@ -1,1 +1,0 @@
-"""The studies of docs/results.md, one command each: `python -m benchmarks.studies --help`."""
