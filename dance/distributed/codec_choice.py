@@ -29,6 +29,7 @@ def choose_codecs(
     with_policy: list[Bundle] = []
     for bundle in request.inputs:
         codec = _resolve_codec(bundle, request, state)
+        assert codec is not None
         if hasattr(codec, "choose"):
             with_policy.append(join([bundle], codec))
         else:
