@@ -1,12 +1,15 @@
 // The kernels of patches.h. Lanes take neighbouring elements; the first one alone reads and writes streams of bits.
 #include "cuda/check.h"
 #include "cuda/patches.h"
+#include "cuda/plain_decode.h"
+#include "cuda/plain_encode.h"
 #include "patches/bits.h"
 
 namespace dance::cuda {
 namespace {
 
 using namespace patches;
+using patches::kLanes;
 
 constexpr uint32_t kAll = 0xffffffff, kRoom = 8 * kChunk;
 
@@ -15,7 +18,8 @@ struct Room {
     uint32_t ranks[2 * kChunk + 64], sizes[2 * kChunk + 64];
   };
   struct Planes {
-    uint8_t levels[kLevels + 1][kChunk], bytes[kRoom];
+    plain::Slot slots[5];
+    uint8_t decoded[4 * kChunk];
   };
   union {
     uint8_t bytes[kRoom];
@@ -27,7 +31,7 @@ struct Room {
     Lists lists;
     Planes planes;
   };
-  uint32_t nbytes;  // of the encoded chunk, which is in `bytes` or, if it is plain, in planes.bytes
+  uint32_t nbytes;  // of the encoded chunk, which is in `bytes` or, if it is plain, in planes.slots
   Mode mode;
 };
 static_assert(sizeof(Room) <= kChunkScratch);
@@ -52,10 +56,6 @@ __device__ Elements chunk_of(const void* array, const Job& job, uint64_t chunk) 
 
 __device__ uint32_t ones_below(uint32_t mask) { return __popc(mask & ((1u << threadIdx.x) - 1)); }
 __device__ uint32_t of_first_lane(uint32_t value) { return __shfl_sync(kAll, value, 0); }
-
-__device__ void copy(uint8_t* to, const uint8_t* from, uint32_t n) {
-  for (uint32_t i = threadIdx.x; i < n; i += kLanes) to[i] = from[i];
-}
 
 template <class Array>
 __device__ uint64_t digest_of(const Array& elements, uint32_t n, uint32_t width, uint64_t block) {
@@ -268,134 +268,12 @@ __device__ bool decode_dense(const Base& base, const uint8_t* bytes, uint32_t nb
 
 // ---- plain chunks
 
-__device__ uint32_t rotated(uint32_t element, Layout layout, bool back) {
-  if (layout.exponent_bits == 0) return element;
-  if (layout.width == 4) return back ? sign_first(element) : exponent_first(element);
-  const auto rotate = [&](auto narrow) -> uint32_t { return back ? sign_first(narrow) : exponent_first(narrow); };
-  return layout.width == 2 ? rotate(static_cast<uint16_t>(element)) : rotate(static_cast<uint8_t>(element));
-}
-
-// Codes the n bytes of the first level; returns the end of what it has written.
-__device__ uint8_t* encode_plane(Room::Planes& planes, uint32_t n, uint32_t low, uint8_t* out) {
-  __shared__ uint32_t counts[256], lengths[kLevels + 1], starts[kLevels + 1];
-  uint32_t level = 0, at = 0;
-  for (;; ++level, low = 0) {
-    const uint8_t *bytes = planes.levels[level], high = static_cast<uint8_t>(0xff << low);
-    __syncwarp();
-    if (threadIdx.x == 0) lengths[level] = n, starts[level] = at;
-    for (uint32_t i = threadIdx.x; i < 256; i += kLanes) counts[i] = 0;
-    bool varies = false;
-    for (uint32_t i = threadIdx.x; i < n && !varies; i += kLanes) varies = bytes[i] != bytes[0];
-    __syncwarp();
-    if (__ballot_sync(kAll, varies) == 0 && n > 1) {
-      if (threadIdx.x < 2) out[at + threadIdx.x] = threadIdx.x == 0 ? kConstant : bytes[0];
-      at += 2;
-      break;
-    }
-    for (uint32_t i = threadIdx.x; n >= 64 && level < kLevels && i < kPlainSamples; i += kLanes) {
-      atomicAdd(counts + (bytes[sample_at(i, n)] & high), 1u);
-    }
-    __syncwarp();
-    uint8_t common[3];
-    if (!choose_common(counts, common)) {
-      at += n + 2;  // too long, so that it is made raw below
-      break;
-    }
-    for (uint32_t i = 0; threadIdx.x == 0 && i < 4; ++i) out[at + i] = i == 0 ? kCoded : common[i - 1];
-    const uint32_t stride = plane_nbytes(n);
-    uint32_t count = 0;
-    for (uint32_t i = threadIdx.x; i < 8 * stride; i += kLanes) {
-      const uint32_t byte = i < n ? bytes[i] : common[0], some = byte & high;
-      const uint32_t code = some == common[0] ? 0 : some == common[1] ? 1 : some == common[2] ? 2 : 3;
-      for (uint32_t row = 0; row < 2 + low; ++row) {
-        const uint32_t mask = __ballot_sync(kAll, i < n && ((byte << 2 | code) >> row & 1));
-        if (i % 8 == 0) out[at + 4 + row * stride + i / 8] = static_cast<uint8_t>(mask >> threadIdx.x);
-      }
-      const uint32_t escapes = __ballot_sync(kAll, i < n && code == 3);
-      if (i < n && code == 3) planes.levels[level + 1][count + ones_below(escapes)] = static_cast<uint8_t>(some);
-      count += __popc(escapes);
-    }
-    at += 4 + (2 + low) * stride;
-    n = count;
-  }
-  for (++level; level-- > 0;) {
-    __syncwarp();
-    if (at - starts[level] <= lengths[level]) continue;
-    if (threadIdx.x == 0) out[starts[level]] = kRaw;
-    copy(out + starts[level] + 1, planes.levels[level], lengths[level]);
-    at = starts[level] + 1 + lengths[level];
-  }
+__device__ bool decode_plain(const Frame& frame, uint32_t n, Layout layout, Room& room) {
+  if (!plain::decode_chunk(frame, n, layout, room.planes.slots, room.planes.decoded)) return false;
   __syncwarp();
-  return out + at;
-}
-
-__device__ uint32_t encode_plain(Elements now, Layout layout, Room::Planes& planes) {
-  uint8_t* at = planes.bytes;
-  for (uint32_t p = 0; p < layout.width; ++p) {
-    for (uint32_t i = threadIdx.x; i < now.n; i += kLanes) {
-      planes.levels[0][i] = static_cast<uint8_t>(rotated(now[i], layout, false) >> 8 * p);
-    }
-    at = encode_plane(planes, now.n, p + 1 == layout.width ? layout.low_bits() : 0, at);
-  }
-  return static_cast<uint32_t>(at - planes.bytes);
-}
-
-// Fills the first level; returns the end of the plane, or null if it is invalid.
-__device__ const uint8_t* decode_plane(const uint8_t* at, const uint8_t* end, uint32_t n, uint32_t low,
-                                       Room::Planes& planes) {
-  __shared__ uint32_t lengths[kLevels], starts[kLevels];
-  const uint8_t* first = at;
-  uint32_t level = 0;
-  for (;; ++level) {
-    if (at == end) return nullptr;
-    const uint32_t kind = *at++, stride = plane_nbytes(n);
-    const uint32_t nbytes = kind == kRaw ? n : kind == kConstant ? 1 : 3 + (2 + (level == 0 ? low : 0)) * stride;
-    if (kind > kCoded || (kind == kCoded && level == kLevels) || end - at < nbytes) return nullptr;
-    const uint8_t* begin = at;
-    at += nbytes;
-    if (kind != kCoded) {
-      for (uint32_t i = threadIdx.x; i < n; i += kLanes) planes.levels[level][i] = begin[kind == kRaw ? i : 0];
-      break;
-    }
-    if (threadIdx.x == 0) lengths[level] = n, starts[level] = static_cast<uint32_t>(begin - first);
-    uint32_t count = 0;
-    for (uint32_t i = threadIdx.x; i < stride; i += kLanes) count += __popc(begin[3 + i] & begin[3 + stride + i]);
-    for (int distance = 16; distance != 0; distance /= 2) count += __shfl_xor_sync(kAll, count, distance);
-    if (count > n) return nullptr;
-    n = count;
-  }
-  while (level-- > 0) {
-    __syncwarp();
-    const uint8_t* begin = first + starts[level];
-    const uint32_t stride = plane_nbytes(lengths[level]);
-    for (uint32_t i = threadIdx.x, count = 0; i < 8 * stride; i += kLanes) {
-      uint32_t bits = 0;
-      for (uint32_t row = 0; row < 2 + (level == 0 ? low : 0); ++row)
-        bits |= (begin[3 + row * stride + i / 8] >> i % 8 & 1) << row;
-      const uint32_t escapes = __ballot_sync(kAll, bits % 4 == 3);
-      planes.levels[level][i] =
-          (bits % 4 == 3 ? planes.levels[level + 1][count + ones_below(escapes)] : begin[bits % 4]) | bits / 4;
-      count += __popc(escapes);
-    }
-  }
-  return at;
-}
-
-__device__ bool decode_plain(const uint8_t* at, uint32_t nbytes, uint32_t n, Layout layout, Room& room) {
-  const uint8_t* end = at + nbytes;
-  for (uint32_t p = 0; p < layout.width; ++p) {
-    const bool last = p + 1 == layout.width;
-    at = decode_plane(at, end, n, last ? layout.low_bits() : 0, room.planes);
-    __syncwarp();
-    if (at == nullptr) return false;
-    for (uint32_t i = threadIdx.x; i < padded(n); i += kLanes) {
-      const uint32_t element =
-          (p == 0 ? 0 : room.decoded.elements[i]) | (i < n ? uint32_t{room.planes.levels[0][i]} << 8 * p : 0);
-      room.decoded.elements[i] = last ? rotated(element, layout, true) : element;
-    }
-    __syncwarp();
-  }
-  return at == end;
+  const Elements decoded = {room.planes.decoded, n, layout.width};
+  for (uint32_t i = threadIdx.x; i < padded(n); i += kLanes) room.decoded.elements[i] = decoded[i];
+  return true;
 }
 
 // ---- kernels
@@ -417,7 +295,8 @@ __global__ void __launch_bounds__(kLanes) encode_chunks(Job job, ChunkReport* re
     }
     __syncwarp();
     if (job.old == nullptr || tries_plain(nbytes, now.n, job.layout)) {
-      const uint32_t alone = encode_plain(now, job.layout, room.planes);
+      plain::encode_chunk(now.data, now.n, job.layout, room.planes.slots);
+      const uint32_t alone = plain::encoded_nbytes(room.planes.slots, job.layout.width);
       if (job.old == nullptr || alone < nbytes) mode = Mode::plain, nbytes = alone;
     }
     if (threadIdx.x == 0) {
@@ -429,18 +308,23 @@ __global__ void __launch_bounds__(kLanes) encode_chunks(Job job, ChunkReport* re
 }
 
 __global__ void __launch_bounds__(kLanes)
-    join_chunks(uint64_t numel, const ChunkReport* reports, const Room* rooms, uint8_t* out) {
-  for (uint64_t chunk = blockIdx.x; chunk * kChunk < numel; chunk += gridDim.x) {
+    join_chunks(Job job, const ChunkReport* reports, const Room* rooms, uint8_t* out) {
+  for (uint64_t chunk = blockIdx.x; chunk * kChunk < job.numel; chunk += gridDim.x) {
     const Room& room = rooms[chunk];
     uint8_t* at = out;
     for (uint64_t earlier = 0; earlier < chunk; ++earlier) at += reports[earlier].nbytes;
     if (threadIdx.x == 0) write_frame(at, room.nbytes, room.mode);
-    copy(at + frame_nbytes(room.nbytes), room.mode == Mode::plain ? room.planes.bytes : room.bytes, room.nbytes);
+    at += frame_nbytes(room.nbytes);
+    if (room.mode == Mode::plain) {
+      plain::join_planes(room.planes.slots, job.layout.width, at);
+    } else {
+      copy_bytes(at, room.bytes, room.nbytes);
+    }
   }
 }
 
 __device__ bool decode_chunk(const Job& job, Elements old, uint32_t n, const Frame& frame, Room& room) {
-  if (frame.mode == Mode::plain) return decode_plain(frame.bytes, frame.nbytes, n, job.layout, room);
+  if (frame.mode == Mode::plain) return decode_plain(frame, n, job.layout, room);
   if (job.old == nullptr) return false;
   const Base base(old, job.layout, frame.mode);
   if (frame.mode == Mode::dense) return decode_dense(base, frame.bytes, frame.nbytes, room.decoded.elements);
@@ -483,7 +367,7 @@ Launch per_chunk(const Job& job, Device device) {
 void encode_patch(const Job& job, uint8_t* out, ChunkReport* reports, void* scratch, Device device) {
   const DeviceGuard guard(device.ordinal);
   launch("dance encode patch", encode_chunks, per_chunk(job, device), job, reports, scratch);
-  launch("dance join chunks", join_chunks, per_chunk(job, device), job.numel, reports, scratch, out);
+  launch("dance join chunks", join_chunks, per_chunk(job, device), job, reports, scratch, out);
 }
 
 void decode_patch(const Job& job, ChunkReport* reports, void* scratch, Device device) {

@@ -1,4 +1,4 @@
-// Lossless coding on a GPU, with the bytes of the CPU (csrc/patches): a warp for each chunk.
+// Lossless coding on a GPU, with the bytes of the CPU (csrc/patches): patches, and the packets of the codec.
 #pragma once
 
 #include <cstdint>
@@ -22,5 +22,18 @@ void encode_patch(const patches::Job& job, uint8_t* out, ChunkReport* reports, v
 // Decodes into job.now, which may be job.old, or null. The payload is untrusted and may go on behind the job's
 // chunks; eight bytes behind it can be read.
 void decode_patch(const patches::Job& job, ChunkReport* reports, void* scratch, Device device);
+
+// Packets have no base and no digests, and kernels of their own (lossless.cu). A launch takes up to `batch_chunks`
+// chunks, by default more than any GPU runs at once. Scratch memory is aligned to 16 bytes.
+constexpr uint32_t kBatchChunks = 1024;
+
+uint64_t packet_scratch_nbytes(const patches::Job& job, uint32_t batch_chunks = kBatchChunks);
+
+// Writes the payload of job.now, which is not empty, to `out`, and its size to `nbytes`.
+void encode_packet(const patches::Job& job, uint8_t* out, uint64_t* nbytes, void* scratch, Device device,
+                   uint32_t batch_chunks = kBatchChunks);
+
+// Decodes into job.now. The payload is untrusted and may go on behind its chunks; invalid chunks are skipped.
+void decode_packet(const patches::Job& job, void* scratch, Device device, uint32_t batch_chunks = kBatchChunks);
 
 }  // namespace dance::cuda

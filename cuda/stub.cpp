@@ -23,6 +23,9 @@ void reduce(const ReduceRequest&) { absent(); }
 void mix(void*, const void*, const void*, Dtype, float, uint64_t, Device) { absent(); }
 void encode_patch(const patches::Job&, uint8_t*, ChunkReport*, void*, Device) { absent(); }
 void decode_patch(const patches::Job&, ChunkReport*, void*, Device) { absent(); }
+uint64_t packet_scratch_nbytes(const patches::Job&, uint32_t) { absent(); }
+void encode_packet(const patches::Job&, uint8_t*, uint64_t*, void*, Device, uint32_t) { absent(); }
+void decode_packet(const patches::Job&, void*, Device, uint32_t) { absent(); }
 uint64_t scratch_nbytes(const CodecSpec&, Dtype, uint64_t) { absent(); }
 uint64_t reduce_scratch_nbytes(const ReduceRequest&) { absent(); }
 

@@ -77,6 +77,20 @@ void decode_on_gpu(const Rows::value_type& row, uintptr_t reports, uintptr_t scr
                      {device, stream});
 }
 
+uint64_t packet_scratch_nbytes(const Rows::value_type& row) { return cuda::packet_scratch_nbytes(jobs_of({row})[0]); }
+
+// The job's payload is where the packet is written.
+void encode_packet_on_gpu(const Rows::value_type& row, uintptr_t nbytes, uintptr_t scratch, int device,
+                          uintptr_t stream) {
+  const Job job = jobs_of({row})[0];
+  cuda::encode_packet(job, const_cast<uint8_t*>(job.payload), reinterpret_cast<uint64_t*>(nbytes),
+                      reinterpret_cast<void*>(scratch), {device, stream});
+}
+
+void decode_packet_on_gpu(const Rows::value_type& row, uintptr_t scratch, int device, uintptr_t stream) {
+  cuda::decode_packet(jobs_of({row})[0], reinterpret_cast<void*>(scratch), {device, stream});
+}
+
 }  // namespace
 
 void bind_patches(py::module_& module) {
@@ -89,6 +103,9 @@ void bind_patches(py::module_& module) {
   module.def("lossless_cuda_encode", encode_on_gpu, released);
   module.def("lossless_cuda_decode", decode_on_gpu, released);
   module.attr("lossless_cuda_scratch_nbytes") = cuda::kChunkScratch;
+  module.def("lossless_cuda_packet_scratch_nbytes", packet_scratch_nbytes);
+  module.def("lossless_cuda_encode_packet", encode_packet_on_gpu, released);
+  module.def("lossless_cuda_decode_packet", decode_packet_on_gpu, released);
   module.def("lossless_apply", apply, py::arg("jobs"), released);
 }
 

@@ -116,10 +116,30 @@ DANCE_HD uint32_t weight_of(uint32_t count) {
 
 // ---- plain chunks
 
-constexpr uint8_t kRaw = 0, kConstant = 1, kCoded = 2;  // the first byte of a plane
+// The first byte of a plane. kCoded + e is a coded plane with e extra rows of low bits, so that a code stands for 2^e
+// neighbouring bytes: that suits exponents which spread widely.
+constexpr uint8_t kRaw = 0, kConstant = 1, kCoded = 2;
+
+// The encoder codes a plane of at least so many bytes, if its three commonest cover so many samples.
+constexpr uint32_t kLeastCoded = 64, kLeastCovered = 96;
+
+DANCE_HD uint32_t max_extra_bits(uint32_t low, uint32_t level) { return low == 0 && level == 0 ? 2 : 0; }
+
+// Whether the encoder tries another extra bit. Random bytes cover fewer samples, and are not worth a second look.
+DANCE_HD bool is_spread(uint32_t covered) { return covered >= 32 && covered < 112; }
+
+DANCE_HD bool is_valid_kind(uint32_t kind, uint32_t low, uint32_t level) {
+  return kind < kCoded || (level < kLevels && kind - kCoded <= max_extra_bits(low, level));
+}
 
 // Of one bit for each of n bytes.
 DANCE_HD uint32_t plane_nbytes(uint32_t n) { return (n + 63) / 64 * 8; }
+
+// What follows the first byte of a plane, up to its escapes.
+DANCE_HD uint32_t level_nbytes(uint32_t kind, uint32_t n, uint32_t low) {
+  if (kind == kRaw) return n;
+  return kind == kConstant ? 1 : 3 + (2 + low) * plane_nbytes(n);
+}
 
 // Rotates the highest 16 bits (of a byte: all) so that the exponent leads, and back.
 template <class T>
@@ -134,9 +154,8 @@ DANCE_HD T sign_first(T x) {
   return static_cast<T>(static_cast<T>(x >> 1) | static_cast<T>(x << (8 * sizeof(T) - 1)));
 }
 
-// The three commonest bytes of a sample, the smaller first among equals; returns whether they are common enough.
-template <class Count>
-DANCE_HD bool choose_common(const Count* counts, uint8_t* common) {
+// The three commonest bytes of a sample, the smaller first among equals; returns how many samples they cover.
+DANCE_HD uint32_t choose_common(const uint16_t* counts, uint8_t* common) {
   uint32_t covered = 0, before = ~0u;
   for (uint32_t i = 0; i < 3; ++i) {
     uint32_t best = 0;
@@ -148,7 +167,7 @@ DANCE_HD bool choose_common(const Count* counts, uint8_t* common) {
     covered += best >> 8;
     before = best;
   }
-  return 8 * covered >= 3 * kPlainSamples;
+  return covered;
 }
 
 // ---- the frame of a chunk: 4 * bytes + mode, in groups of seven bits

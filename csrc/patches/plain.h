@@ -11,10 +11,17 @@ DANCE_HD Mask valid_from(uint32_t at, uint32_t n) {
   return at + kVector <= n ? static_cast<Mask>(~Mask{0}) : at >= n ? 0 : static_cast<Mask>((Mask{1} << (n - at)) - 1);
 }
 
+// Chooses the three common bytes, whose low bits are 0; returns how many samples they cover.
+uint32_t count_samples(const uint8_t* bytes, uint32_t n, uint32_t low, uint8_t* common) {
+  const uint32_t high = 0xff << low;
+  uint16_t counts[256] = {};
+  for (uint32_t i = 0; i < kPlainSamples; ++i) ++counts[bytes[sample_at(i, n)] & high];
+  return choose_common(counts, common);
+}
+
 // Returns the end of what it has written. `bytes` can be read to the next multiple of 64.
 uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t low, uint32_t level, uint8_t* out, Scratch& scratch,
                       Ahead& shared) {
-  const uint8_t high = static_cast<uint8_t>(0xff << low);
   uint32_t same = 0;
   while (same < n && (valid_from(same, n) & ~equal(load<Bytes>(bytes + same), bytes[0])) == 0) same += kVector;
   if (n > 1 && same >= n) {
@@ -22,9 +29,15 @@ uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t low, uint32_t l
     out[1] = bytes[0];
     return out + 2;
   }
-  uint16_t counts[256] = {};
-  for (uint32_t i = 0; n >= 64 && level < kLevels && i < kPlainSamples; ++i) ++counts[bytes[sample_at(i, n)] & high];
-  if (choose_common(counts, out + 1)) {
+  uint32_t covered = n >= kLeastCoded && level < kLevels ? count_samples(bytes, n, low, out + 1) : 0;
+  uint32_t extra_bits = 0;
+  while (extra_bits < max_extra_bits(low, level) && is_spread(covered)) {
+    ++extra_bits;
+    covered = count_samples(bytes, n, low + extra_bits, out + 1);
+  }
+  if (covered >= kLeastCovered) {
+    low += extra_bits;
+    const auto high = static_cast<uint8_t>(0xff << low);
     Ahead ahead = shared;
     const uint32_t stride = plane_nbytes(n);
     const uint8_t first = out[1], second = out[2], third = out[3];
@@ -43,7 +56,7 @@ uint8_t* encode_plane(const uint8_t* bytes, uint32_t n, uint32_t low, uint32_t l
     }
     shared = ahead;
     uint8_t* end = encode_plane(escapes, count, 0, level + 1, bits + (2 + low) * stride, scratch, shared);
-    out[0] = kCoded;
+    out[0] = static_cast<uint8_t>(kCoded + extra_bits);
     if (end - out <= n) return end;
   }
   out[0] = kRaw;
@@ -58,8 +71,10 @@ const uint8_t* decode_plane(const uint8_t*& at, const uint8_t* end, uint32_t n, 
   if (at == end) return nullptr;
   const uint32_t kind = *at++, stride = plane_nbytes(n);
   const uint8_t* begin = at;
-  const uint32_t nbytes = kind == kRaw ? n : kind == kConstant ? 1 : 3 + (2 + low) * stride;
-  if (kind > kCoded || (kind == kCoded && level == kLevels) || end - at < nbytes) return nullptr;
+  if (!is_valid_kind(kind, low, level)) return nullptr;
+  if (kind > kCoded) low += kind - kCoded;
+  const uint32_t nbytes = level_nbytes(kind, n, low);
+  if (end - at < nbytes) return nullptr;
   at += nbytes;
   if (kind == kRaw || (kind == kConstant && out == nullptr)) return begin;
   if (kind == kConstant) return static_cast<uint8_t*>(std::memset(out, *begin, n));

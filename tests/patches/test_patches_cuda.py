@@ -28,14 +28,15 @@ def compare(program: Path, **environment: str) -> None:
     ran = subprocess.run(
         [program], env={**os.environ, **environment}, capture_output=True, text=True, check=False
     )
-    assert ran.stdout == "508 comparisons, no difference\n", ran.stdout + ran.stderr
+    assert ran.stdout == "900 comparisons, no difference\n", ran.stdout + ran.stderr
 
 
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.native
 def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
-    sources = [COMPARISON, "cuda/patches.cu", "csrc/cpu/parallel.cpp", *build.ROOT.glob("csrc/patches/*.cpp")]
+    sources = [COMPARISON, "cuda/patches.cu", "cuda/lossless.cu", "csrc/cpu/parallel.cpp"]
+    sources += map(str, build.ROOT.glob("csrc/patches/*.cpp"))
     flags = ["-std=c++17", "-O1", "-pthread", "-DDANCE_TARGET=baseline", "-fsanitize=alignment", *INCLUDES]
     build.run(build.compiler(), *flags, "-x", "c++", *sources, "-o", tmp_path / "compare")
     compare(tmp_path / "compare", UBSAN_OPTIONS="halt_on_error=1")
@@ -45,7 +46,7 @@ def test_kernels_on_an_emulated_device_equal_the_cpu(tmp_path: Path) -> None:
 @pytest.mark.slow
 @pytest.mark.native
 def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
-    names = ("patches.cu.o", "arrays.cpp.o", "parallel.cpp.o")
+    names = ("patches.cu.o", "lossless.cu.o", "arrays.cpp.o", "parallel.cpp.o")
     parts = [path for path in build.objects() if path.name in names or "dance_patches_" in str(path)]
     flags = ["-std=c++17", "-O1", "-pthread", "-DON_PTX", *INCLUDES]
     build.run(

@@ -113,6 +113,21 @@ def test_payloads_and_digests_are_those_of_the_oracle(dtype: str) -> None:
     assert modes == {0, 1, 2, 3}
 
 
+@pytest.mark.parametrize(("num_exponents", "kind"), [(3, 2), (10, 3), (20, 4), (200, 0)])
+def test_widely_spread_exponents_share_codes(num_exponents: int, kind: int) -> None:
+    numel = 65536
+    exponents = (20 + noise(8, numel) % np.uint64(num_exponents)).astype(np.uint16)
+    words = noise(9, numel).astype(np.uint16) & 0x807F | exponents << 7
+    patch = patches.diff({}, typed("bfloat16", words))
+    data = patch.entries["w"][3][0].read().tobytes()
+    assert data == oracle.payload(None, words, 8)
+    assert data[3 + 1 + numel] == kind  # behind the frame and the raw plane of mantissas
+    assert 8 * len(data) / numel < 8 + np.log2(num_exponents) + 0.6
+    restored: dict[str, Any] = {}
+    patches.apply(restored, patch.to_bytes())
+    assert restored["w"].tobytes() == words.tobytes()
+
+
 @pytest.mark.processes
 @pytest.mark.parametrize("target", dance.info()["cpu_targets"])
 def test_every_cpu_target_gives_the_golden_payloads(target: str) -> None:

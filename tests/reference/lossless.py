@@ -138,17 +138,21 @@ def plane(values: Any, low: int, level: int = 0) -> bytes:
     raw = b"\0" + values.tobytes()
     if len(values) < 64 or level == 6:
         return raw
-    high = values >> low << low
-    counts = Counter(samples(high, 256))
-    common = sorted(range(256), key=lambda byte: (-counts[byte], byte))[:3]
-    if sum(counts[byte] for byte in common) < 96:
+    for extra in range(3 if low == level == 0 else 1):
+        high = values >> (low + extra) << (low + extra)
+        counts = Counter(samples(high, 256))
+        common = sorted(range(256), key=lambda byte: (-counts[byte], byte))[:3]
+        covered = sum(counts[byte] for byte in common)
+        if not 32 <= covered < 112:
+            break
+    if covered < 96:
         return raw
     codes = np.select([high == byte for byte in common], [0, 1, 2], 3)
-    rows = [codes & 1, codes >> 1, *(values >> b & 1 for b in range(low))]
+    rows = [codes & 1, codes >> 1, *(values >> b & 1 for b in range(low + extra))]
     bits = b"".join(
         np.packbits(np.pad(row, (0, -len(row) % 64)), bitorder="little").tobytes() for row in rows
     )
-    coded = bytes([2, *common]) + bits + plane(high[codes == 3], 0, level + 1)
+    coded = bytes([2 + extra, *common]) + bits + plane(high[codes == 3], 0, level + 1)
     return coded if len(coded) < len(raw) else raw
 
 

@@ -1,0 +1,93 @@
+// Arrays of bytes at any address, sixteen bytes per thread; and sums over a thread group.
+#pragma once
+
+#include <cstdint>
+
+#include "cuda/warp.h"
+
+namespace dance::cuda {
+
+constexpr uint32_t kPackBytes = 16, kPackWords = 4;
+constexpr uint32_t kEveryByte = 0x01010101;
+
+struct BytePack {
+  uint32_t words[kPackWords];
+
+  __device__ __forceinline__ uint8_t byte(uint32_t i) const { return static_cast<uint8_t>(words[i / 4] >> i % 4 * 8); }
+};
+
+__device__ __forceinline__ uint32_t misalignment(const void* address, uint32_t alignment) {
+  return static_cast<uint32_t>(reinterpret_cast<uintptr_t>(address)) % alignment;
+}
+
+// The word that begins `offset` bytes, at most 3, into `low`.
+__device__ __forceinline__ uint32_t straddle(uint32_t low, uint32_t high, uint32_t offset) {
+  return __byte_perm(low, high, 0x3210 + 0x1111 * offset);
+}
+
+__device__ __forceinline__ BytePack load_aligned_pack(const uint8_t* bytes) {
+  const uint4 vector = *reinterpret_cast<const uint4*>(bytes);
+  return {{vector.x, vector.y, vector.z, vector.w}};
+}
+
+__device__ __forceinline__ void store_aligned_pack(uint8_t* bytes, const BytePack& pack) {
+  *reinterpret_cast<uint4*>(bytes) = make_uint4(pack.words[0], pack.words[1], pack.words[2], pack.words[3]);
+}
+
+// The bytes from `first` on, and zeros behind the array. Reads nothing outside of it.
+__device__ __forceinline__ BytePack load_pack(const uint8_t* bytes, uint32_t nbytes, uint32_t first) {
+  const uint8_t* begin = bytes + first;
+  if (misalignment(begin, kPackBytes) == 0 && first + kPackBytes <= nbytes) return load_aligned_pack(begin);
+  BytePack pack = {};
+  if (first >= 4 && first + kPackBytes + 4 <= nbytes) {
+    const uint32_t offset = misalignment(begin, 4);
+    const auto* words = reinterpret_cast<const uint32_t*>(begin - offset);
+#pragma unroll
+    for (uint32_t w = 0; w < kPackWords; ++w) pack.words[w] = straddle(words[w], words[w + 1], offset);
+    return pack;
+  }
+#pragma unroll
+  for (uint32_t i = 0; i < kPackBytes; ++i) {
+    if (first + i < nbytes) pack.words[i / 4] |= uint32_t{begin[i]} << i % 4 * 8;
+  }
+  return pack;
+}
+
+// Writes the part of the pack that lies within the array.
+__device__ __forceinline__ void store_pack(uint8_t* bytes, uint32_t nbytes, uint32_t first, const BytePack& pack) {
+  uint8_t* begin = bytes + first;
+  if (misalignment(begin, kPackBytes) == 0 && first + kPackBytes <= nbytes) return store_aligned_pack(begin, pack);
+#pragma unroll
+  for (uint32_t i = 0; i < kPackBytes; ++i) {
+    if (first + i < nbytes) begin[i] = pack.byte(i);
+  }
+}
+
+// Called by all threads of a group.
+__device__ __forceinline__ void copy_bytes(uint8_t* target, const uint8_t* source, uint32_t nbytes) {
+  const uint32_t head = (kPackBytes - misalignment(target, kPackBytes)) % kPackBytes;
+  if (threadIdx.x < head && threadIdx.x < nbytes) target[threadIdx.x] = source[threadIdx.x];
+  for (uint32_t first = head + threadIdx.x * kPackBytes; first < nbytes; first += blockDim.x * kPackBytes) {
+    store_pack(target, nbytes, first, load_pack(source, nbytes, first));
+  }
+}
+
+struct GroupSum {
+  uint32_t before, total;  // over the threads before this one, and over all
+};
+
+// Called by all threads of a group, for which it is also a barrier.
+__device__ __forceinline__ GroupSum sum_over_group(uint32_t value) {
+  __shared__ uint32_t warp_totals[kLanes];
+  const Warp warp;
+  const uint32_t warp_index = threadIdx.x / kLanes;
+  const uint32_t prefix = warp.prefix_sum(value);
+  if (warp.lane == kLanes - 1) warp_totals[warp_index] = prefix;
+  __syncthreads();
+  const uint32_t warp_total = warp.lane < blockDim.x / kLanes ? warp_totals[warp.lane] : 0;
+  __syncthreads();
+  const uint32_t earlier_warps = warp.sum(warp.lane < warp_index ? warp_total : 0u);
+  return {earlier_warps + prefix - value, warp.sum(warp_total)};
+}
+
+}  // namespace dance::cuda

@@ -1,0 +1,281 @@
+// Encodes a plain chunk, with the bytes of csrc/patches/plain.h. All threads of a group call these functions together.
+#pragma once
+
+#include <cstdint>
+
+#include "cuda/plain_chunks.h"
+
+namespace dance::cuda::plain {
+
+// One byte of each of n elements. Escapes are the only plane of integers of one byte.
+struct Plane {
+  const uint8_t* elements;
+  uint32_t n;
+  Layout layout;
+  uint32_t index;
+
+  // The two highest bytes of a float are shifted left, and each takes the highest bit of its partner.
+  __device__ __forceinline__ bool is_rotated() const { return layout.exponent_bits != 0 && index + 2 >= layout.width; }
+  __device__ __forceinline__ uint32_t partner() const { return layout.width == 1 ? 0 : index ^ 1; }
+
+  __device__ __forceinline__ uint32_t byte_at(uint32_t i) const {
+    const uint8_t* element = elements + i * layout.width;
+    return is_rotated() ? (element[index] << 1 | element[partner()] >> 7) & 0xff : element[index];
+  }
+
+  __device__ __forceinline__ BytePack pack_at(uint32_t first) const {
+    if (layout.width == 1) return gather<1>(first);
+    return layout.width == 2 ? gather<2>(first) : gather<4>(first);
+  }
+
+ private:
+  // One byte of each of the four elements in `words`.
+  template <uint32_t kWidth>
+  static __device__ __forceinline__ uint32_t pick(const uint32_t* words, uint32_t byte) {
+    if constexpr (kWidth == 1) {
+      return words[0];
+    } else if constexpr (kWidth == 2) {
+      return __byte_perm(words[0], words[1], 0x6420 + 0x1111 * byte);
+    } else {
+      const uint32_t places = 0x40 + 0x11 * byte;
+      return __byte_perm(__byte_perm(words[0], words[1], places), __byte_perm(words[2], words[3], places), 0x5410);
+    }
+  }
+
+  template <uint32_t kWidth>
+  __device__ __forceinline__ BytePack gather(uint32_t first) const {
+    BytePack loaded[kWidth], pack;
+    const uint8_t* begin = elements + first * kWidth;
+    if (misalignment(elements, kPackBytes) == 0 && first + kPackBytes <= n) {  // one test for all loads
+#pragma unroll
+      for (uint32_t i = 0; i < kWidth; ++i) loaded[i] = load_aligned_pack(begin + i * kPackBytes);
+    } else {
+#pragma unroll
+      for (uint32_t i = 0; i < kWidth; ++i) {
+        loaded[i] = load_pack(elements, n * kWidth, first * kWidth + i * kPackBytes);
+      }
+    }
+#pragma unroll
+    for (uint32_t w = 0; w < kPackWords; ++w) {
+      const uint32_t* words = loaded[w * kWidth / kPackWords].words + w * kWidth % kPackWords;
+      pack.words[w] = pick<kWidth>(words, index);
+      if (is_rotated()) pack.words[w] = blend(kEveryByte, pick<kWidth>(words, partner()) >> 7, pack.words[w] << 1);
+    }
+    return pack;
+  }
+};
+
+// Sets the highest bit of each byte that differs from `byte`; the other bits mean nothing.
+__device__ __forceinline__ uint32_t mark_differing(uint32_t word, uint32_t byte) {
+  const uint32_t difference = word ^ byte * kEveryByte;
+  return ((difference & 0x7f7f7f7f) + 0x7f7f7f7f) | difference;
+}
+
+// The highest bits of the four bytes, side by side.
+__device__ __forceinline__ uint32_t collect_marks(uint32_t word) { return (word & 0x80808080) * 0x00204081 >> 28; }
+
+// What the samples of a plane say.
+struct Survey {
+  uint32_t common;      // the three commonest bytes
+  uint32_t covered;     // samples that are among them
+  uint32_t extra_bits;  // low bits that get rows, beyond those of the layout
+};
+
+// As patches::choose_common, by one warp.
+__device__ __forceinline__ Survey count_samples(const Plane& plane, uint32_t low) {
+  constexpr uint32_t kPerLane = 256 / kLanes;
+  __shared__ uint32_t counts[256];
+  const Warp warp;
+#pragma unroll
+  for (uint32_t i = 0; i < kPerLane; ++i) counts[i * kLanes + warp.lane] = 0;
+  warp.sync();
+#pragma unroll
+  for (uint32_t i = 0; i < patches::kPlainSamples; i += kLanes) {
+    atomicAdd(&counts[plane.byte_at(patches::sample_at(i + warp.lane, plane.n)) >> low << low], 1u);
+  }
+  warp.sync();
+  Survey survey = {};
+  uint32_t previous_key = ~0u;
+#pragma unroll
+  for (uint32_t place = 0; place < 3; ++place) {
+    uint32_t best_key = 0;
+#pragma unroll
+    for (uint32_t i = 0; i < kPerLane; ++i) {
+      const uint32_t byte = i * kLanes + warp.lane;
+      const uint32_t key = counts[byte] << 8 | (255 - byte);
+      if (key < previous_key && key > best_key) best_key = key;
+    }
+    previous_key = warp.max(best_key);
+    survey.common |= (~previous_key & 0xff) << 8 * place;
+    survey.covered += previous_key >> 8;
+  }
+  return survey;
+}
+
+// The plane is not empty.
+__device__ __forceinline__ Survey survey_plane(const Plane& plane, uint32_t low, uint32_t level) {
+  __shared__ Survey shared_survey;
+  if (threadIdx.x < kLanes) {
+    Survey survey;
+    uint32_t extra_bits = 0;
+    for (;; ++extra_bits) {
+      survey = count_samples(plane, low + extra_bits);
+      if (extra_bits == patches::max_extra_bits(low, level) || !patches::is_spread(survey.covered)) break;
+    }
+    survey.extra_bits = extra_bits;
+    if (threadIdx.x == 0) shared_survey = survey;
+  }
+  __syncthreads();
+  return shared_survey;
+}
+
+__device__ __forceinline__ bool is_constant(const Plane& plane) {
+  const uint32_t byte = plane.byte_at(0);
+  uint32_t differing = 0;
+  for (uint32_t first = threadIdx.x * kPackBytes; first < plane.n && differing == 0; first += blockDim.x * kPackBytes) {
+    const BytePack pack = plane.pack_at(first);
+#pragma unroll
+    for (uint32_t w = 0; w < kPackWords; ++w) differing |= collect_marks(mark_differing(pack.words[w], byte)) << 4 * w;
+    differing &= valid_bits(first, plane.n);
+  }
+  return sum_over_group(differing).total == 0;
+}
+
+// Writes the 16 bits of a pack to each row, unless `column` is null. Clears the low bits of the pack, and returns the
+// mask of its escapes.
+__device__ __forceinline__ uint32_t code_pack(BytePack& pack, uint32_t valid, uint32_t common, uint32_t low,
+                                              uint8_t* column, uint32_t stride) {
+  const auto store_bits = [&](uint32_t row, uint32_t bits) {
+    if (column != nullptr) *reinterpret_cast<uint16_t*>(column + row * stride) = static_cast<uint16_t>(bits & valid);
+  };
+#pragma unroll 1
+  for (uint32_t bit = 0; bit < low; ++bit) {
+    uint32_t bits = 0;
+#pragma unroll
+    for (uint32_t w = 0; w < kPackWords; ++w) bits += collect_marks(pack.words[w] << (7 - bit)) << 4 * w;
+    store_bits(2 + bit, bits);
+  }
+  uint32_t odd = 0, upper = 0;
+#pragma unroll
+  for (uint32_t w = 0; w < kPackWords; ++w) {
+    pack.words[w] &= (0xff << low & 0xff) * kEveryByte;
+    const uint32_t rare = mark_differing(pack.words[w], common & 0xff);
+    odd += collect_marks(rare & mark_differing(pack.words[w], common >> 16)) << 4 * w;
+    upper += collect_marks(rare & mark_differing(pack.words[w], common >> 8 & 0xff)) << 4 * w;
+  }
+  store_bits(0, odd);
+  store_bits(1, upper);
+  return odd & upper & valid;
+}
+
+// Writes the rows of one level, unless `rows` is null, and its escapes; returns their number. They may replace the
+// plane: the barrier of the sum lies between reading a tile and writing to it.
+__device__ __forceinline__ uint32_t code_level(const Plane& plane, uint32_t common, uint32_t low, uint8_t* rows,
+                                               uint8_t* escapes) {
+  const uint32_t stride = patches::plane_nbytes(plane.n);
+  uint32_t num_escapes = 0;
+  for (uint32_t tile = 0; tile < plane.n; tile += blockDim.x * kPackBytes) {
+    const uint32_t first = tile + threadIdx.x * kPackBytes;
+    BytePack pack = {};
+    uint32_t escaped = 0;
+    if (first < 8 * stride) {
+      pack = plane.pack_at(first);
+      uint8_t* column = rows == nullptr ? nullptr : rows + first / 8;
+      escaped = code_pack(pack, valid_bits(first, plane.n), common, low, column, stride);
+    }
+    const GroupSum sum = sum_over_group(__popc(escaped));
+    uint8_t* next = escapes + num_escapes + sum.before;
+    num_escapes += sum.total;
+    if (escaped == 0) continue;
+#pragma unroll
+    for (uint32_t i = 0; i < kPackBytes; ++i) {
+      if ((escaped & 1u << i) != 0) *next++ = pack.byte(i);
+    }
+  }
+  return num_escapes;
+}
+
+__device__ __forceinline__ void write_raw(const Plane& plane, uint8_t* out) {
+  if (threadIdx.x == 0) out[0] = kRaw;
+  for (uint32_t first = threadIdx.x * kPackBytes; first < plane.n; first += blockDim.x * kPackBytes) {
+    store_pack(out + 1, plane.n, first, plane.pack_at(first));
+  }
+}
+
+// Encodes a plane with at most `max_levels` coded levels. Returns that number if each of them is shorter than its raw
+// form; else a smaller one to try again with. A failed attempt leaves out what would not fit into the slot.
+__device__ __forceinline__ uint32_t try_plane(Plane plane, uint32_t max_levels, Slot& slot, uint8_t* escapes) {
+  __shared__ uint32_t raw_ends[kLevels];  // where the plane would end if that level were raw
+  uint32_t low = low_bits_of_plane(plane.layout, plane.index);
+  uint32_t level = 0, begin = 0, end = 0;
+  for (;; ++level) {
+    __syncthreads();
+    const Survey survey = plane.n > 1 ? survey_plane(plane, low, level) : Survey{};
+    if (survey.covered == patches::kPlainSamples && is_constant(plane)) {
+      if (threadIdx.x == 0 && end + 2 <= sizeof slot.bytes) {
+        slot.bytes[end] = kConstant;
+        slot.bytes[end + 1] = static_cast<uint8_t>(plane.byte_at(0));
+      }
+      end += 2;
+      break;
+    }
+    if (plane.n < patches::kLeastCoded || level == max_levels || survey.covered < patches::kLeastCovered) {
+      if (level == 0) begin = end = kPackBytes - 1;  // aligns the bytes behind the kind
+      if (end + 1 + plane.n <= sizeof slot.bytes) write_raw(plane, slot.bytes + end);
+      end += 1 + plane.n;
+      break;
+    }
+    low += survey.extra_bits;
+    const uint32_t nbytes = 4 + (2 + low) * patches::plane_nbytes(plane.n);
+    const bool fits = end + nbytes <= sizeof slot.bytes;
+    if (threadIdx.x == 0) {
+      raw_ends[level] = end + 1 + plane.n;
+      if (fits) *reinterpret_cast<uint32_t*>(slot.bytes + end) = survey.common << 8 | (kCoded + survey.extra_bits);
+    }
+    const uint32_t num_escapes = code_level(plane, survey.common, low, fits ? slot.bytes + end + 4 : nullptr, escapes);
+    plane = {escapes, num_escapes, {1, 0}, 0};
+    low = 0;
+    end += nbytes;
+  }
+  if (threadIdx.x == 0) {
+    slot.begin = begin;
+    slot.nbytes = end - begin;
+  }
+  while (level-- > 0) {
+    if (end < raw_ends[level]) continue;
+    end = raw_ends[level];
+    max_levels = level;
+  }
+  return max_levels;
+}
+
+// Encodes n elements into `slots`.
+__device__ __forceinline__ void encode_chunk(const void* elements, uint32_t n, Layout layout, Slot* slots) {
+  for (uint32_t index = 0; index < layout.width; ++index) {
+    const Plane plane = {static_cast<const uint8_t*>(elements), n, layout, index};
+    for (uint32_t max_levels = kLevels;;) {
+      const uint32_t useful_levels = try_plane(plane, max_levels, slots[index], slots[layout.width].bytes);
+      if (useful_levels == max_levels) break;
+      max_levels = useful_levels;
+    }
+  }
+  __syncthreads();
+}
+
+// The size of the chunk in `slots`, without its frame. Any thread may ask alone.
+__device__ __forceinline__ uint32_t encoded_nbytes(const Slot* slots, uint32_t width) {
+  uint32_t nbytes = 0;
+  for (uint32_t index = 0; index < width; ++index) nbytes += slots[index].nbytes;
+  return nbytes;
+}
+
+// Copies the planes that encode_chunk has left in `slots` to `out`, one after the other.
+__device__ __forceinline__ void join_planes(const Slot* slots, uint32_t width, uint8_t* out) {
+  for (uint32_t index = 0; index < width; ++index) {
+    const Slot& slot = slots[index];
+    copy_bytes(out, slot.bytes + slot.begin, slot.nbytes);
+    out += slot.nbytes;
+  }
+}
+
+}  // namespace dance::cuda::plain
