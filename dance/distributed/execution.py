@@ -178,7 +178,7 @@ class Execution:
             self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
         transport = self.select(group, call)
         if should_slice(request, self.bundles, transport):
-            transport = Sliced(transport)
+            transport = Sliced(transport, is_read_only=self._is_lossless_source())
         is_enqueued = transport.watch is not None
         steps = [call.number] * len(self.bundles)
         if self._feedback is not None:
@@ -217,10 +217,14 @@ class Execution:
         inputs = [FlatBuffer(bundle.tensors, self.device) for bundle in self.bundles]
         if request.outputs is not None:
             return inputs, [FlatBuffer(request.outputs, self.device, read=False)]
-        is_source = self._levels is None and request.source == self.state.rank
-        if is_source and request.feedback is None and isinstance(self.bundles[0].codec, Lossless):
-            return inputs, []
-        return inputs, inputs
+        return inputs, [] if self._is_lossless_source() else inputs
+
+    def _is_lossless_source(self) -> bool:
+        """Returns whether this rank broadcasts its exact input, which must then not be written to."""
+        levels = self._levels
+        rank = self.state.rank if levels is None else levels.sites[levels.site][levels.index]
+        is_lossless = self.request.feedback is None and isinstance(self.bundles[0].codec, Lossless)
+        return is_lossless and self.request.source == rank
 
     def _make_buffers(self, inputs: Sequence[FlatBuffer], steps: Sequence[int]) -> list[EncodeBuffer]:
         buffers = []

@@ -9,6 +9,7 @@ import torch
 from dance.codecs import SPARSE
 from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.request import Bundle, Request
+from dance.distributed.temporaries import concatenate, new_temporary
 from dance.distributed.transport import Transport, make_output
 from dance.errors import NonFiniteError
 from dance.plan import SHARD_ALIGN, Span
@@ -33,7 +34,8 @@ class Sliced(Transport):
 
     works_in_spans = True
 
-    def __init__(self, inner: Transport) -> None:
+    def __init__(self, inner: Transport, *, is_read_only: bool) -> None:
+        self._is_read_only = is_read_only
         self._inner = inner
         self.stats = inner.stats
         self.watch = inner.watch
@@ -61,7 +63,8 @@ class Sliced(Transport):
         for span in self._slice_shard(buffer.values.numel(), 1):
             values = buffer.read(span)
             self._run_slice(request, buffer, span, values, values)
-            buffer.store(span, values)
+            if not self._is_read_only:
+                buffer.store(span, values)
 
     def _reduce_scatter(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
         shard_numel = output.values.numel()
@@ -69,7 +72,7 @@ class Sliced(Transport):
         for span in self._slice_shard(shard_numel, len(offsets)):
             parts = [buffer.read(_shift(span, offset)) for offset in offsets]
             result = output.room(span)
-            self._run_slice(request, buffer, span, torch.cat(parts), result)
+            self._run_slice(request, buffer, span, concatenate(parts), result)
             output.store(span, result)
 
     def _all_gather(self, request: Request, buffer: EncodeBuffer, output: EncodeBuffer) -> None:
@@ -77,10 +80,10 @@ class Sliced(Transport):
         offsets = range(0, output.values.numel(), shard_numel)
         for span in self._slice_shard(shard_numel, len(offsets)):
             values = buffer.read(span)
-            gathered = values.new_empty(len(offsets), values.numel())
-            self._run_slice(request, buffer, span, values, gathered.view(-1))
-            for rank, offset in enumerate(offsets):
-                output.store_copy(_shift(span, offset), gathered[rank])
+            gathered = new_temporary(len(offsets) * len(values), values.dtype, values.device)
+            self._run_slice(request, buffer, span, values, gathered)
+            for offset, part in zip(offsets, gathered.chunk(len(offsets)), strict=True):
+                output.store_copy(_shift(span, offset), part)
 
     def _run_slice(
         self, request: Request, buffer: EncodeBuffer, span: Span, values: torch.Tensor, out: torch.Tensor

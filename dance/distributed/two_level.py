@@ -23,6 +23,7 @@ import torch.distributed as dist
 from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Request
+from dance.distributed.temporaries import concatenate, convert, new_temporary
 from dance.distributed.timeouts import lost
 from dance.distributed.transport import PlainCall, Transport
 from dance.distributed.work import Work, capture_exception
@@ -177,7 +178,8 @@ class TwoLevelCall:
         """Every rank encodes its own input; on other lanes than its own it sends zeros."""
         levels = self.levels
         numel = len(self.vectors[0])
-        gathered = out.new_empty(levels.num_lanes, len(levels.sites), numel)
+        shape = torch.Size([levels.num_lanes, len(levels.sites), numel])
+        gathered = new_temporary(shape.numel(), out.dtype, out.device).view(shape)
         for lane in levels.lanes:
             vector = self.vectors[0]
             buffers = self.buffers
@@ -230,7 +232,9 @@ class TwoLevelCall:
     ) -> torch.Tensor:
         """Reduces the lane's part of this site's ``totals`` between the sites, and returns its output."""
         parts = [_select_spans(total, spans[index][lane]) for index, total in enumerate(totals)]
-        out = parts[0] if out_numel is None else parts[0].new_empty(out_numel)
+        out = parts[0]
+        if out_numel is not None:
+            out = new_temporary(out_numel, out.dtype, out.device)
         if all(len(part) == 0 for part in parts):
             return out
 
@@ -249,13 +253,13 @@ class TwoLevelCall:
     ) -> torch.Tensor:
         """Returns the sum over the site, with the residuals of other ranks' lanes; it is rounded once."""
         is_half = vector.dtype in (torch.float16, torch.bfloat16)
-        total = vector.to(torch.float32 if is_half else vector.dtype, copy=not in_place)
+        total = convert(vector, torch.float32 if is_half else vector.dtype, copy=not in_place)
         if buffer is not None:
             self._hand_over_residuals(buffer, total, spans)
         self._run_within_site([(dist.all_reduce, total)])
         if self.buffers and self.request.mean and vector.dtype == torch.float16:
             return total  # the mean of float16 values is finite where their sum is not
-        return total.to(vector.dtype)
+        return convert(total, vector.dtype)
 
     def _hand_over_residuals(self, buffer: EncodeBuffer, total: torch.Tensor, spans: SpansByLane) -> None:
         """Passes this rank's residuals in lanes that it does not serve to the ranks that serve them."""
@@ -369,7 +373,7 @@ def _select_spans(vector: torch.Tensor, spans: Sequence[Span]) -> torch.Tensor:
             parts.append(vector[start:stop])
         else:
             parts.append(vector.new_zeros(stop - start))
-    return torch.cat(parts)
+    return concatenate(parts)
 
 
 def _write_spans(vector: torch.Tensor, spans: Sequence[Span], values: torch.Tensor) -> None:

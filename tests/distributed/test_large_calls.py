@@ -44,6 +44,11 @@ def check_in_small_windows(rank, world, sites, codec):
     copy = inputs[rank].clone()
     dd.broadcast(copy, src=1, **options)
     assert torch.equal(copy, inputs[1])
+    if codec == "lossless":
+        for numel in (100, NUMEL):
+            ones = torch.ones(1).expand(numel) if rank == 1 else torch.zeros(numel)  # writing to it raises
+            dd.broadcast(ones, src=1, **options)
+            assert ones.eq(1.0).all()
 
     sizes = torch.tensor([[10, 8000, 990], [9000, 0, 0], [100, 1, 8899]])  # from a row to a column
     splits = sizes[:, rank].tolist(), sizes[rank].tolist()
@@ -92,6 +97,4 @@ def measure_extra_memory(rank, world, sites):
 @pytest.mark.slow
 @pytest.mark.parametrize(("world", "sites"), [(2, None), (3, None), (4, [[0, 1], [2, 3]])])
 def test_a_call_on_192_mb_takes_at_most_128_mb(world, sites):
-    extra = run_ranks(measure_extra_memory, world, world, sites)
-    print(extra)
-    assert max(extra) <= 128
+    assert max(run_ranks(measure_extra_memory, world, world, sites)) <= 128

@@ -285,7 +285,7 @@ def paths(rank: int, group: Any) -> None:
     due, got = torch.zeros(NUMEL), torch.zeros(NUMEL)
     for device, codec, place in (
         (GPU, "int8", GPU),
-        (GPU, "dgc", "cpu"),
+        (GPU, "dgc", GPU),
         (GPU, "sign", GPU),
         ("cpu", None, "cpu"),
     ):
@@ -298,7 +298,7 @@ def paths(rank: int, group: Any) -> None:
 
 
 def without_kernels(rank: int, group: Any) -> None:
-    """If one rank's kernels are unusable all encode on the CPU, with the same bits, and one line says why."""
+    """If one rank's kernels are unusable its CPU encodes, with the same bits, and one line says why."""
     found = []
     logger, problem = logging.getLogger("dance.distributed"), "old driver" if rank == 1 else ""
     with (
@@ -313,7 +313,8 @@ def without_kernels(rank: int, group: Any) -> None:
                 model[0].weight.data.mul_(rank + 1.0)
                 local.step()
             local.sync()
-            assert state.residuals.residual("0.weight").is_cpu
+            uses_gpu = device == GPU and rank != 1 and "cpu:" in dist.get_backend_config(group)
+            assert state.residuals.residual("0.weight").is_cuda == uses_gpu
             found.append([ddp.module[0].weight.grad.cpu(), model[0].weight.detach().cpu()])
         for _ in range(4):
             dd.all_reduce(torch.ones(NUMEL, device=GPU), group=group, codec="auto")
