@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import MISSING, Field, dataclass, field, fields
+from difflib import get_close_matches
 from operator import index
-from typing import Any, ClassVar, TypeAlias, TypeVar
+from typing import Any, ClassVar, Protocol, TypeAlias, TypeVar
 
 from dance.codecs import _native
 
@@ -18,7 +19,18 @@ Layout: TypeAlias = "tuple[_native.Spec, int, bool]"
 C = TypeVar("C", bound="Codec")
 
 
-def _nothing_yet() -> tuple[dict[int, Layout], ...]:
+class Parsable(Protocol):
+    """A dataclass that is written as ``name:option=value,...``: a codec, or the settings of PowerSGD."""
+
+    __dataclass_fields__: ClassVar[dict[str, Field[Any]]]
+    name: ClassVar[str]
+    examples: ClassVar[tuple[str, ...]]
+
+
+P = TypeVar("P", bound=Parsable)
+
+
+def _new_layout_cache() -> tuple[dict[int, Layout], ...]:
     return tuple({} for _ in DTYPES)
 
 
@@ -35,7 +47,7 @@ class Codec:
 
     # Cached layouts, by dtype and numel; not part of the value.
     _layouts: tuple[dict[int, Layout], ...] = field(
-        default_factory=_nothing_yet, init=False, repr=False, compare=False
+        default_factory=_new_layout_cache, init=False, repr=False, compare=False
     )
 
     @property
@@ -77,20 +89,23 @@ class Codec:
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
         """Returns whether this codec can have produced a packet with these parameters."""
-        return self.layout(numel)[0].decodes_like(spec)
+        expected_spec, _, _ = self.layout(numel)
+        return expected_spec.decodes_like(spec)
 
     def layout(self, numel: int, dtype: int = 0) -> Layout:
         """Returns (parameters, maximum payload bytes, whether the size is fixed), cached by ``numel``."""
-        known = self._layouts[dtype].get(numel)
-        if known is None:
-            if not 0 <= numel < 1 << 62:
-                raise ValueError(f"{self}: expected a number of elements in [0, 2^62), got {numel}")
-            spec = self.spec(numel)
-            known = (spec, _native.payload_bound(spec, dtype, numel), self.fixed_size)
-            if len(self._layouts[dtype]) >= _MAX_LAYOUTS:
-                self._layouts[dtype].clear()
-            self._layouts[dtype][numel] = known
-        return known
+        layout = self._layouts[dtype].get(numel)
+        if layout is not None:
+            return layout
+        if not 0 <= numel < 1 << 62:
+            raise ValueError(f"{self}: expected a number of elements in [0, 2^62), got {numel}")
+        spec = self.spec(numel)
+        layout = (spec, _native.payload_bound(spec, dtype, numel), self.fixed_size)
+        cache = self._layouts[dtype]
+        if len(cache) >= _MAX_LAYOUTS:
+            cache.clear()
+        cache[numel] = layout
+        return layout
 
     def packet_nbytes(self, numel: int, dtype: str = "float32") -> int:
         """Returns the bytes of a packet of ``numel`` elements, its 64-byte header included.
@@ -103,10 +118,11 @@ class Codec:
             raise ValueError(
                 f"{self}: expected an integer number of elements, got {numel!r}; pass x.size or x.numel()"
             ) from None
-        return HEADER_NBYTES + self.layout(count, dtype_number(self.name, dtype))[1]
+        _, payload_nbytes, _ = self.layout(count, dtype_number(self.name, dtype))
+        return HEADER_NBYTES + payload_nbytes
 
     def __str__(self) -> str:
-        return _text(self, self.main_option, ",")
+        return _format_codec(self, self.main_option, ",")
 
     # Copies and pickles hold the options only, not the cached layouts.
     def __reduce__(self) -> tuple[Callable[..., Codec], tuple[type[Codec], dict[str, Any]]]:
@@ -114,104 +130,122 @@ class Codec:
         return _rebuilt, (type(self), options)
 
 
-def _rebuilt(kind: type[Codec], options: dict[str, Any]) -> Codec:
-    return kind(**options)
+def _rebuilt(codec_class: type[Codec], options: dict[str, Any]) -> Codec:
+    """Rebuilds a codec from its pickle, which refers to this function by name."""
+    return codec_class(**options)
 
 
-def _text(codec: Codec, main: str | None, separator: str) -> str:
-    """Returns the name, the option ``main`` and the options that are not the default."""
-    options = [
-        f"{option.name}={_option_text(getattr(codec, option.name))}"
-        for option in options_of(type(codec))
-        if option.name == main or getattr(codec, option.name) != option.default
-    ]
-    return f"{codec.name}:{separator.join(options)}" if options else codec.name
+def _format_codec(codec: Codec, main_option: str | None, separator: str) -> str:
+    """Returns the name, the option ``main_option`` and the options that are not the default."""
+    items = []
+    for option in options_of(type(codec)):
+        value = getattr(codec, option.name)
+        if option.name == main_option or value != option.default:
+            items.append(f"{option.name}={_format_option(value)}")
+    if not items:
+        return codec.name
+    return f"{codec.name}:{separator.join(items)}"
 
 
-def _option_text(value: Any) -> str:
-    return _text(value, None, ";") if isinstance(value, Codec) else str(value)
+def _format_option(value: object) -> str:
+    return _format_codec(value, None, ";") if isinstance(value, Codec) else str(value)
 
 
-def options_of(kind: type[Codec]) -> list[Field[Any]]:
-    return [option for option in fields(kind) if option.init]
+def options_of(codec_class: type[Parsable]) -> list[Field[Any]]:
+    return [option for option in fields(codec_class) if option.init]
 
 
-def dtype_number(who: str, dtype: Any) -> int:
-    """Returns the index in `DTYPES` of a dtype name, or of a torch or NumPy dtype."""
+def dtype_number(who: str, dtype: object) -> int:
+    """Returns the index of a dtype in `DTYPES`.
+
+    Args:
+        who: The caller's name, which starts the message of the ValueError for other dtypes.
+        dtype: A name, or a dtype of torch or NumPy.
+    """
     text = getattr(dtype, "__name__", None) or str(dtype).removeprefix("torch.")
     if text not in DTYPES:
         raise ValueError(f"{who}: expected dtype {', '.join(DTYPES)}, got {text}; cast first")
     return DTYPES.index(text)
 
 
-def parse(text: str, kinds: Mapping[str, type[Codec]]) -> Codec:
-    """Returns the codec of ``kinds`` that ``text`` describes; a ValueError lists the valid options."""
-    name, colon, rest = text.partition(":")
-    name = name.strip()
-    kind = kinds.get(name)
-    if kind is None:
-        raise unknown_codec(text, {each: kinds[each].examples[0] for each in kinds})
-    known = {option.name: option for option in options_of(kind)}
-    listing = (
-        ", ".join(
-            f"{option.name}={'...' if option.default is MISSING else _option_text(option.default)}"
-            for option in known.values()
-        )
-        or "no options"
-    )
-    if colon and not rest:
-        raise ValueError(f"codec {text!r}: nothing after the colon; {name} has {listing}")
-    options: dict[str, Any] = {}
-    for item in rest.split(",") if rest else ():
+def parse(text: str, classes: Mapping[str, type[P]]) -> P:
+    """Returns the codec of ``classes`` that ``text`` describes; a ValueError lists the valid options."""
+    name, colon, options_text = text.partition(":")
+    codec_class = classes.get(name.strip())
+    if codec_class is None:
+        raise unknown_codec(text, {name: cls.examples[0] for name, cls in classes.items()})
+    valid_options = {option.name: option for option in options_of(codec_class)}
+    usage = _describe_options(codec_class)
+    if colon and not options_text:
+        raise ValueError(f"codec {text!r}: nothing after the colon; {usage}")
+
+    items = [item.strip() for item in options_text.split(",")] if colon else []
+    options: dict[str, int | float | str] = {}
+    for item in items:
+        if not item:
+            raise ValueError(f"codec {text!r}: remove the superfluous comma; {usage}")
         key, equals, value = item.partition("=")
-        key, value = key.strip(), value.strip()
+        key = key.strip()
         if not equals:
-            what = f"expected option=value, got {item.strip()!r}" if key else "remove the superfluous comma"
-            raise ValueError(f"codec {text!r}: {what}; {name} has {listing}")
-        if key not in known:
-            hint = _semicolon(options.get("values"), key, item.strip(), kinds)
-            raise ValueError(f"codec {text!r}: unknown option {item.strip()!r}; {name} has {listing}{hint}")
+            raise ValueError(f"codec {text!r}: expected option=value, got {item!r}; {usage}")
+        if key not in valid_options:
+            hint = _suggest_semicolon(str(options.get("values")), key, item, classes)
+            raise ValueError(f"codec {text!r}: unknown option {item!r}; {usage}{hint}")
         if key in options:
             raise ValueError(f"codec {text!r}: option {key} is given twice")
-        options[key] = _value(text, key, value, str(known[key].type))
-    for option in known.values():
+        options[key] = _parse_value(text, valid_options[key], value.strip())
+
+    for option in valid_options.values():
         if option.default is MISSING and option.name not in options:
-            raise ValueError(f"codec {text!r}: needs {option.name}=..., such as {kind.examples[0]}")
-    return kind(**options)
+            raise ValueError(f"codec {text!r}: needs {option.name}=..., such as {codec_class.examples[0]}")
+    return codec_class(**options)
+
+
+def _describe_options(codec_class: type[Parsable]) -> str:
+    """Returns the options with their defaults, such as "int8 has block=256, rounding=nearest"."""
+    items = []
+    for option in options_of(codec_class):
+        default = "..." if option.default is MISSING else _format_option(option.default)
+        items.append(f"{option.name}={default}")
+    return f"{codec_class.name} has {', '.join(items) or 'no options'}"
 
 
 def unknown_codec(text: str, examples: Mapping[str, str]) -> ValueError:
     """Returns the error for a text whose name is not among ``examples``; it suggests the nearest one."""
-    from difflib import get_close_matches  # imported only after a mistake
+    name, _, _ = text.lower().replace(",", ":").partition(":")
+    matches = get_close_matches(name.strip(), examples, n=1)
+    hint = f"did you mean {examples[matches[0]]}? " if matches else ""
+    return ValueError(f"unknown codec {text!r}; {hint}choose from {', '.join(examples)}")
 
-    word = text.lower().replace(",", ":").partition(":")[0].strip()
-    meant = "".join(f"did you mean {examples[name]}? " for name in get_close_matches(word, examples, 1))
-    return ValueError(f"unknown codec {text!r}; {meant}choose from {', '.join(examples)}")
 
-
-def _semicolon(values: Any, key: str, item: str, kinds: Mapping[str, type[Codec]]) -> str:
+def _suggest_semicolon(values: str, key: str, item: str, classes: Mapping[str, type[Parsable]]) -> str:
     """Returns a hint if the unknown option belongs to the nested ``values`` codec."""
-    inner = kinds.get(str(values).partition(":")[0])
-    if inner is None or key not in {option.name for option in options_of(inner)}:
+    name, colon, _ = values.partition(":")
+    if name not in classes or key not in {option.name for option in options_of(classes[name])}:
         return ""
-    spelled = f"{values}{';' if ':' in values else ':'}{item}"
-    return f"; options of values are separated by semicolons: values={spelled}"
+    separator = ";" if colon else ":"
+    return f"; options of values are separated by semicolons: values={values}{separator}{item}"
 
 
-def _value(text: str, key: str, value: str, annotation: str) -> Any:
-    kind, expected = {"int": (int, "an integer"), "float": (float, "a number")}.get(annotation, (str, ""))
+def _parse_value(text: str, option: Field[Any], value: str) -> int | float | str:
+    """Converts ``value`` to the type of ``option``; ``text`` is the whole codec, for the error."""
     try:
-        return kind(value)
+        if option.type == "int":
+            return int(value)
+        if option.type == "float":
+            return float(value)
     except ValueError:
-        raise ValueError(f"codec {text!r}: expected {expected} for {key}, got {value!r}") from None
+        expected = "an integer" if option.type == "int" else "a number"
+        raise ValueError(f"codec {text!r}: expected {expected} for {option.name}, got {value!r}") from None
+    return value
 
 
-def check_integer(who: str, option: str, value: Any, bounds: tuple[int, int]) -> None:
+def check_integer(codec_name: str, option: str, value: object, bounds: tuple[int, int]) -> None:
     low, high = bounds
     if isinstance(value, bool) or not isinstance(value, int) or not low <= value <= high:
-        raise ValueError(f"{who}: expected an integer {option} in [{low}, {high}], got {value!r}")
+        raise ValueError(f"{codec_name}: expected an integer {option} in [{low}, {high}], got {value!r}")
 
 
-def check_choice(who: str, option: str, value: Any, choices: tuple[str, ...]) -> None:
+def check_choice(codec_name: str, option: str, value: object, choices: tuple[str, ...]) -> None:
     if value not in choices:
-        raise ValueError(f"{who}: expected {option}={'|'.join(choices)}, got {value!r}")
+        raise ValueError(f"{codec_name}: expected {option}={'|'.join(choices)}, got {value!r}")

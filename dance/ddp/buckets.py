@@ -9,42 +9,46 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import accumulate, pairwise
-from typing import Any
+from typing import Any, Generic, TypeVar
 
 import torch
 from torch.futures import Future
 
-from dance.ddp.futures import after
+from dance.ddp.futures import run_after
+from dance.plan import Span
 
-_SHORT = 256  # elements: for shorter stretches, an index of all elements is faster than one copy per stretch
+Method = TypeVar("Method")  # how gradients are reduced: a codec, a policy, or a role in PowerSGD
+
+_SHORT_RUN_NUMEL = 256  # for shorter runs, an index of all elements is faster than one copy per run
 
 
 @dataclass(kw_only=True)
-class BucketPart:
+class BucketPart(Generic[Method]):
     """Gradients of a bucket that are reduced as one vector with ``codec``.
 
-    ``numbers`` are their positions in the bucket, ``shapes`` their sizes as flat tensors, and ``stretches``
+    ``positions`` are their positions in the bucket, ``shapes`` their sizes as flat tensors, and ``runs``
     the first element and the one past the last of each contiguous run.
     """
 
-    codec: Any
-    numbers: Sequence[int]
+    codec: Method
+    positions: Sequence[int]
     names: tuple[str, ...]
     shapes: tuple[torch.Size, ...]
-    stretches: Sequence[tuple[int, int]]
+    runs: Sequence[Span]
     _index: torch.Tensor | None = field(default=None, repr=False)
 
     def index(self, device: torch.device) -> torch.Tensor | None:
-        """Returns the positions of all elements if the stretches are many and short, else None."""
-        if len(self.stretches) == 1:
+        """Returns the positions of all elements if the runs are many and short, else None."""
+        if len(self.runs) == 1:
             return None
         if self._index is None:
-            numel = sum(stop - start for start, stop in self.stretches)
-            if numel >= _SHORT * len(self.stretches):
+            numel = sum(stop - start for start, stop in self.runs)
+            if numel >= _SHORT_RUN_NUMEL * len(self.runs):
                 return None
-            self._index = torch.cat(
-                [torch.arange(*each, dtype=torch.int64, device=device) for each in self.stretches]
-            )
+            ranges = [
+                torch.arange(start, stop, dtype=torch.int64, device=device) for start, stop in self.runs
+            ]
+            self._index = torch.cat(ranges)
         return self._index
 
 
@@ -60,72 +64,82 @@ class Bucket:
         self,
         names: Sequence[str],
         shapes: Sequence[torch.Size],
-        spans: Sequence[tuple[int, int]],
+        spans: Sequence[Span],
         strides: Mapping[int, tuple[int, ...]] | None = None,
     ) -> None:
-        self.names, self.shapes, self.spans = tuple(names), tuple(shapes), tuple(spans)
+        self.names = tuple(names)
+        self.shapes = tuple(shapes)
+        self.spans = tuple(spans)
         self._strides = strides or {}
-        self._parts: dict[str, tuple[object, list[BucketPart]]] = {}
+        # By purpose: the latest result of `parts`, and the settings that it was made for.
+        self._parts: dict[str, list[BucketPart[Any]]] = {}
+        self._settings: dict[str, object] = {}
 
     def order_by_shape(self, buffer: torch.Tensor) -> None:
         """Puts the elements of each gradient in ``buffer`` in the order of its shape.
 
         Blocks, rows and residuals then do not depend on a parameter's memory format.
         """
-        for k, strides in self._strides.items():
-            start, stop = self.spans[k]
-            place = buffer[start:stop]
-            place.copy_(place.as_strided(self.shapes[k], strides).contiguous().view(-1))
+        for position, strides in self._strides.items():
+            start, stop = self.spans[position]
+            grad = buffer[start:stop]
+            grad.copy_(grad.as_strided(self.shapes[position], strides).contiguous().view(-1))
 
     def order_as_parameters(self, buffer: torch.Tensor) -> None:
         """Undoes `order_by_shape`."""
-        for k, strides in self._strides.items():
-            start, stop = self.spans[k]
-            place = buffer[start:stop]
-            place.as_strided(self.shapes[k], strides).copy_(place.clone().view(self.shapes[k]))
+        for position, strides in self._strides.items():
+            start, stop = self.spans[position]
+            grad = buffer[start:stop]
+            grad.as_strided(self.shapes[position], strides).copy_(grad.clone().view(self.shapes[position]))
 
     def parts(
-        self, purpose: str, settings: object, choose: Callable[[str, torch.Size], Any]
-    ) -> list[BucketPart]:
+        self, purpose: str, settings: object, choose: Callable[[str, torch.Size], Method]
+    ) -> list[BucketPart[Method]]:
         """Returns a part for each codec, policy or text that ``choose(name, shape)`` returns.
 
         It is called again only when ``settings`` are another object than in the last call for ``purpose``.
         """
-        known = self._parts.get(purpose)
-        if known is None or known[0] is not settings:
-            chosen: dict[Any, tuple[Any, list[int]]] = {}
-            for k, (name, shape) in enumerate(zip(self.names, self.shapes, strict=True)):
-                each = choose(name, shape)
-                # Policies are compared by identity, even if they define equality.
-                chosen.setdefault(id(each) if hasattr(each, "choose") else each, (each, []))[1].append(k)
-            known = self._parts[purpose] = settings, [self._part(*each) for each in chosen.values()]
-        return known[1]
+        if purpose in self._parts and self._settings[purpose] is settings:
+            return self._parts[purpose]
+        methods: dict[object, Method] = {}
+        positions: dict[object, list[int]] = {}
+        for position, (name, shape) in enumerate(zip(self.names, self.shapes, strict=True)):
+            method = choose(name, shape)
+            # Policies are compared by identity, even if they define equality.
+            key = id(method) if hasattr(method, "choose") else method
+            methods.setdefault(key, method)
+            positions.setdefault(key, []).append(position)
+        self._parts[purpose] = [self._make_part(method, positions[key]) for key, method in methods.items()]
+        self._settings[purpose] = settings
+        return self._parts[purpose]
 
-    def _part(self, codec: Any, numbers: Sequence[int]) -> BucketPart:
-        stretches: list[tuple[int, int]] = []
-        for k in numbers:
-            start, stop = self.spans[k]
-            if stretches and stretches[-1][1] == start:
-                start = stretches.pop()[0]
-            stretches.append((start, stop))
+    def _make_part(self, codec: Method, positions: Sequence[int]) -> BucketPart[Method]:
+        runs: list[Span] = []
+        for position in positions:
+            start, stop = self.spans[position]
+            if runs and runs[-1][1] == start:
+                start, _ = runs.pop()  # this gradient continues the last run
+            runs.append((start, stop))
         return BucketPart(
             codec=codec,
-            numbers=numbers,
-            names=tuple(self.names[k] for k in numbers),
-            shapes=tuple(torch.Size([self.shapes[k].numel()]) for k in numbers),
-            stretches=stretches,
+            positions=positions,
+            names=tuple(self.names[position] for position in positions),
+            shapes=tuple(torch.Size([self.shapes[position].numel()]) for position in positions),
+            runs=runs,
         )
 
 
 def strides_in_bucket(parameters: Sequence[torch.Tensor]) -> dict[int, tuple[int, ...]]:
     """Returns the strides, by position, of tensors that are dense, but not in the order of their shape."""
-    found = {}
-    for k, each in enumerate(parameters):
-        if not each.is_contiguous():
-            order = sorted(range(each.dim()), key=lambda dim: (each.stride(dim), each.shape[dim], dim))
-            if each.detach().permute(order[::-1]).is_contiguous():
-                found[k] = each.stride()
-    return found
+    strides = {}
+    for position, param in enumerate(parameters):
+        if not param.is_contiguous():
+            inner_to_outer = sorted(
+                range(param.dim()), key=lambda dim: (param.stride(dim), param.shape[dim], dim)
+            )
+            if param.detach().permute(inner_to_outer[::-1]).is_contiguous():
+                strides[position] = param.stride()
+    return strides
 
 
 @dataclass(kw_only=True)
@@ -140,51 +154,66 @@ class Batch:
     pieces: Sequence[torch.Tensor] = ()
 
     @classmethod
-    def of(cls, names: Sequence[str], shapes: Sequence[torch.Size], pieces: Sequence[torch.Tensor]) -> Batch:
-        ends = [0, *accumulate(shape.numel() for shape in shapes)]
-        return cls(bucket=Bucket(names, shapes, list(pairwise(ends))), pieces=pieces)
+    def from_gradients(
+        cls, names: Sequence[str], shapes: Sequence[torch.Size], pieces: Sequence[torch.Tensor]
+    ) -> Batch:
+        """Returns a batch of the flat gradients ``pieces``, as if they formed one bucket."""
+        offsets = accumulate((shape.numel() for shape in shapes), initial=0)
+        return cls(bucket=Bucket(names, shapes, list(pairwise(offsets))), pieces=pieces)
 
     @property
     def nbytes(self) -> int:
-        return sum(each.nbytes for each in ((self.buffer,) if self.buffer is not None else self.pieces))
+        if self.buffer is not None:
+            return self.buffer.nbytes
+        return sum(piece.nbytes for piece in self.pieces)
 
-    def piece(self, k: int) -> torch.Tensor:
-        """Returns the flat gradient at position ``k``."""
+    def piece(self, position: int) -> torch.Tensor:
+        """Returns the flat gradient at position ``position``."""
         if self.buffer is None:
-            return self.pieces[k]
-        start, stop = self.bucket.spans[k]
+            return self.pieces[position]
+        start, stop = self.bucket.spans[position]
         return self.buffer[start:stop]
 
-    def take(self, part: BucketPart, *, whole: bool = False) -> list[torch.Tensor]:
+    def take(self, part: BucketPart[Method], *, whole: bool = False) -> list[torch.Tensor]:
         """Returns the gradients of ``part`` as flat tensors, with ``whole`` as one. They may be copies: call
         `put_back` after changing them.
         """
-        index = self._index(part)
+        index = self._get_index(part)
         if index is not None:
             assert self.buffer is not None
             return [self.buffer.index_select(0, index)]
-        views = self._views(part)
+        views = self._get_views(part)
         return [torch.cat(views)] if whole and len(views) > 1 else views
 
-    def put_back(self, part: BucketPart, taken: Sequence[torch.Tensor]) -> None:
+    def put_back(self, part: BucketPart[Method], grads: Sequence[torch.Tensor]) -> None:
         """Copies the result of `take` to its place, if it was a copy."""
-        index = self._index(part)
+        index = self._get_index(part)
         if index is not None:
             assert self.buffer is not None
-            self.buffer.index_copy_(0, index, taken[0])
-        elif len(taken) == 1:
-            views = self._views(part)
+            self.buffer.index_copy_(0, index, grads[0])
+        elif len(grads) == 1:
+            views = self._get_views(part)
             if len(views) > 1:
-                for view, each in zip(views, torch.split(taken[0], [v.numel() for v in views]), strict=True):
-                    view.copy_(each)
+                sizes = [view.numel() for view in views]
+                for view, grad in zip(views, torch.split(grads[0], sizes), strict=True):
+                    view.copy_(grad)
 
-    def _index(self, part: BucketPart) -> torch.Tensor | None:
+    def _get_index(self, part: BucketPart[Method]) -> torch.Tensor | None:
         return None if self.buffer is None else part.index(self.buffer.device)
 
-    def _views(self, part: BucketPart) -> list[torch.Tensor]:
+    def _get_views(self, part: BucketPart[Method]) -> list[torch.Tensor]:
         if self.buffer is None:
-            return [self.pieces[k] for k in part.numbers]
-        return [self.buffer[start:stop] for start, stop in part.stretches]
+            return [self.pieces[position] for position in part.positions]
+        return [self.buffer[start:stop] for start, stop in part.runs]
+
+
+@dataclass
+class _HeldBucket:
+    """A bucket that waits for the last one of its step; DDP waits for ``future``."""
+
+    batch: Batch
+    buffer: torch.Tensor
+    future: Future[torch.Tensor]
 
 
 class Layout:
@@ -198,7 +227,7 @@ class Layout:
         self.buckets: list[list[str]] = []  # of the last step
         self.arrived: list[list[str]] = []  # in this step, without those that are held
         self._expected: list[list[str]] = []  # in this step; empty: as DDP has them
-        self._held: list[tuple[Batch, torch.Tensor, Future[torch.Tensor]]] = []
+        self._held: list[_HeldBucket] = []
 
     def expect(self, buckets: Sequence[Sequence[str]]) -> None:
         """Groups the next step like ``buckets``, unless its parameters differ."""
@@ -211,48 +240,59 @@ class Layout:
 
     def hold(self, batch: Batch, buffer: torch.Tensor) -> Future[torch.Tensor]:
         """Keeps a bucket until the last one; `release` completes the future."""
-        result: Future[torch.Tensor] = Future(devices=[buffer.device] if buffer.is_cuda else None)
-        self._held.append((batch, buffer, result))
-        return result
+        future: Future[torch.Tensor] = Future(devices=[buffer.device] if buffer.is_cuda else None)
+        self._held.append(_HeldBucket(batch, buffer, future))
+        return future
 
     def batches(self) -> list[Batch]:
         """Returns all held gradients, grouped as expected."""
-        found = {}
-        for batch, _, _ in self._held:
-            for k, name in enumerate(batch.bucket.names):
-                found[name] = batch.bucket.shapes[k], batch.piece(k)
-        if sorted(found) != sorted(name for names in self._expected for name in names):
-            return [batch for batch, _, _ in self._held]
-        return [
-            Batch.of(names, *zip(*map(found.__getitem__, names), strict=True)) for names in self._expected
-        ]
+        shapes = {}
+        grads = {}
+        for held in self._held:
+            for position, name in enumerate(held.batch.bucket.names):
+                shapes[name] = held.batch.bucket.shapes[position]
+                grads[name] = held.batch.piece(position)
+        expected_names = [name for names in self._expected for name in names]
+        if sorted(grads) != sorted(expected_names):
+            return [held.batch for held in self._held]
 
-    def release(self, reductions: Sequence[Future[Any]]) -> None:
+        batches = []
+        for names in self._expected:
+            batch_shapes = [shapes[name] for name in names]
+            batch_grads = [grads[name] for name in names]
+            batches.append(Batch.from_gradients(names, batch_shapes, batch_grads))
+        return batches
+
+    def release(self, reductions: Sequence[Future[torch.Tensor]]) -> None:
         """Completes the futures of all held buckets, when their ``reductions`` are done."""
-        held, self._held = self._held, []
+        held_buckets = self._held
+        self._held = []
+        if not held_buckets:
+            return
 
         def reorder() -> None:
-            for batch, buffer, _ in held:
-                batch.bucket.order_as_parameters(buffer)
+            for held in held_buckets:
+                held.batch.bucket.order_as_parameters(held.buffer)
 
-        def complete(done: Future[Any]) -> None:
+        def complete(reordered: Future[torch.Tensor]) -> None:
             try:
-                done.wait()
+                reordered.wait()
             except Exception as error:
-                for _, _, result in held:
-                    result.set_exception(error)  # type: ignore[arg-type]
+                for held in held_buckets:
+                    held.future.set_exception(error)  # type: ignore[arg-type]
                 return
-            for _, buffer, result in held:
-                result.set_result(buffer)
+            for held in held_buckets:
+                held.future.set_result(held.buffer)
 
-        if held:
-            after(reductions, reorder, held[0][1]).add_done_callback(complete)
+        run_after(reductions, reorder, held_buckets[0].buffer).add_done_callback(complete)
 
     def abandon(self) -> None:
         """Drops the buckets of a step that will not end."""
-        self.arrived, self._held = [], []
+        self.arrived = []
+        self._held = []
 
     def end_step(self) -> None:
         if not self._expected:
             self.buckets = self.arrived
-        self.arrived, self._expected = [], []
+        self.arrived = []
+        self._expected = []

@@ -9,26 +9,28 @@ import torch
 from torch.futures import Future
 
 
-def after(before: Sequence[Future[Any]], body: Callable[[], object], result: torch.Tensor) -> Future[Any]:
-    """Calls ``body`` after the futures ``before``, and returns a future of ``result``, which body changes.
+def run_after(
+    futures: Sequence[Future[Any]], callback: Callable[[], object], result: torch.Tensor
+) -> Future[torch.Tensor]:
+    """Calls ``callback`` once ``futures`` are done, and returns a future of ``result``, which it changes.
 
     On a GPU, waiting for a future synchronizes with the work of its callbacks only if it has a device and its
-    value is a tensor there. Collectives that are only enqueued, as by NCCL, are done at once: then ``body``
-    runs here, on the current stream, and raises its errors. Otherwise errors are set on the future.
+    value is a tensor there. Collectives that are only enqueued, as by NCCL, are done at once: then the
+    callback runs here, on the current stream, and raises its errors. Otherwise errors are set on the future.
     """
 
-    def run(_: Any) -> torch.Tensor:
-        for each in before:
-            each.wait()  # done; the current stream waits, and errors are raised
-        body()
+    def run_callback(_: object) -> torch.Tensor:
+        for future in futures:
+            future.wait()  # it is done; the current stream waits, and errors are raised
+        callback()
         return result
 
-    ended: Future[Any] = before[0] if len(before) == 1 else torch.futures.collect_all(list(before))
+    all_done: Future[Any] = futures[0] if len(futures) == 1 else torch.futures.collect_all(list(futures))
     if not result.is_cuda:
-        return ended.then(run)
-    done: Future[Any] = Future(devices=[result.device])
-    if ended.done():
-        done.set_result(run(None))
-        return done
-    ended.add_done_callback(lambda _: done.set_result(result))
-    return done.then(run)
+        return all_done.then(run_callback)
+    device_future: Future[torch.Tensor] = Future(devices=[result.device])
+    if all_done.done():
+        device_future.set_result(run_callback(None))
+        return device_future
+    all_done.add_done_callback(lambda _: device_future.set_result(result))
+    return device_future.then(run_callback)

@@ -3,51 +3,52 @@
 from __future__ import annotations
 
 import weakref
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from fnmatch import fnmatchcase
 from functools import partial
-from typing import Any
 
 import torch
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.utils.hooks import RemovableHandle
 
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.ddp.buckets import Bucket
 from dance.distributed.torch_internals import all_ddp_modules
+from dance.policy import Policy
 
-_MAX_LOOKS = 512  # parameters checked per step, which takes 0.1 ms
-_COMPILED = "_orig_mod."  # torch.compile puts it before the names of the module that it wraps
-_NUMEL = 1 << 20  # elements at which the sizes of two codecs are compared
-_VECTORS = to_codec("bf16")
+_MAX_SAMPLED_PARAMS = 512  # parameters checked per step, which takes 0.1 ms
+_COMPILED_PREFIX = "_orig_mod."  # torch.compile puts it before the names of the module that it wraps
+_COMPARED_NUMEL = 1 << 20  # elements at which the sizes of two codecs are compared
+_VECTOR_CODEC = to_codec("bf16")
 
 
 def named_parameters(ddp: DistributedDataParallel) -> dict[str, torch.Tensor]:
     """Returns the parameters of the module in ``ddp`` by the names that rules and snapshots use."""
-    return {name.replace(_COMPILED, ""): each for name, each in ddp.module.named_parameters()}
+    return {name.replace(_COMPILED_PREFIX, ""): param for name, param in ddp.module.named_parameters()}
 
 
 def ddp_in(module: object) -> DistributedDataParallel:
     """Returns ``module``, or the one DDP module in it: compilers and trainers wrap it again."""
     if isinstance(module, DistributedDataParallel):
         return module
-    named = module.named_modules() if isinstance(module, torch.nn.Module) else ()
-    found = {name: each for name, each in named if isinstance(each, DistributedDataParallel)}
-    if len(found) == 1:
-        return next(iter(found.values()))
-    kind = type(module).__name__
-    if found:
-        names = ", ".join(found)
+    submodules = module.named_modules() if isinstance(module, torch.nn.Module) else ()
+    ddp_modules = {name: child for name, child in submodules if isinstance(child, DistributedDataParallel)}
+    if len(ddp_modules) == 1:
+        return next(iter(ddp_modules.values()))
+    type_name = type(module).__name__
+    if ddp_modules:
+        names = ", ".join(ddp_modules)
         raise ValueError(
-            f"attach: {kind} holds {len(found)} DDP modules, {names}; call attach for each of them"
+            f"attach: {type_name} holds {len(ddp_modules)} DDP modules, {names}; call attach for each of them"
         )
     remedy = "wrap the model in one"
     if any(base.__name__ == "FSDPModule" for base in type(module).__mro__):  # 0.7 s to import
         remedy = "for fully_shard there is dance.fsdp.attach"
     elif not isinstance(module, torch.nn.Module):
         remedy = "pass the module that DistributedDataParallel(model) returned"
-    raise ValueError(f"attach: expected a DistributedDataParallel, got {kind}; {remedy}")
+    raise ValueError(f"attach: expected a DistributedDataParallel, got {type_name}; {remedy}")
 
 
 class GroupRef:
@@ -79,7 +80,8 @@ class ModuleRef:
     def __init__(self) -> None:
         self._ddp: weakref.ref[DistributedDataParallel] | None = None
         self._group = GroupRef()
-        self._named: dict[int, tuple[weakref.ref[torch.Tensor], str]] = {}  # by id of the parameter
+        self._params: dict[int, weakref.ref[torch.Tensor]] = {}  # by id
+        self._names: dict[int, str] = {}  # by id of the parameter
         self.sizes: dict[str, int] = {}  # elements, by name
         self._buckets: dict[tuple[int, ...], Bucket] = {}  # by the ids of their parameters
 
@@ -93,52 +95,64 @@ class ModuleRef:
         return self._group.get()
 
     def bind(self, ddp: DistributedDataParallel) -> None:
-        self._ddp, self._group = weakref.ref(ddp), GroupRef(ddp.process_group)
+        self._ddp = weakref.ref(ddp)
+        self._group = GroupRef(ddp.process_group)
         self._buckets = {}
-        named = named_parameters(ddp)
-        self._named = {id(each): (weakref.ref(each), name) for name, each in named.items()}
-        self.sizes = {name: each.numel() for name, each in named.items()}
+        params = named_parameters(ddp)
+        self._params = {id(param): weakref.ref(param) for param in params.values()}
+        self._names = {id(param): name for name, param in params.items()}
+        self.sizes = {name: param.numel() for name, param in params.items()}
 
-    def _get(self) -> DistributedDataParallel | None:
+    def _get_ddp(self) -> DistributedDataParallel | None:
         return None if self._ddp is None else self._ddp()
 
     def owns(self, module: object) -> bool:
         """Returns whether the DDP module that this refers to is ``module``, or is in it."""
-        return self._get() is ddp_in(module)
+        return self._get_ddp() is ddp_in(module)
 
     def has(self, parameters: Sequence[torch.Tensor]) -> bool:
         """Returns whether the module still exists and all ``parameters`` are its own."""
-        known = [self._named.get(id(each)) for each in parameters]
-        alive = self._get() is not None
-        return alive and all(ref and ref[0]() is each for ref, each in zip(known, parameters, strict=True))
+        if self._get_ddp() is None:
+            return False
+        for param in parameters:
+            ref = self._params.get(id(param))
+            if ref is None or ref() is not param:
+                return False
+        return True
 
     def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
-        return [self._named[id(parameter)][1] for parameter in parameters]
+        return [self._names[id(parameter)] for parameter in parameters]
 
     def parameters(self) -> dict[str, torch.Tensor]:
         """Returns the module's parameters by name; an empty dictionary if it is gone."""
-        ddp = self._get()
+        ddp = self._get_ddp()
         return {} if ddp is None else named_parameters(ddp)
 
-    def bucket(self, parameters: Sequence[torch.Tensor]) -> Bucket | None:
-        """Returns the bucket that `keep` got for ``parameters``; None if it is new."""
+    def find_bucket(self, parameters: Sequence[torch.Tensor]) -> Bucket | None:
+        """Returns the bucket that `add_bucket` got for ``parameters``; None if it is new."""
         # While the module exists, no other tensors have the ids of its parameters.
-        return None if self._get() is None else self._buckets.get(tuple(map(id, parameters)))
+        return None if self._get_ddp() is None else self._buckets.get(tuple(map(id, parameters)))
 
-    def keep(self, parameters: Sequence[torch.Tensor], bucket: Bucket) -> None:
+    def add_bucket(self, parameters: Sequence[torch.Tensor], bucket: Bucket) -> None:
         self._buckets[tuple(map(id, parameters))] = bucket
 
     def count_missing_gradients(self) -> int:
-        """Returns the number of parameters without a gradient, among `_MAX_LOOKS` at most."""
-        refs = [ref for ref, _ in self._named.values()]
-        return sum([getattr(ref(), "grad", None) is None for ref in refs[:: len(refs) // _MAX_LOOKS + 1]])
+        """Returns the number of parameters without a gradient, among `_MAX_SAMPLED_PARAMS` at most."""
+        refs = list(self._params.values())
+        stride = len(refs) // _MAX_SAMPLED_PARAMS + 1
+        num_missing = 0
+        for ref in refs[::stride]:
+            param = ref()
+            if param is None or param.grad is None:
+                num_missing += 1
+        return num_missing
 
-    def owner(self, state: object, parameter: torch.Tensor) -> DistributedDataParallel:
+    def find_owner(self, state: object, parameter: torch.Tensor) -> DistributedDataParallel:
         """Returns the DDP module that has ``parameter`` and has registered ``state`` with its hook.
 
         Raises ValueError if there is none, or if the state is bound to another module that still exists.
         """
-        bound_ddp = self._get()
+        bound_ddp = self._get_ddp()
         candidates = all_ddp_modules() if bound_ddp is None else [bound_ddp]
         for ddp in candidates:
             has_state = any(hook_state is state for _, hook_state in getattr(ddp, "_comm_hooks", ()))
@@ -164,12 +178,15 @@ class Rules:
     def __str__(self) -> str:
         return str({pattern: str(codec) for pattern, codec in self._patterns})
 
-    def unused(self, names: Iterable[str]) -> list[str]:
+    def unused(self, names: Collection[str]) -> list[str]:
         """Returns the patterns that match none of ``names``."""
-        known = list(names)
-        return [each for each, _ in self._patterns if not any(fnmatchcase(name, each) for name in known)]
+        unused_patterns = []
+        for pattern, _ in self._patterns:
+            if not any(fnmatchcase(name, pattern) for name in names):
+                unused_patterns.append(pattern)
+        return unused_patterns
 
-    def choose(self, name: str, ndim: int, default: Any) -> Any:
+    def choose(self, name: str, ndim: int, default: Codec | Policy) -> Codec | Policy:
         """Returns the codec of a parameter of ``ndim`` dimensions; ``default`` is a codec or a policy.
 
         1-D parameters (biases, norms) use bf16, unless the default codec sends at least as many bytes.
@@ -177,8 +194,12 @@ class Rules:
         for pattern, codec in self._patterns:
             if fnmatchcase(name, pattern):
                 return codec
-        finer = isinstance(default, Codec) and default.packet_nbytes(_NUMEL) >= _VECTORS.packet_nbytes(_NUMEL)
-        return default if ndim > 1 or finer else _VECTORS
+        if ndim > 1:
+            return default
+        vector_nbytes = _VECTOR_CODEC.packet_nbytes(_COMPARED_NUMEL)
+        if isinstance(default, Codec) and default.packet_nbytes(_COMPARED_NUMEL) >= vector_nbytes:
+            return default
+        return _VECTOR_CODEC
 
 
 class AccumulationDetector:
@@ -191,9 +212,9 @@ class AccumulationDetector:
 
     def __init__(self, count_missing: Callable[[], int]) -> None:
         self._count_missing = count_missing
-        self._missing = 0  # when the last step ended
+        self._num_missing = 0  # when the last step ended
         self._parameter: weakref.ref[torch.Tensor] | None = None
-        self._hook: Any = None
+        self._hook: RemovableHandle | None = None
         self._cleared: bool | None = None  # None: no gradient has arrived since the last call
 
     def starts_cleared(self, parameter: torch.Tensor) -> bool:
@@ -201,32 +222,37 @@ class AccumulationDetector:
 
         From now on it watches ``parameter``, which should be one of those whose gradients arrive first.
         """
-        cleared, self._cleared = self._cleared, None
+        cleared = self._cleared
+        self._cleared = None
         if self._parameter is not None and self._parameter() is parameter:
             return cleared is not False
         if self._hook is not None:
             self._hook.remove()
         self._parameter = weakref.ref(parameter)
         with torch.enable_grad():
-            node: Any = parameter.expand_as(parameter).grad_fn
+            view_node = parameter.expand_as(parameter).grad_fn
+        assert view_node is not None
         # DDP keeps the node that accumulates the gradient alive, and the node our hook.
-        accumulate = node.next_functions[0][0]
-        self._hook = accumulate.register_prehook(partial(_look, weakref.ref(self)))
+        accumulator, _ = view_node.next_functions[0]
+        assert accumulator is not None
+        self._hook = accumulator.register_prehook(partial(_before_accumulation, weakref.ref(self)))
         return True
 
     def end_step(self) -> None:
-        self._missing = self._count_missing()
+        self._num_missing = self._count_missing()
 
-    def look(self) -> None:
+    def check_gradients(self) -> None:
         """Compares gradients with those at the end of the last step."""
+        if self._cleared:
+            return
         parameter = None if self._parameter is None else self._parameter()
-        before = None if parameter is None else parameter.grad
-        if not self._cleared:
-            # zero_grad(set_to_none=False) leaves a gradient of zeros.
-            self._cleared = before is None or self._count_missing() > self._missing or not bool(before.any())
+        if parameter is None or parameter.grad is None or self._count_missing() > self._num_missing:
+            self._cleared = True
+        else:
+            self._cleared = not parameter.grad.any()  # zero_grad(set_to_none=False) leaves zeros
 
 
-def _look(detector: weakref.ref[AccumulationDetector], _: Any) -> None:
-    found = detector()
-    if found is not None:
-        found.look()
+def _before_accumulation(detector_ref: weakref.ref[AccumulationDetector], grads: object) -> None:
+    detector = detector_ref()
+    if detector is not None:
+        detector.check_gradients()

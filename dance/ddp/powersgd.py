@@ -35,18 +35,20 @@ from dance.codecs.packet import derive_seed
 from dance.ddp.parameters import GroupRef
 from dance.ddp.powersgd_settings import PowerSGD as PowerSGD
 from dance.ddp.stacks import Stacks
+from dance.distributed.bypass import bypass
 from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
-from dance.distributed.hierarchy import Sites, place_between_sites
+from dance.distributed.hierarchy import SitePlace, Sites, place_between_sites
 from dance.distributed.request import Request, one_bundle
 from dance.distributed.residuals import Spikes
 from dance.distributed.staging import working_device
 from dance.distributed.streams import Download
+from dance.distributed.work import Work
 from dance.plan import plan
 
 _CHUNK_NUMEL = 1 << 16  # elements that are decoded at a time, in cache
 _STATS = ("bytes_sent", "bytes_received", "seconds", "encode_s", "decode_s", "nonfinite")
-_EXPONENT = 0x7F800000  # these bits of a float32 are the power of two below its magnitude
+_EXPONENT_MASK = 0x7F800000  # these bits of a float32 are the power of two below its magnitude
 _LARGEST = 2.0**120  # in Q: with larger values the product P Q' might not be finite
 _DEGENERATE = 1e-14  # of the norm of a float64 row: a smaller remainder after projection is rounding error
 
@@ -87,13 +89,13 @@ class _Factored:
 
 
 @dataclass(kw_only=True)
-class _Underway:
+class _Reduction:
     """The messages of one `LowRank.start`; ``dense`` holds each tensor with its part of the message."""
 
     factored: list[_Factored]
     dense: list[tuple[torch.Tensor, torch.Tensor]]
-    work: Any
-    timed: Future[None]
+    work: dist.Work | Work  # of the left factors
+    timed: Future[None]  # done once the seconds of ``work`` are counted
     result: Future[Any]
 
 
@@ -123,7 +125,7 @@ class LowRank(Copyable):
         self._before = Stacks()  # right factors at the last `begin_step`
         self._spikes = Spikes()
         self._noise = Stacks()
-        self._underway: list[_Underway] = []
+        self._underway: list[_Reduction] = []
         self._finite: list[Download] = []  # of each `start` on a GPU, until `stats` counts it
 
     @property
@@ -140,129 +142,157 @@ class LowRank(Copyable):
 
         Returns at once. The future completes after `finish`, when all results are in place.
         """
-        begun_s = time.perf_counter()
-        share = self._share = 1.0 / dist.get_world_size(self.group)
-        device = self._device = (matrices[0].gradient if matrices else dense[0]).device
-        values = [_value(each, share) for each in matrices]
-        rights = [self._right(each.names, value) for each, value in zip(matrices, values, strict=True)]
-        lefts = [(*right.shape[:2], each.rows) for each, right in zip(matrices, rights, strict=True)]
-        message, parts = _message([*lefts, *(tuple(each.shape) for each in dense)], device)
+        start_s = time.perf_counter()
+        self._share = 1.0 / dist.get_world_size(self.group)
+        device = matrices[0].gradient.device if matrices else dense[0].device
+        self._device = device
+        values = [_add_residual(stack, self._share) for stack in matrices]
+        left_shapes = [
+            (len(value), self.settings.rank_of(value.shape[1:]), value.shape[1]) for value in values
+        ]
+        dense_shapes = [tuple(tensor.shape) for tensor in dense]
+        message, views = _allocate_message([*left_shapes, *dense_shapes], device)
+
         factored = []
-        for each, value, right in zip(matrices, values, rights, strict=True):
-            left = _product(right, value.transpose(1, 2), next(parts))
-            factored.append(_Factored(matrices=each, value=value, left=left, right=right))
-        pairs = list(zip(dense, parts, strict=True))
-        for tensor, part in pairs:
-            part.copy_(tensor).mul_(share)
+        for stack, value in zip(matrices, values, strict=True):
+            right = self._start_directions(stack.names, value)
+            left = _matmul(right, value.transpose(1, 2), out=next(views))
+            factored.append(_Factored(matrices=stack, value=value, left=left, right=right))
+        dense_views = list(zip(dense, views, strict=True))
+        for tensor, view in dense_views:
+            view.copy_(tensor).mul_(self._share)
+        self._count(encode_s=time.perf_counter() - start_s)
+
         result: Future[Any] = Future(devices=[device] if device.type == "cuda" else [])
-        self._count(encode_s=time.perf_counter() - begun_s)
         work = self._all_reduce(message)
-        timed = work.get_future().then(lambda _: self._count(seconds=time.perf_counter() - begun_s))
+        timed = work.get_future().then(lambda _: self._count(seconds=time.perf_counter() - start_s))
         self._underway.append(
-            _Underway(factored=factored, dense=pairs, work=work, timed=timed, result=result)
+            _Reduction(factored=factored, dense=dense_views, work=work, timed=timed, result=result)
         )
         return result
 
     def abandon(self) -> None:
         """Drops a step that will not end; residuals and factors stay as they were before it."""
-        underway, self._underway = self._underway, []
-        for each in underway:
+        reductions = self._underway
+        self._underway = []
+        for reduction in reductions:
             with suppress(RuntimeError, PeerError):  # the error that ended the step
-                each.work.wait()
+                reduction.work.wait()
 
     def finish(self) -> None:
         """Waits for the left factors of the step, and sends all right factors in one message."""
         self.stats()  # counts the previous step
-        underway, self._underway = self._underway, []
-        for each in underway:
-            each.work.wait()
-            each.timed.wait()
-        begun_s = time.perf_counter()
-        factored = [low for each in underway for low in each.factored]
+        reductions = self._underway
+        self._underway = []
+        for reduction in reductions:
+            reduction.work.wait()
+            reduction.timed.wait()
+        start_s = time.perf_counter()
+        factored = [factors for reduction in reductions for factors in reduction.factored]
         if not factored:
-            self._complete(underway, begun_s)
+            self._complete(reductions, start_s)
             return
-        make_orthonormal([low.left for low in factored])
-        for low in factored:
-            low.left *= _share_of(low.matrices.rows)
-        message, parts = _message([tuple(low.right.shape) for low in factored], factored[0].value.device)
-        for low in factored:
-            low.right = _product(low.left, low.value, next(parts))
-        self._count(encode_s=time.perf_counter() - begun_s)
+        make_orthonormal([factors.left for factors in factored])
+        for factors in factored:
+            factors.left *= _left_scale(factors.matrices.rows)
+        right_shapes = [tuple(factors.right.shape) for factors in factored]
+        message, views = _allocate_message(right_shapes, factored[0].value.device)
+        for factors in factored:
+            factors.right = _matmul(factors.left, factors.value, out=next(views))
+        self._count(encode_s=time.perf_counter() - start_s)
         work = self._all_reduce(message)
         if not message.is_cpu:
             # NCCL only enqueues. Factors are read, and freed, in the order of the stream that made them.
             work.wait()
-            self._complete(underway, begun_s)
+            self._complete(reductions, start_s)
         else:
-            work.get_future().then(lambda future: self._complete(underway, begun_s, future))
+            work.get_future().then(lambda future: self._complete(reductions, start_s, future))
 
     def _complete(
-        self, underway: Sequence[_Underway], begun_s: float, reduced: Future[Any] | None = None
+        self, reductions: Sequence[_Reduction], start_s: float, right_future: Future[Any] | None = None
     ) -> None:
         """Writes all results; for CPU tensors on a thread of the process group."""
         try:
-            if reduced is not None:
-                reduced.value()  # raises the error of the collective
-            decoding_s = time.perf_counter()
-            self._put(underway)
+            if right_future is not None:
+                right_future.value()  # raises the error of the collective
+            decode_start_s = time.perf_counter()
+            self._store_results(reductions)
             now_s = time.perf_counter()
-            self._count(decode_s=now_s - decoding_s, seconds=now_s - begun_s)
+            self._count(decode_s=now_s - decode_start_s, seconds=now_s - start_s)
         except Exception as error:
-            for each in underway:
-                each.result.set_exception(error)
+            for reduction in reductions:
+                reduction.result.set_exception(error)
             return
-        for each in underway:
-            # A future of GPU tensors records an event on the device of its value.
-            each.result.set_result(
-                [low.matrices.gradient for low in each.factored] + [tensor for tensor, _ in each.dense]
+        for reduction in reductions:
+            grads = [factors.matrices.gradient for factors in reduction.factored]
+            grads.extend(tensor for tensor, _ in reduction.dense)
+            reduction.result.set_result(grads)  # a future records an event on the GPU of its value
+
+    def _store_results(self, reductions: Sequence[_Reduction]) -> None:
+        for reduction in reductions:
+            for tensor, view in reduction.dense:
+                tensor.copy_(view)
+            if not reduction.factored:
+                continue
+            is_finite = torch.cat([self._apply_factors(factors) for factors in reduction.factored])
+            if is_finite.is_cuda:  # reading it now would wait
+                self._finite.append(Download(is_finite))
+            elif not is_finite.all():
+                self._count(nonfinite=1)
+
+    def _apply_factors(self, factors: _Factored) -> torch.Tensor:
+        """Writes gradients, residuals and the next directions; returns which matrices are finite."""
+        names = factors.matrices.names
+        scale = _left_scale(factors.matrices.rows)
+        magnitudes = torch.linalg.vector_norm(factors.right, ord=math.inf, dim=(1, 2))  # NaN if any is
+        is_finite: torch.Tensor = magnitudes <= _LARGEST * scale
+        is_ordinary = is_finite & self._spikes.ordinary(names, magnitudes)
+        factors.left *= scale**-2  # `finish` has put the scale into both factors
+        _decode(factors, self._share, is_finite, is_ordinary)
+
+        last_directions = self._get_last_directions(names, factors.right)
+        new_directions = _normalize_rows(factors.right)
+        self._factors.put(names, torch.where(is_ordinary[:, None, None], new_directions, last_directions))
+        return is_finite
+
+    def _all_reduce(self, message: torch.Tensor) -> dist.Work | Work:
+        """Starts an exact sum: torch's own, unless the ranks form sites or are distant."""
+        num_bytes = self.ring_nbytes(message.numel())
+        self._count(bytes_sent=num_bytes, bytes_received=num_bytes)
+        _, state = group_and_state(self.group)
+        work: dist.Work | Work | None
+        if self._find_place() is None and not (state.over_host and state.wire.is_distant):
+            with bypass():
+                work = dist.all_reduce(message, group=self.group, async_op=True)
+        else:
+            inputs = [one_bundle(message, "none", None)]
+            request = Request(
+                collective="all_reduce",
+                inputs=inputs,
+                op=dist.ReduceOp.SUM,
+                async_op=True,
+                hierarchical=self.hierarchical,
             )
+            work = submit(request, self.group, sites=self.sites)
+        assert work is not None
+        return work
 
-    def _put(self, underway: Sequence[_Underway]) -> None:
-        for each in underway:
-            for tensor, part in each.dense:
-                tensor.copy_(part)
-            nonfinite, finites = False, []
-            for low in each.factored:
-                names, share = low.matrices.names, _share_of(low.matrices.rows)
-                size = torch.linalg.vector_norm(low.right, ord=math.inf, dim=(1, 2))  # NaN if any is
-                finite = size <= _LARGEST * share
-                keeps = finite & self._spikes.ordinary(names, size)
-                low.left *= share**-2
-                _decode(low, self._share, finite, keeps)
-                kept = self._kept(names, low.right)
-                self._factors.put(names, torch.where(keeps[:, None, None], _unit(low.right), kept))
-                nonfinite |= not finite.is_cuda and not bool(finite.all())  # reading from a GPU would wait
-                finites += [finite] if finite.is_cuda else []
-            self._count(nonfinite=int(nonfinite))
-            if finites:
-                self._finite.append(Download(torch.cat(finites)))
-
-    def _all_reduce(self, message: torch.Tensor) -> Any:
-        ring = self.ring_nbytes(message.numel())
-        self._count(bytes_sent=ring, bytes_received=ring)
-        state = group_and_state(self.group)[1]
-        if self._place() is None and not (state.over_host and state.wire.is_distant):
-            return dist.all_reduce(message, group=self.group, async_op=True)
-        inputs = [one_bundle(message, "none", None)]
-        request = Request(collective="all_reduce", inputs=inputs, op=dist.ReduceOp.SUM, async_op=True)
-        request.hierarchical = self.hierarchical
-        return submit(request, self.group, sites=self.sites)
-
-    def _place(self) -> tuple[int, int, range, int] | None:
+    def _find_place(self) -> SitePlace | None:
         return place_between_sites(self.group, self._device, self.sites) if self.hierarchical else None
 
     def ring_nbytes(self, numel: int, dtype: str = "float32") -> int:
         """Returns the bytes this rank sends in an uncompressed all-reduce; with sites, to other sites."""
-        place, world = self._place(), dist.get_world_size(self.group)
-        if place is not None:
-            _, world, lanes, num_lanes = place
-            numel = numel * len(lanes) // num_lanes
+        place = self._find_place()
+        if place is None:
+            world = dist.get_world_size(self.group)
+        else:
+            world = place.num_sites
+            numel = numel * len(place.lanes) // place.num_lanes
         return plan("all_reduce", "none", numel, world, dtype=dtype).bytes_sent
 
-    def _count(self, **more: float) -> None:
+    def _count(self, **amounts: float) -> None:
         with self._lock:
-            for name, value in more.items():
+            for name, value in amounts.items():
                 self._stats[name] += value
 
     def stats(self) -> dict[str, float]:
@@ -274,31 +304,37 @@ class LowRank(Copyable):
         """
         with self._lock:
             while self._finite:
-                self._stats["nonfinite"] += not self._finite.pop().wait().all()
+                is_finite = self._finite.pop().wait()
+                if not is_finite.all():
+                    self._stats["nonfinite"] += 1
             return dict(self._stats)
 
-    def _right(self, names: tuple[str, ...], value: torch.Tensor) -> torch.Tensor:
+    def _start_directions(self, names: tuple[str, ...], value: torch.Tensor) -> torch.Tensor:
         """Returns the directions to start from: those of the last step, noise for new and lost ones."""
         like = value.new_empty(len(names), self.settings.rank_of(value.shape[1:]), value.shape[2])
-        kept = self._kept(names, like)
+        directions = self._get_last_directions(names, like)
         # A direction that became zero would stay zero.
-        return torch.where(kept.any(dim=2, keepdim=True), kept, self._drawn(names, like))
+        return torch.where(
+            directions.any(dim=2, keepdim=True), directions, self._draw_directions(names, like)
+        )
 
-    def _kept(self, names: tuple[str, ...], like: torch.Tensor) -> torch.Tensor:
+    def _get_last_directions(self, names: tuple[str, ...], like: torch.Tensor) -> torch.Tensor:
         """Returns the directions of the last step; noise if there was none, or another number of them."""
-        return self._factors.of(names, like.shape[1:], like.device, lambda k: self._drawn(names, like)[k])
+        return self._factors.get(
+            names, like.shape[1:], like.device, lambda index: self._draw_directions(names, like)[index]
+        )
 
-    def _drawn(self, names: tuple[str, ...], like: torch.Tensor) -> torch.Tensor:
+    def _draw_directions(self, names: tuple[str, ...], like: torch.Tensor) -> torch.Tensor:
         """Returns random directions, with seeds from the names."""
 
-        def draw(k: int) -> torch.Tensor:
+        def draw(index: int) -> torch.Tensor:
             # Uniform numbers have the same bits everywhere; torch's normal numbers depend on the CPU.
-            seed = derive_seed(self._seed, 0, 0, names[k], "powersgd") >> 1
+            seed = derive_seed(self._seed, 0, 0, names[index], "powersgd") >> 1
             generator = torch.Generator().manual_seed(seed)
-            drawn = torch.rand(like.shape[1:], generator=generator, dtype=torch.float32, device="cpu")
-            return _unit(drawn.mul_(2.0).sub_(1.0))
+            noise = torch.rand(like.shape[1:], generator=generator, dtype=torch.float32, device="cpu")
+            return _normalize_rows(noise.mul_(2.0).sub_(1.0))
 
-        return self._noise.of(names, like.shape[1:], like.device, draw)
+        return self._noise.get(names, like.shape[1:], like.device, draw)
 
     def begin_step(self) -> None:
         """Saves the factors that `forget_step` restores."""
@@ -317,7 +353,7 @@ class LowRank(Copyable):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads the factors of a snapshot, as copies; the next step replaces those of another matrix rank."""
-        self._factors = Stacks({name: _unit(factor) for name, factor in state["factors"].items()})
+        self._factors = Stacks({name: _normalize_rows(factor) for name, factor in state["factors"].items()})
         self._before = self._factors.copy()
         self._spikes = Spikes()
 
@@ -329,48 +365,57 @@ def make_orthonormal(matrices: Sequence[torch.Tensor]) -> None:
     Gram-Schmidt with every row projected twice, in float64 and by elementwise operations: a matrix gets the
     same bits on every CPU, alone and together with others. Matrices of similar length are computed together.
     """
-    alike: dict[tuple[int, int], list[torch.Tensor]] = {}
-    for given in matrices:
-        each = given if given.dim() == 3 else given[None]
-        _, rank, n = each.shape
-        alike.setdefault((rank, 1 << (n - 1).bit_length()), []).append(each)
-    for (rank, padded), group in alike.items():
-        counts, device = [len(each) for each in group], working_device(group[0].device)
-        rows = torch.zeros(sum(counts), rank, padded, dtype=torch.float64, device=device)
-        for part, each in zip(torch.split(rows, counts), group, strict=True):
-            part[:, :, : each.shape[2]] = each.to(device)
-        for r in range(rank):
-            row = rows[:, r]
-            before = _sum(row * row).sqrt()
-            for _ in range(2):
-                along = _sum(rows[:, :r] * row[:, None])
-                for earlier in range(r):
-                    row -= rows[:, earlier] * along[:, earlier, None]
-            after = _sum(row * row).sqrt()
-            # A comparison with NaN is false, so rows that are not finite stay so.
-            scale = torch.where(after <= _DEGENERATE * before, 0.0, 1.0 / after)
-            row *= scale[:, None]
-        for part, each in zip(torch.split(rows, counts), group, strict=True):
-            each.copy_(part[:, :, : each.shape[2]].float())
+    stacks_by_shape: dict[tuple[int, int], list[torch.Tensor]] = {}
+    for matrix in matrices:
+        stack = matrix if matrix.dim() == 3 else matrix.unsqueeze(0)
+        _, rank, length = stack.shape
+        padded_length = 1 << (length - 1).bit_length()
+        stacks_by_shape.setdefault((rank, padded_length), []).append(stack)
+
+    for shape, stacks in stacks_by_shape.items():
+        counts = [len(stack) for stack in stacks]
+        device = working_device(stacks[0].device)
+        padded = torch.zeros(sum(counts), *shape, dtype=torch.float64, device=device)
+        views = torch.split(padded, counts)
+        for view, stack in zip(views, stacks, strict=True):
+            view[:, :, : stack.shape[2]] = stack.to(device)
+        _run_gram_schmidt(padded)
+        for view, stack in zip(views, stacks, strict=True):
+            stack.copy_(view[:, :, : stack.shape[2]].float())
 
 
-def _unit(rows: torch.Tensor) -> torch.Tensor:
+def _run_gram_schmidt(matrices: torch.Tensor) -> None:
+    """Makes the rows of ``matrices`` (k, rank, a power of two) orthonormal, in place."""
+    for index in range(matrices.shape[1]):
+        row = matrices[:, index]
+        original_norm = _sum_by_halves(row * row).sqrt()
+        for _ in range(2):
+            projections = _sum_by_halves(matrices[:, :index] * row[:, None])
+            for earlier in range(index):
+                row -= matrices[:, earlier] * projections[:, earlier, None]
+        norm = _sum_by_halves(row * row).sqrt()
+        # A comparison with NaN is false, so rows that are not finite stay so.
+        scale = torch.where(norm <= _DEGENERATE * original_norm, 0.0, 1.0 / norm)
+        row *= scale[:, None]
+
+
+def _normalize_rows(rows: torch.Tensor) -> torch.Tensor:
     """Returns each row divided by a power of two, which is exact; zeros for a row of subnormal numbers.
 
     The magnitudes in a row then sum to 1 at most, and the largest is at least 1 / (4 length).
     """
     largest = rows.abs().amax(dim=-1, keepdim=True)
-    power = largest.view(torch.int32).bitwise_and(_EXPONENT).view(torch.float32)
-    room = 0.5 ** (rows.shape[-1].bit_length() + 1)
-    return torch.where(power > 0.0, rows / power * room, 0.0)
+    power = largest.view(torch.int32).bitwise_and(_EXPONENT_MASK).view(torch.float32)
+    headroom = 0.5 ** (rows.shape[-1].bit_length() + 1)
+    return torch.where(power > 0.0, rows / power * headroom, 0.0)
 
 
-def _share_of(rows: int) -> float:
+def _left_scale(rows: int) -> float:
     """Returns a power of two. Times it, the magnitudes of a unit vector of ``rows`` elements sum to <= 1."""
     return 0.5 ** ((rows.bit_length() + 1) // 2)
 
 
-def _sum(x: torch.Tensor) -> torch.Tensor:
+def _sum_by_halves(x: torch.Tensor) -> torch.Tensor:
     """Returns sums over the last dimension, a power of two, always with the same additions: by halves."""
     while x.shape[-1] > 1:
         half = x.shape[-1] // 2
@@ -378,18 +423,17 @@ def _sum(x: torch.Tensor) -> torch.Tensor:
     return x[..., 0]
 
 
-def _message(
+def _allocate_message(
     shapes: Sequence[tuple[int, ...]], device: torch.device
 ) -> tuple[torch.Tensor, Iterator[torch.Tensor]]:
     """Returns a flat float32 buffer, and views into it of these shapes."""
     sizes = [math.prod(shape) for shape in shapes]
     message = torch.empty(sum(sizes), dtype=torch.float32, device=device)
-    return message, (
-        part.view(shape) for part, shape in zip(torch.split(message, sizes), shapes, strict=True)
-    )
+    views = [part.view(shape) for part, shape in zip(torch.split(message, sizes), shapes, strict=True)]
+    return message, iter(views)
 
 
-def _product(a: torch.Tensor, b: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
+def _matmul(a: torch.Tensor, b: torch.Tensor, out: torch.Tensor) -> torch.Tensor:
     """Returns the products of matrices in ``out``; all (k, ...)."""
     if len(a) == 1:
         torch.mm(a[0], b[0], out=out[0])
@@ -398,37 +442,51 @@ def _product(a: torch.Tensor, b: torch.Tensor, out: torch.Tensor) -> torch.Tenso
     return out
 
 
-def _value(matrices: Matrices, share: float) -> torch.Tensor:
+def _add_residual(matrices: Matrices, share: float) -> torch.Tensor:
     """Returns share * gradient + residual as (k, n, m), in the memory of a float32 gradient."""
     value = matrices.gradient.float()
     torch.add(matrices.residual, value, alpha=share, out=value)
     return value.view(len(matrices.names), matrices.rows, -1)
 
 
-def _decode(low: _Factored, share: float, finite: torch.Tensor, keep: torch.Tensor) -> None:
+def _divide_into_chunks(value: torch.Tensor) -> list[tuple[slice, slice]]:
+    """Returns the matrices and rows of each chunk of ``value`` (k, n, m); none is larger than the first."""
+    count, rows, columns = value.shape
+    chunk_numel = value.numel() if value.is_cuda else _CHUNK_NUMEL
+    everything = slice(None)
+    if count == 1:
+        step = max(1, chunk_numel // columns)
+        return [(everything, slice(first, first + step)) for first in range(0, rows, step)]
+    step = max(1, chunk_numel // (rows * columns))
+    return [(slice(first, first + step), everything) for first in range(0, count, step)]
+
+
+def _decode(factors: _Factored, share: float, is_finite: torch.Tensor, is_ordinary: torch.Tensor) -> None:
     """Writes gradient = left' right and residual = value - share * gradient.
 
-    Matrices that are not ``finite`` get NaN as gradient; those that do not ``keep`` have the old residual.
+    Matrices that are not finite get NaN as gradient; those that are not ordinary keep the old residual.
     """
-    k, n, m = low.value.shape
-    gradient, residual = (each.view(k, n, m) for each in (low.matrices.gradient, low.matrices.residual))
-    chunk = low.value.numel() if low.value.is_cuda else _CHUNK_NUMEL
-    along = int(k == 1)  # one matrix is divided by rows, several are divided into groups
-    step = max(1, chunk // (m if along else n * m))
-    product, term = (torch.empty_like(low.value.narrow(along, 0, min(step, (k, n)[along]))) for _ in range(2))
-    for first in range(0, (k, n)[along], step):
-        size = min(step, (k, n)[along] - first)
-        value, kept, applied = (each.narrow(along, first, size) for each in (low.value, residual, gradient))
-        out, other = (each.narrow(along, 0, size) for each in (product, term))
-        some = slice(None) if along else slice(first, first + size)
-        left, right = low.left[some, :, first : first + size] if along else low.left[some], low.right[some]
-        fine, changes = finite[some, None, None], keep[some, None, None]
-        torch.mul(left[:, 0, :, None], right[:, 0, None], out=out)
-        for r in range(1, left.shape[1]):
-            out += torch.mul(left[:, r, :, None], right[:, r, None], out=other)
-        if gradient.dtype != torch.float32:
-            out.copy_(out.to(gradient.dtype))  # the values that the optimizer gets
-            changes = changes & out.isfinite()  # float16 may overflow
-        torch.sub(value, out, alpha=share, out=other)
-        torch.where(changes, other, kept, out=kept)
-        applied.copy_(torch.where(fine, out, math.nan))
+    grads = factors.matrices.gradient.view_as(factors.value)
+    residuals = factors.matrices.residual.view_as(factors.value)
+    chunks = _divide_into_chunks(factors.value)
+    product = torch.empty_like(factors.value[chunks[0]])
+    scratch = torch.empty_like(product)
+    for matrices, rows in chunks:
+        value = factors.value[matrices, rows]
+        if value.shape != product.shape:  # the last chunk is shorter
+            product = product[: value.shape[0], : value.shape[1]]
+            scratch = scratch[: value.shape[0], : value.shape[1]]
+        left = factors.left[matrices, :, rows]
+        right = factors.right[matrices]
+        torch.mul(left[:, 0, :, None], right[:, 0, None], out=product)
+        for direction in range(1, left.shape[1]):
+            product += torch.mul(left[:, direction, :, None], right[:, direction, None], out=scratch)
+
+        updates_residual = is_ordinary[matrices, None, None]
+        if grads.dtype != torch.float32:
+            product.copy_(product.to(grads.dtype))  # the values that the optimizer gets
+            updates_residual = updates_residual & product.isfinite()  # float16 may overflow
+        error = torch.sub(value, product, alpha=share, out=scratch)
+        residual = residuals[matrices, rows]
+        torch.where(updates_residual, error, residual, out=residual)
+        grads[matrices, rows].copy_(torch.where(is_finite[matrices, None, None], product, math.nan))

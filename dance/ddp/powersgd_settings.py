@@ -1,11 +1,11 @@
-"""`PowerSGD`: the settings of that algorithm, which is imported only when a step uses it."""
+"""`PowerSGD`: the settings of that algorithm, and their text form."""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, fields
-from typing import Any, ClassVar
+from dataclasses import dataclass
+from typing import ClassVar
 
 from dance.codecs.base import parse
 
@@ -33,24 +33,19 @@ class PowerSGD:
     @classmethod
     def parse(cls, text: str) -> PowerSGD:
         """Returns the settings that ``text`` describes, such as "powersgd" or "powersgd:rank=2"."""
-        kinds: Any = {cls.name: cls}  # not a codec, but written like one
-        settings: Any = parse(text, kinds)
-        assert isinstance(settings, cls)
-        return settings
+        return parse(text, {cls.name: cls})  # not a codec, but written like one
 
     def __str__(self) -> str:
-        shown = [
-            f"{each.name}={getattr(self, each.name):g}"
-            for each in fields(self)
-            if each.name == "rank" or getattr(self, each.name) != each.default
-        ]
-        return f"powersgd:{','.join(shown)}"
+        text = f"powersgd:rank={self.rank:g}"
+        if self.min_compression != PowerSGD.min_compression:
+            text += f",min_compression={self.min_compression:g}"
+        return text
 
     def rank_of(self, shape: Sequence[int]) -> int:
         """Returns the number of directions for a tensor of ``shape``; 0: it is sent uncompressed."""
         if len(shape) < 2 or 0 in shape:
             return 0
-        n = shape[0]
-        m = math.prod(shape[1:])
-        rank = min(self.rank, n, m)
-        return rank if n * m >= self.min_compression * rank * (n + m) else 0
+        rows = shape[0]
+        columns = math.prod(shape[1:])
+        rank = min(self.rank, rows, columns)
+        return rank if rows * columns >= self.min_compression * rank * (rows + columns) else 0

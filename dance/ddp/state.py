@@ -8,14 +8,13 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import TYPE_CHECKING, Any, TypeAlias
+from typing import Any, TypeAlias
 
 import torch
 import torch.distributed as dist
 from torch.futures import Future
 from torch.nn.parallel import DistributedDataParallel
 
-import dance
 from dance.base.snapshot import HasRankState, check_place, rank_and_world, resharded, restored, with_whole
 from dance.codecs import CODECS, Codec, Like
 from dance.codecs import codec as to_codec
@@ -24,20 +23,21 @@ from dance.codecs.base import unknown_codec
 from dance.codecs.feedback import ErrorFeedback
 from dance.ddp.buckets import Layout, strides_in_bucket
 from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_parameters
+from dance.ddp.powersgd import LowRank
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.distributed import CallStats, Work
 from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.settings_check import codec_in_words
 from dance.distributed.work import NonFiniteCalls, Totals
+from dance.policy import Auto, Policy
 
 NONE = to_codec("none")
 
-if TYPE_CHECKING:
-    from dance.ddp.powersgd import LowRank
 
 # A codec (text or value), "auto" or another policy, or PowerSGD (text or settings).
 Algorithm: TypeAlias = "Like | PowerSGD | Any"
+_RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the snapshots of all ranks, in order
 
 
 class CompressionState(HasRankState):
@@ -78,7 +78,8 @@ class CompressionState(HasRankState):
         hierarchical: bool = True,
         group: GroupLike = None,
     ) -> None:
-        self.hierarchical, self.sites = hierarchical, sites_of(group)
+        self.hierarchical = hierarchical
+        self.sites = sites_of(group)
         if group is not None and self.sites is None:
             raise ValueError(
                 "CompressionState: expected as group a 2-D DeviceMesh or a list of the ranks of each site, "
@@ -88,7 +89,7 @@ class CompressionState(HasRankState):
             if isinstance(value, bool) or not isinstance(value, int) or value < 0:
                 raise ValueError(f"CompressionState: expected {name} to be a count, got {value!r}")
         self._rules = rules if isinstance(rules, Rules) else Rules(rules)
-        self._auto: Any = None  # the policy of "auto"; it keeps its measurements if the codec changes
+        self._auto: Auto | None = None  # keeps its measurements if the codec changes
         self._feedback = feedback
         # Only holds residuals: every call passes its own codec.
         self.residuals = ErrorFeedback("int8", undo=undo, residual_dtype=residual_dtype)
@@ -100,22 +101,27 @@ class CompressionState(HasRankState):
         self.module = ModuleRef()
         self.layout = Layout()
         self._rank = self._world = 0  # of the residuals; world 0: there are none yet
-        self._unchecked: _Snapshot | None = None  # loaded before there was a module to check it
+        self._unchecked_origin: _SnapshotOrigin | None = None  # of a snapshot loaded before `bind`
         self.is_copy = False  # a copy, or from a pickle, that was not attached since
         self._totals = Totals()
         self._by_shape = True  # False: residuals are in the memory order of their parameters
         self._accumulation = AccumulationDetector(self.module.count_missing_gradients)
         self._in_step = False  # between the first and the last bucket of a step
-        self.calls: list[Future[Any]] = []  # of this step that change residuals
+        self.calls: list[Future[torch.Tensor]] = []  # of this step that change residuals
         self._nonfinite = NonFiniteCalls()  # whether a gradient of the last step was not finite
         self._nonfinite_factors = 0.0  # count of `LowRank.stats` before the last step
 
     def settings(self) -> dict[str, str]:
         """Returns the settings that must be equal at all ranks, as texts."""
-        codec = codec_in_words(str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec)
-        others: dict[str, Any] = {"start_step": self.start_step, "min_bytes": self.min_bytes}
-        others |= {"hierarchical": self.hierarchical, "group": self.sites, "rules": self._rules}
-        return {"codec": codec} | {name: str(value) for name, value in others.items()}
+        codec = str(self._codec) if isinstance(self._codec, PowerSGD) else self._codec
+        return {
+            "codec": codec_in_words(codec),
+            "start_step": str(self.start_step),
+            "min_bytes": str(self.min_bytes),
+            "hierarchical": str(self.hierarchical),
+            "group": str(self.sites),
+            "rules": str(self._rules),
+        }
 
     def __repr__(self) -> str:
         codec = str(self._codec) if isinstance(self._codec, (Codec, PowerSGD)) else self._codec
@@ -136,15 +142,13 @@ class CompressionState(HasRankState):
         }
         snapshot = restored(self.state_dict())
         # On the CPU, because copies that only average a model never use them.
-        residuals = {name: each.cpu() for name, each in snapshot["residuals"]["residuals"].items()}
+        residuals = {name: residual.cpu() for name, residual in snapshot["residuals"]["residuals"].items()}
         snapshot["residuals"] = {**snapshot["residuals"], "residuals": residuals}
         return _copied, (type(self), options, snapshot)
 
     @cached_property
     def factors(self) -> LowRank:
         """The state of PowerSGD, which is made by its first use."""
-        from dance.ddp.powersgd import LowRank
-
         return LowRank(PowerSGD())
 
     def has_factors(self) -> bool:
@@ -157,39 +161,41 @@ class CompressionState(HasRankState):
 
     @codec.setter
     def codec(self, codec: Algorithm) -> None:
-        parsed = codec
+        algorithm = codec
         if isinstance(codec, str) and codec == "auto":
-            self._auto = self._auto or dance.policy.Auto()
-            parsed = self._auto
+            self._auto = self._auto or Auto()
+            algorithm = self._auto
         elif isinstance(codec, str):
-            parsed = _parsed(codec)
+            algorithm = _parse_algorithm(codec)
         elif not isinstance(codec, (Codec, PowerSGD)) and not hasattr(codec, "choose"):
             raise ValueError(
                 "CompressionState: expected a codec, a policy or PowerSGD, "
                 f"got {type(codec).__name__} {reprlib.repr(codec)}; "
                 'pass a text such as "auto", "int8" or "powersgd:rank=4"'
             )
-        if self._feedback and isinstance(parsed, Codec) and not parsed.bounded:
-            raise ValueError(f"CompressionState: {parsed} leaves residuals unbounded; pass feedback=None")
-        if self._feedback is False and isinstance(parsed, PowerSGD):
+        if self._feedback and isinstance(algorithm, Codec) and not algorithm.bounded:
+            raise ValueError(f"CompressionState: {algorithm} leaves residuals unbounded; pass feedback=None")
+        if self._feedback is False and isinstance(algorithm, PowerSGD):
             raise ValueError(
                 "CompressionState: PowerSGD does not converge without feedback; pass feedback=None"
             )
-        if isinstance(parsed, PowerSGD) and self.residuals.residual_dtype != "float32":
+        if isinstance(algorithm, PowerSGD) and self.residuals.residual_dtype != "float32":
             raise ValueError(
                 f"CompressionState: PowerSGD needs float32 residuals, got {self.residuals.residual_dtype}; "
                 "leave residual_dtype out"
             )
-        self._codec = parsed
+        self._codec = algorithm
 
-    def codec_of(self, name: str, ndim: int) -> Any:
+    def codec_of(self, name: str, ndim: int) -> Codec | Policy:
         """Returns the codec or policy of a parameter; with PowerSGD, for the case that it is not factored."""
-        given = NONE if isinstance(self._codec, PowerSGD) else self._codec
-        # The rules of a `PerLayer` policy come first.
-        part, has_rule = given.for_tensor(name) if hasattr(given, "for_tensor") else (given, False)
-        return part if has_rule else self._rules.choose(name, ndim, part)
+        default: Codec | Policy = NONE if isinstance(self.codec, PowerSGD) else self.codec
+        if hasattr(default, "for_tensor"):
+            default, has_rule = default.for_tensor(name)
+            if has_rule:  # the rules of a `PerLayer` policy come first
+                return default
+        return self._rules.choose(name, ndim, default)
 
-    def keeps_residual(self, codec: Any) -> bool:
+    def keeps_residual(self, codec: Codec | Policy) -> bool:
         """Returns whether the encoding errors of ``codec``, or of a policy, are kept as residuals."""
         bounded = codec.bounded if isinstance(codec, Codec) else True
         return bounded and self._feedback is not False
@@ -197,15 +203,9 @@ class CompressionState(HasRankState):
     def bind(self, ddp: DistributedDataParallel) -> None:
         """Binds the state to ``ddp``. Its first step is grouped as the last step was."""
         self.check_loaded(ddp)
-        if self._in_step:  # its backward pass raised an error, after which DDP needs a new module
-            for call in self.calls:
-                with suppress(RuntimeError):  # that error, or a consequence
-                    call.wait()
-            self.forget_step()
-            self.factors.abandon()
-            self.layout.abandon()
-            self._in_step = False
-        self._unchecked = None
+        if self._in_step:
+            self._abandon_step()
+        self._unchecked_origin = None
         self.is_copy = False
         self.module.bind(ddp)
         self._order_by_shape(named_parameters(ddp))
@@ -218,6 +218,16 @@ class CompressionState(HasRankState):
         self.layout.expect(self.layout.buckets)
 
     serve = bind  # name of version 0.1
+
+    def _abandon_step(self) -> None:
+        """Undoes a step whose backward pass raised an error, after which DDP needs a new module."""
+        for call in self.calls:
+            with suppress(RuntimeError):  # that error, or a consequence
+                call.wait()
+        self.forget_step()
+        self.factors.abandon()
+        self.layout.abandon()
+        self._in_step = False
 
     def _order_by_shape(self, parameters: Mapping[str, torch.Tensor]) -> None:
         """Reorders residuals of version 0.1.0, which had the order of parameters in memory."""
@@ -234,7 +244,7 @@ class CompressionState(HasRankState):
     def names_of(self, parameters: Sequence[torch.Tensor]) -> list[str]:
         """Returns the names of ``parameters``; if they are new, finds and binds their DDP module."""
         if not self.module.has(parameters):
-            self.bind(self.module.owner(self, parameters[0]))
+            self.bind(self.module.find_owner(self, parameters[0]))
         return self.module.names_of(parameters)
 
     def check_loaded(self, ddp: DistributedDataParallel) -> None:
@@ -244,13 +254,14 @@ class CompressionState(HasRankState):
             raise ValueError(
                 f"CompressionState: expected sites of the DDP module's ranks {members}, got {self.sites}"
             )
-        if self._unchecked is None:
+        if self._unchecked_origin is None:
             return
-        here = rank_and_world(ddp.process_group)
-        ranks = self._unchecked.ranks
-        if ranks is not None and self._unchecked.place != here:  # the group is not the default one
-            self._load(reshard(ranks, *here), ranks)
-        self._unchecked.check(here, {name: each.numel() for name, each in named_parameters(ddp).items()})
+        place = rank_and_world(ddp.process_group)
+        ranks = self._unchecked_origin.ranks
+        if ranks is not None and self._unchecked_origin.place != place:  # the group is not the default one
+            self._load(reshard(ranks, *place), ranks)
+        sizes = {name: param.numel() for name, param in named_parameters(ddp).items()}
+        self._unchecked_origin.check(place, sizes)
 
     def begin(self, parameter: torch.Tensor | None = None) -> None:
         """Begins the reduction of a bucket that has ``parameter``; without one, gradients count as cleared.
@@ -264,7 +275,8 @@ class CompressionState(HasRankState):
                 f"CompressionState: its residuals are one rank's of {self._world}, the group has {world}; "
                 "load_state_dict(dance.ddp.reshard(the snapshots of all ranks, rank, world))"
             )
-        self._rank, self._world = dist.get_rank(group), world
+        self._rank = dist.get_rank(group)
+        self._world = world
         if not self._in_step:
             self._in_step = True
             self._forget_nonfinite_step()
@@ -290,19 +302,21 @@ class CompressionState(HasRankState):
         self._nonfinite.clear()
 
     def _forget_nonfinite_step(self) -> None:
-        before = self._nonfinite_factors
+        """Undoes the last step if it had a non-finite gradient: a GradScaler has skipped it."""
+        previous_count = self._nonfinite_factors
         if self.has_factors():
             self._nonfinite_factors = self.factors.stats()["nonfinite"]
-        if self._nonfinite or self._nonfinite_factors > before:
+        if self._nonfinite or self._nonfinite_factors > previous_count:
             self.forget_step()
 
     def residual(self, name: str, like: torch.Tensor) -> torch.Tensor:
         """Returns the residual of ``name``, not a copy; zeros in the shape of ``like`` if it is new."""
-        found: torch.Tensor = self.residuals.open(name, like)
-        if found.device != like.device:
-            self.residuals.put("residual", name, found := found.to(like.device))
-        self.residuals.save([name], found)
-        return found
+        residual: torch.Tensor = self.residuals.get_or_create(name, like)
+        if residual.device != like.device:
+            residual = residual.to(like.device)
+            self.residuals.put("residual", name, residual)
+        self.residuals.save([name], residual)
+        return residual
 
     def count(self, work: Work) -> None:
         """Adds the statistics of a completed collective; may be called on any thread."""
@@ -346,7 +360,9 @@ class CompressionState(HasRankState):
         It holds the state of a policy, including that of "auto", but not the codec: residuals fit any.
         """
         self._forget_nonfinite_step()
-        policy = getattr(self._codec, "state_dict", None)
+        policy_state = None
+        if hasattr(self._codec, "state_dict"):
+            policy_state = (self._codec.state_dict(),)  # a tuple stays whole (`with_whole`)
         state = {
             "step": self.step,
             "rank": self._rank,
@@ -355,7 +371,7 @@ class CompressionState(HasRankState):
             "by_shape": self._by_shape,
             "factors": self.factors.state_dict(),
             "layout": self.layout.buckets,
-            "policy": None if policy is None else (policy(),),  # a tuple stays whole (`with_whole`)
+            "policy": policy_state,
         }
         return with_whole(state)
 
@@ -368,50 +384,56 @@ class CompressionState(HasRankState):
         """
         ranks = state.get("ranks") if isinstance(state, Mapping) else None
         group = self.module.group if self.module.is_bound else None
-        self._load(state if ranks is None else reshard(ranks, *rank_and_world(group)), ranks)
+        if ranks is not None:
+            state = reshard(ranks, *rank_and_world(group))
+        self._load(state, ranks)
 
-    def _load(self, state: Mapping[str, Any], ranks: Any) -> None:
+    def _load(self, state: Mapping[str, Any], ranks: _RankStates | None) -> None:
         """Loads the snapshot of one rank; ``ranks`` are those of all, if it came from them."""
         if not isinstance(state, Mapping) or "residuals" not in restored(state):
             raise ValueError("CompressionState: expected what state_dict or reshard gave")
         state = restored(state)
-        sizes: dict[str, int | None] = dict.fromkeys(name for names in state["layout"] for name in names)
-        sizes |= dict.fromkeys(state["factors"]["factors"])
-        sizes |= {name: each.numel() for name, each in state["residuals"]["residuals"].items()}
-        loaded = _Snapshot((state["rank"], state["world"]) if state["world"] else None, sizes, ranks)
+        origin = _SnapshotOrigin.from_state(state, ranks)
         if self.module.is_bound:
-            loaded.check(rank_and_world(self.module.group), self.module.sizes)
+            origin.check(rank_and_world(self.module.group), self.module.sizes)
+
         self.residuals.load_state_dict(state["residuals"])
-        self._unchecked = None if self.module.is_bound else loaded
+        self._unchecked_origin = None if self.module.is_bound else origin
         self._by_shape = state.get("by_shape", False)
         self._order_by_shape(self.module.parameters())
         self.factors.load_state_dict(state["factors"])
         self.residuals.begin_step()  # `forget_step` must not go back before the snapshot
         self.factors.begin_step()
-        if state["policy"] is not None and hasattr(self._codec, "load_state_dict"):
-            kept = state["policy"]
-            self._codec.load_state_dict(kept[0] if isinstance(kept, tuple) else kept)
+
+        policy_state = state["policy"]
+        if policy_state is not None and hasattr(self._codec, "load_state_dict"):
+            if isinstance(policy_state, tuple):  # earlier versions stored it bare
+                policy_state = policy_state[0]
+            self._codec.load_state_dict(policy_state)
         self.layout.expect(state["layout"])
-        self.step, self._rank, self._world = state["step"], state["rank"], state["world"]
+        self.step = state["step"]
+        self._rank = state["rank"]
+        self._world = state["world"]
 
     def _state_group(self) -> dist.ProcessGroup | None:
         return self.module.group
 
 
 def _copied(
-    kind: type[CompressionState], options: Mapping[str, Any], snapshot: Mapping[str, Any]
+    state_class: type[CompressionState], options: Mapping[str, Any], snapshot: Mapping[str, Any]
 ) -> CompressionState:
-    state = kind(**options)
+    """Rebuilds a state from its pickle, which refers to this function by name."""
+    state = state_class(**options)
     state.load_state_dict(snapshot)
     state.is_copy = True
     return state
 
 
-def _parsed(text: str) -> Codec | PowerSGD:
+def _parse_algorithm(text: str) -> Codec | PowerSGD:
     name = text.partition(":")[0].strip()
     if name == "powersgd":
         return PowerSGD.parse(text)
-    examples = {kind.name: kind.examples[0] for kind in CODECS}
+    examples = {codec_class.name: codec_class.examples[0] for codec_class in CODECS}
     examples |= {PowerSGD.name: PowerSGD.examples[0], "auto": "auto"}
     if name not in examples:
         raise unknown_codec(text, examples)
@@ -419,23 +441,34 @@ def _parsed(text: str) -> Codec | PowerSGD:
 
 
 @dataclass
-class _Snapshot:
+class _SnapshotOrigin:
     """The rank, world size and parameters of a loaded snapshot, to be compared with those of a DDP module."""
 
     place: tuple[int, int] | None  # None: saved before the first step
     sizes: dict[str, int | None]  # elements by name; None: unknown
-    ranks: Any  # the snapshots of all ranks, or None
+    ranks: _RankStates | None  # if it was taken from those
 
-    def check(self, here: tuple[int, int], sizes: Mapping[str, int]) -> None:
-        """Raises ValueError if ``here`` (rank and world size) or the parameters differ from the saved."""
+    @classmethod
+    def from_state(cls, state: Mapping[str, Any], ranks: _RankStates | None) -> _SnapshotOrigin:
+        sizes: dict[str, int | None] = {}
+        for names in state["layout"]:
+            sizes.update(dict.fromkeys(names))
+        sizes.update(dict.fromkeys(state["factors"]["factors"]))
+        for name, residual in state["residuals"]["residuals"].items():
+            sizes[name] = residual.numel()
+        place = (state["rank"], state["world"]) if state["world"] else None
+        return cls(place, sizes, ranks)
+
+    def check(self, place: tuple[int, int], sizes: Mapping[str, int]) -> None:
+        """Raises ValueError if ``place`` (rank and world size) or the parameters differ from the saved."""
         if self.place is not None:
-            check_place(self.place, here, "CompressionState", "dance.ddp.reshard")
+            check_place(self.place, place, "CompressionState", "dance.ddp.reshard")
         for name, numel in self.sizes.items():
             size = sizes.get(name)
             if size is None or numel not in (None, size):
-                other = "is no parameter here" if size is None else f"has {numel} elements, here {size}"
+                problem = "is no parameter here" if size is None else f"has {numel} elements, here {size}"
                 raise ValueError(
-                    f"CompressionState: the snapshot is of another model: its {name!r} {other}; load it "
+                    f"CompressionState: the snapshot is of another model: its {name!r} {problem}; load it "
                     "around the model that it was saved with"
                 )
 

@@ -147,7 +147,9 @@ def test_parts_of_a_bucket_are_taken_and_given_back(lie: str) -> None:
         buffer = torch.rand(sum(sizes), generator=random)
         names = [f"{kind} {k}" for k, kind in enumerate(kinds)]
         pieces = torch.split(buffer, sizes)
-        batch = Batch.of(names, [each.shape for each in pieces], [each.clone() for each in pieces])
+        batch = Batch.from_gradients(
+            names, [each.shape for each in pieces], [each.clone() for each in pieces]
+        )
         if lie == "bucket":
             batch = Batch(bucket=batch.bucket, buffer=buffer.clone())
         for whole in (False, True):
@@ -171,12 +173,12 @@ def test_stacks_find_tensors_in_any_company() -> None:
     for step in range(60):
         count = int(torch.randint(1, 5, (1,), generator=random))
         names = tuple(f"{k}" for k in torch.randperm(6, generator=random)[:count].tolist())
-        found = stacks.of(names, (2,), cpu, lambda k: new)
+        found = stacks.get(names, (2,), cpu, lambda k: new)
         assert torch.equal(found, torch.stack([plain.get(name, new) for name in names]))
         before = stacks.copy()
         stacks.put(names, found + step)
-        assert torch.equal(before.of(names, (2,), cpu, lambda k: new), found)  # a copy stays what it was
+        assert torch.equal(before.get(names, (2,), cpu, lambda k: new), found)  # a copy stays what it was
         plain |= {name: each + step for name, each in zip(names, found, strict=True)}
         assert dict(stacks.items()).keys() == plain.keys()
         assert all(torch.equal(each, plain[name]) for name, each in stacks.items())
-    assert stacks.of(("0",), (3,), cpu, lambda k: torch.zeros(3)).shape == (1, 3)  # of another shape now
+    assert stacks.get(("0",), (3,), cpu, lambda k: torch.zeros(3)).shape == (1, 3)  # of another shape now
