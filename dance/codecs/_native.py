@@ -50,6 +50,9 @@ lossless_check = _core.lossless_check
 lossless_apply = _core.lossless_apply
 lossless_cuda_encode = _core.lossless_cuda_encode
 lossless_cuda_decode = _core.lossless_cuda_decode
+lossless_cuda_encode_packet = _core.lossless_cuda_encode_packet
+lossless_cuda_decode_packet = _core.lossless_cuda_decode_packet
+lossless_cuda_packet_scratch_nbytes = _core.lossless_cuda_packet_scratch_nbytes
 lossless_cuda_scratch_nbytes = _core.lossless_cuda_scratch_nbytes
 version = _core.version
 

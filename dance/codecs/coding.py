@@ -24,7 +24,7 @@ from dance.codecs.checks import (
     refused_out,
 )
 from dance.codecs.packet import Packet, nonfinite_error
-from dance.codecs.recoding import NONE, expanded, read_lossless, recoded, write_lossless
+from dance.codecs.recoding import NONE, expand_lossless, read_lossless, recode_lossless, write_lossless
 
 _ENCODE, _FEEDBACK, _DIFFERENCE = 0, 1, 2
 _STATE = ("", "residual", "reference")
@@ -160,7 +160,7 @@ def _encode(
         state_address = kind.write(state, _STATE[operation])[0]
     if not fixed and isinstance(c, Lossless):
         if operation:
-            return recoded(out, partial(_encode, operation, x, state, NONE, (seed, nonfinite, None)))
+            return recode_lossless(out, partial(_encode, operation, x, state, NONE, (seed, nonfinite, None)))
         return write_lossless(out, address)
     if device >= 0:
         _launch(operation, out, (address, dtype, state_address, state_dtype), nonfinite == "raise")
@@ -231,8 +231,8 @@ def _new_flags(packet: Packet) -> tuple[Any, int]:
 def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0) -> Any:
     """Decompresses a packet.
 
-    On CUDA only the indices are checked, and the current stream of the library of ``out`` waits for the
-    encode.
+    On CUDA an invalid payload is safe to decode but raises nothing, and the current stream of the library of
+    ``out`` waits for the encode.
 
     Args:
         p: The packet.
@@ -253,7 +253,7 @@ def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0
     """
     if not isinstance(p, Packet):
         raise ValueError(f"decode: expected a Packet, got {type(p).__name__}; see Packet.from_bytes")
-    if p._flags is not None:
+    if p._flags is not None and type(p.codec) is not Lossless:  # whose kernel finds the end itself
         p._size()
     address, num_bytes, device, _, _ = p._memory
     if type(weight) is not float or not abs(weight) <= FLT_MAX:  # skips the call in the usual case
@@ -273,7 +273,7 @@ def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0
         if not add and weight == 1.0 and target[4] == p._dtype:
             read_lossless(p, target[0], kind)
             return kind.result(target[3]) if out is None else out
-        p = expanded(p)
+        p = expand_lossless(p)
         address, num_bytes, _, _, _ = p._memory
     if device >= 0:
         current, stream = kind.stream(device)
@@ -335,7 +335,7 @@ def reduce(
     if type(packets) is not list or not packets or not all(type(p) is Packet for p in packets):
         check_packets(packets)
     seed = checked("reduce", seed, nonfinite)
-    packets = [expanded(p) if type(p.codec) is Lossless else p for p in packets]
+    packets = [expand_lossless(p) if type(p.codec) is Lossless else p for p in packets]
     first = packets[0]
     place = first._kind, first.numel, first._memory[2]
     kind, numel, device = place
@@ -402,7 +402,9 @@ def _reduce_encode(
         out._reuse(c, first.shape, (kind, numel, device), layout)
     out.seed, out._dtype = seed, first._dtype
     if isinstance(c, Lossless):
-        return recoded(out, partial(_reduce_encode, task, packets, NONE, residual, (seed, nonfinite, None)))
+        return recode_lossless(
+            out, partial(_reduce_encode, task, packets, NONE, residual, (seed, nonfinite, None))
+        )
     address, num_bytes, _, _, _ = out._memory
     out._report = device >= 0 and nonfinite == "raise"
     out._flags, flags_address = _new_flags(out) if device >= 0 else (None, 0)

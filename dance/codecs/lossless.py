@@ -9,15 +9,19 @@ from dance.codecs import _native
 from dance.codecs.base import Codec, Layout
 from dance.errors import FrameError
 
-CHUNK, _CHUNK_OVERHEAD = 1 << 16, 7  # csrc/patches/format.h
-_WORDS = ((4, 8), (2, 5), (2, 8))  # bytes and exponent bits, by dtype
+# As in csrc/patches/format.h: the elements that are coded together, and the most bytes that this adds.
+CHUNK = 1 << 16
+_CHUNK_OVERHEAD = 7
+# By dtype.
+_WIDTHS = (4, 2, 2)
+_EXPONENT_BITS = (8, 5, 8)
 
 
 @dataclass(frozen=True, kw_only=True)
 class Lossless(Codec):
     """``lossless``: every bit, NaN and infinity too; about 68 % of the bytes of bfloat16 weights.
 
-    On a GPU, encode and decode wait for their kernels. Feedback and sums treat values as ``none`` does.
+    Feedback and sums treat values as ``none`` does.
     """
 
     name: ClassVar[str] = "lossless"
@@ -30,23 +34,27 @@ class Lossless(Codec):
     def layout(self, numel: int, dtype: int = 0) -> Layout:
         if not 0 <= numel <= 1 << 40:
             raise ValueError(f"{self}: expected a number of elements in [0, 2^40], got {numel}")
-        return _SPEC, payload_bound(numel, _WORDS[dtype][0]), False
+        return _SPEC, payload_bound(numel, _WIDTHS[dtype]), False
 
 
 _SPEC = _native.Spec(id=Lossless.id)
 
 
+def count_chunks(numel: int) -> int:
+    return (numel + CHUNK - 1) // CHUNK
+
+
 def payload_bound(numel: int, width: int) -> int:
     """Returns the maximum payload size for ``numel`` elements of ``width`` bytes."""
-    return numel * width + -(-numel // CHUNK) * _CHUNK_OVERHEAD
+    return numel * width + count_chunks(numel) * _CHUNK_OVERHEAD
 
 
-def job(address: int, numel: int, dtype: int, payload: int = 0, nbytes: int = 0) -> list[tuple[int, ...]]:
+def make_job(address: int, numel: int, dtype: int, payload_address: int, nbytes: int) -> tuple[int, ...]:
     """Returns the core's arguments for the array of a packet; see csrc/bindings/bind_patches.cpp."""
-    return [(0, address, numel, 0, *_WORDS[dtype], payload, nbytes, 0, 0)]
+    return 0, address, numel, 0, _WIDTHS[dtype], _EXPONENT_BITS[dtype], payload_address, nbytes, 0, 0
 
 
-def check(numel: int, dtype: int, payload: int, nbytes: int) -> None:
+def check(numel: int, dtype: int, payload_address: int, nbytes: int) -> None:
     """Raises FrameError unless the payload at this CPU address is valid."""
-    if not _native.lossless_check(job(0, numel, dtype, payload, nbytes)):
+    if not _native.lossless_check([make_job(0, numel, dtype, payload_address, nbytes)]):
         raise FrameError(f"lossless: the payload of {nbytes} bytes is not one of {numel} elements")

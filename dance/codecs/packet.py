@@ -10,6 +10,7 @@ import numpy as np
 
 from dance.codecs import DTYPES, HEADER_NBYTES, Codec, Layout, Lossless, _native, lossless
 from dance.codecs.arrays import CPU, Kind, Memory, kind_of
+from dance.codecs.arrays.kind import NO_INDEX
 from dance.codecs.header import Expect, Header, parse_header
 from dance.errors import NonFiniteError
 
@@ -22,8 +23,8 @@ class Packet:
 
     ``seed``, ``round`` and ``sender`` go into the header; set ``round`` and ``sender`` before sending.
     Packets come from `dance.encode` and its siblings, `dance.reduce`, `from_bytes` and `from_parts`. On CUDA
-    the size of a threshold or dgc packet is known only after the kernel, and methods that need it wait.
-    Waiting synchronises the stream that encoded the packet, not the current stream.
+    the size of a threshold, dgc or lossless packet is known only after the kernel, and methods that need it
+    wait. Waiting synchronises the stream that encoded the packet, not the current stream.
     """
 
     __slots__ = (
@@ -266,11 +267,15 @@ class Packet:
     def _settle(self) -> None:
         """Waits for the CUDA kernel and reads its result flags."""
         self._wait()
-        bad, count = self._kind.read_flags(self._flags)
+        if isinstance(self.codec, Lossless):  # its size in bytes may need more bits than a count has
+            bad, num_bytes = self._flags.tolist()
+            self._cut(num_bytes)
+        else:
+            bad, count = self._kind.read_flags(self._flags)
+            if not self.codec.fixed_size:
+                self._trim(count)
         self._flags = None
-        self._bad = bad if self._report else -1
-        if not self.codec.fixed_size:
-            self._trim(count)
+        self._bad = bad if self._report and bad != NO_INDEX else -1
 
     def _order_behind_encode(self, kind: Kind, stream: Any) -> None:
         """Makes ``stream``, of the library of ``kind``, wait for the encode if that runs on another one."""
@@ -344,7 +349,10 @@ def is_on_gpu(packet: Packet) -> bool:
 
 
 def kernel_flags(packet: Packet) -> Any:
-    """Returns the array on the GPU in which the encode reports a non-finite input; None if it was read."""
+    """Returns the array on the GPU in which the encode reports; None if it was read.
+
+    It holds the first non-finite index or `NO_INDEX`, and for ``lossless`` the bytes of the payload.
+    """
     return packet._flags
 
 

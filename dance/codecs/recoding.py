@@ -1,4 +1,7 @@
-"""Encodes and decodes ``lossless`` packets, and converts them to and from uncompressed (``none``) ones."""
+"""Encodes and decodes ``lossless`` packets, and converts them to and from uncompressed (``none``) ones.
+
+On a GPU nothing here waits: the kernel leaves the size of a payload in the packet's flags.
+"""
 
 from __future__ import annotations
 
@@ -8,62 +11,85 @@ from dance.codecs import Uncompressed, _native, lossless
 from dance.codecs.arrays import CPU, Kind
 from dance.codecs.checks import SIZES, meet
 from dance.codecs.packet import Packet, nonfinite_error
-from dance.errors import FrameError, NonFiniteError
+from dance.errors import NonFiniteError
 
 NONE = Uncompressed()
+_SIZE_FLAG_OFFSET = 8  # the second int64 of the flags
 
 
 def write_lossless(packet: Packet, address: int) -> Packet:
     """Encodes the array at ``address`` into the payload of ``packet``, and returns the packet."""
-    jobs, device = lossless.job(address, packet.numel, packet._dtype), packet._memory[2]
-    payload = _payload(packet, address)
+    job = _make_job(packet, address)
+    payload_address, capacity, device, _, _ = packet._memory
     if device == CPU:
-        packet._cut(_native.lossless_encode(jobs, *payload, digests=False)[0][0])
-    else:
-        from dance.codecs import lossless_cuda
-
-        packet._cut(lossless_cuda.encode(jobs[0], payload[0], packet._kind, device)[0])
+        _native.sync_threads_with_torch(packet.numel)
+        [[nbytes, _, _, _]] = _native.lossless_encode([job], payload_address, capacity, digests=False)
+        packet._cut(nbytes)
+    elif packet.numel:
+        kind = packet._kind
+        packet._flags, flags_address = kind.new_flags(device)
+        packet._stream, stream_address = kind.stream(device)
+        scratch, scratch_address = kind.new_payload(_native.lossless_cuda_packet_scratch_nbytes(job), device)
+        size_address = flags_address + _SIZE_FLAG_OFFSET
+        _native.lossless_cuda_encode_packet(job, size_address, scratch_address, device, stream_address)
+        del scratch  # safe: the allocators of torch and CuPy reuse memory in stream order
     return packet
 
 
 def read_lossless(packet: Packet, address: int, kind: Kind) -> None:
-    """Decodes into an array of ``kind`` in the packet's dtype; on the CPU FrameError leaves it unchanged."""
-    described, device = (packet.numel, packet._dtype, *_payload(packet, address)), packet._memory[2]
+    """Decodes into the array of ``kind`` at ``address``, which has the packet's dtype.
+
+    On the CPU an invalid payload raises FrameError and changes nothing. A GPU skips invalid chunks.
+    """
+    job = _make_job(packet, address)
+    payload_address, nbytes, device, _, _ = packet._memory
     if device == CPU:
-        lossless.check(*described)
-        _native.lossless_decode(lossless.job(address, *described), digests=False)
-        return
-    from dance.codecs import lossless_cuda
+        _native.sync_threads_with_torch(packet.numel)
+        lossless.check(packet.numel, packet._dtype, payload_address, nbytes)
+        _native.lossless_decode([job], digests=False)
+    elif packet.numel:
+        stream, stream_address = kind.stream(device)
+        packet._order_behind_encode(kind, stream)
+        scratch, scratch_address = kind.new_payload(_native.lossless_cuda_packet_scratch_nbytes(job), device)
+        _native.lossless_cuda_decode_packet(job, scratch_address, device, stream_address)
+        del scratch
 
-    if lossless_cuda.decode(lossless.job(address, *described)[0], kind, device) is None:
-        raise FrameError(f"lossless: the payload is not one of {packet.numel} elements")
 
-
-def expanded(packet: Packet) -> Packet:
+def expand_lossless(packet: Packet) -> Packet:
     """Returns an uncompressed packet with the same values."""
-    kind, device, nbytes = packet._kind, packet._memory[2], SIZES[packet._dtype] * packet.numel
-    data, address = _native.new_bytes(nbytes) if device == CPU else kind.new_payload(nbytes, device)
+    kind = packet._kind
+    _, _, device, _, _ = packet._memory
+    nbytes = SIZES[packet._dtype] * packet.numel
+    if device == CPU:
+        payload, address = _native.new_bytes(nbytes)
+    else:
+        payload, address = kind.new_payload(nbytes, device)
     read_lossless(packet, address, kind)
-    plain = Packet(NONE, packet.shape, NONE.spec(0), kind, (address, nbytes, device, data, 0), packet.numel)
-    plain._dtype = packet._dtype
-    return plain
+    memory = (address, nbytes, device, payload, 0)
+    uncompressed = Packet(NONE, packet.shape, NONE.spec(0), kind, memory, packet.numel)
+    uncompressed._dtype = packet._dtype
+    if device != CPU:
+        uncompressed._stream, _ = kind.stream(device)
+    return uncompressed
 
 
-def recoded(packet: Packet, encode: Callable[[], Packet]) -> Packet:
-    """Fills ``packet`` with the values of the uncompressed packet that ``encode`` returns."""
-    _payload(packet, 0)  # sets the thread count
+def recode_lossless(packet: Packet, encode_uncompressed: Callable[[], Packet]) -> Packet:
+    """Fills ``packet`` with the values of an uncompressed packet, and takes over its non-finite report."""
     try:
-        plain = encode()
-        plain.check_finite()  # on a GPU the error is deferred until this call
+        uncompressed = encode_uncompressed()
     except NonFiniteError as error:
-        raise nonfinite_error(write_lossless(packet, error.packet._memory[0]), error.index) from None
-    return write_lossless(packet, plain._memory[0])
+        write_lossless(packet, error.packet._memory[0])
+        raise nonfinite_error(packet, error.index) from None
+    write_lossless(packet, uncompressed._memory[0])
+    if uncompressed._flags is not None:
+        packet._flags[:1] = uncompressed._flags[:1]
+        packet._report = True
+    return packet
 
 
-def _payload(packet: Packet, address: int) -> tuple[int, int]:
-    """Returns the payload's address and size; ValueError if it overlaps the array at ``address``."""
-    payload, nbytes, _, _, _ = packet._memory
-    if address and meet(address, SIZES[packet._dtype] * packet.numel, payload, nbytes):
+def _make_job(packet: Packet, address: int) -> tuple[int, ...]:
+    """Returns the core's arguments; ValueError if the payload overlaps the array at ``address``."""
+    payload_address, nbytes, _, _, _ = packet._memory
+    if meet(address, SIZES[packet._dtype] * packet.numel, payload_address, nbytes):
         raise ValueError("lossless: the array shares memory with the packet; pass another out")
-    _native.sync_threads_with_torch(packet.numel)
-    return payload, nbytes
+    return lossless.make_job(address, packet.numel, packet._dtype, payload_address, nbytes)

@@ -61,8 +61,8 @@ class CallStats:
     mismatch: str = field(default="", repr=False)  # how the ranks' calls differed, as reported by the GPU
 
     def found_nonfinite(self) -> bool:
-        """Returns `nonfinite`; waits until a GPU is done with the call. PeerError if the calls differed."""
-        if self.enqueued is not None:
+        """Returns `nonfinite`; waits for a GPU that has yet to report. PeerError if the calls differed."""
+        if self.enqueued is not None and self.nonfinite is not False:
             self.enqueued.synchronize()
         if self.mismatch:
             raise PeerError(self.mismatch)
@@ -238,7 +238,7 @@ class NonFiniteCalls:
         self._calls: list[CallStats] = []
 
     def add(self, call: CallStats) -> None:
-        if call.nonfinite or call.mismatch or call.enqueued is not None:
+        if call.nonfinite or call.mismatch or (call.enqueued is not None and call.nonfinite is None):
             self._calls.append(call)
 
     def __bool__(self) -> bool:

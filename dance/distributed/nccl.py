@@ -3,14 +3,15 @@
 Everything is enqueued in the current stream, on the caller's thread and without waiting. There are no headers
 and no checksums: all ranks know the sizes beforehand, and the kernels check indices. Receivers derive a
 packet's seed from its sender. If the CUDA kernels are unusable, the same code encodes on the CPU.
-Only for ``lossless`` does the host wait: its sizes are sent first.
+Only for ``lossless`` does the host wait, once per hop: NCCL must be told the sizes, which are sent first.
 """
 
 from __future__ import annotations
 
 import zlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from copy import copy
+from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -18,29 +19,53 @@ import torch
 import torch.distributed as dist
 
 from dance.codecs import Codec
-from dance.codecs.arrays import kind_of
+from dance.codecs.arrays.kind import NO_INDEX
 from dance.codecs.coding import decode
 from dance.codecs.dense import Eden
-from dance.codecs.packet import Packet
+from dance.codecs.packet import Packet, kernel_flags, wrap_payload
 from dance.codecs.sparse import RandK, Sparse
 from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.call_stats import CallStats
 from dance.distributed.direct import torch_all_gather
 from dance.distributed.request import CallId, Request
 from dance.distributed.streams import Stopwatch, upload
-from dance.distributed.transport import PlainCall, Transport, places_of
-from dance.distributed.work import CallStats
+from dance.distributed.transport import PlainCall, Transport
+from dance.errors import PeerError
 from dance.plan import Span, adds_again, for_two_hops, shards, two_shot
 
 _ALIGN = 32  # payloads start at multiples of a GPU's memory sector, which suits the widest loads
-_FINITE = 2**63 - 1  # the flag of a kernel that found only finite elements
 
 
 class _InMemory(EncodeBuffer):
     """All elements of a buffer that streams, with its residuals."""
 
-    def __init__(self, of: EncodeBuffer) -> None:
-        super().__init__(of.codec, of.read((0, len(of.values))), None, of.key, of.seed, of.step, of.rank)
-        self.residual_of, self.keep = of.residual_of, of.keep  # type: ignore[method-assign]
+    def __init__(self, source: EncodeBuffer) -> None:
+        values = source.read((0, len(source.values)))
+        super().__init__(source.codec, values, None, source.key, source.seed, source.step, source.rank)
+        self._source = source
+
+    def residual_of(self, span: Span) -> torch.Tensor | None:
+        return self._source.residual_of(span)
+
+    def keep(self, span: Span, residual: torch.Tensor, sent: Packet | None) -> None:
+        self._source.keep(span, residual, sent)
+
+
+@dataclass(frozen=True)
+class _Message:
+    """A packet to send. Its payload lies at the start of ``memory``, followed by zeros."""
+
+    packet: Packet
+    memory: torch.Tensor
+
+
+@dataclass(frozen=True)
+class _Sizes:
+    """The sizes of the messages of one hop, by peer."""
+
+    send_nbytes: list[int]
+    recv_nbytes: list[int]
+    recv_numels: list[int]
 
 
 class Nccl(Transport):
@@ -54,14 +79,22 @@ class Nccl(Transport):
     def __init__(
         self, group: dist.ProcessGroup, call: CallId, stats: CallStats, via: torch.device, watch: Stopwatch
     ) -> None:
-        self.group, self.rank, self.world = group, group.rank(), group.size()
-        self._call, self.stats, self.via, self.watch = call, stats, via, watch
-        self._flags: list[torch.Tensor | None] = []  # of each packet encoded here: where it is not finite
+        self.group = group
+        self.rank = group.rank()
+        self.world = group.size()
+        self.stats = stats
+        self.via = via
+        self.watch = watch
+        self._call = call
+        self._flags: list[torch.Tensor | None] = []  # the `kernel_flags` of each packet encoded here
+        self._has_compared_calls = False  # in an exchange of sizes within `group`
 
     def over(self, group: dist.ProcessGroup) -> Nccl:
-        other = copy(self)
-        other.group, other.rank, other.world = group, group.rank(), group.size()
-        return other
+        transport = copy(self)
+        transport.group = group
+        transport.rank = group.rank()
+        transport.world = group.size()
+        return transport
 
     def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> None:
         match request.collective:
@@ -71,252 +104,345 @@ class Nccl(Transport):
             case "reduce_scatter":
                 self._reduce_scatter(buffers[0], out, request.mean)
             case "all_gather":
-                self._gather_into(buffers[0], out)
+                self._all_gather(buffers[0], out)
             case "broadcast":
                 assert request.source is not None
                 self._broadcast(buffers[0], request.source)
             case "all_to_all":
-                places = places_of(request, out, self.world)
-                self._all_to_all(buffers[0], [*request.given.values()], places)
-                places[self.rank].copy_(buffers[0].values[slice(*request.given[self.rank])])
+                self._all_to_all(buffers[0], request.given, _split_output(request, out))
             case "neighbor_exchange":
-                self._neighbors(buffers[0], [*request.given], places_of(request, out, self.world))
+                self._neighbor_exchange(buffers[0], list(request.given), _split_output(request, out))
 
     def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
-        for start, tensor in calls:
-            self._move(partial(start, group=group), tensor)
+        for collective, tensor in calls:
+            self._communicate(partial(collective, group=group), tensor)
+
+    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        if self._has_compared_calls and all(buffer.keeps_all_bits() for buffer in buffers):
+            self.stats.nonfinite = False  # NaN is sent like any other value, so nothing is left to find
+            return None
+        for buffer in buffers:
+            if buffer.residual is not None:
+                buffer.residual.drop_spike(buffer.codec)
+        seeds = [(int(buffer.seed), buffer.step) for buffer in buffers if _decodes_by_seed(buffer.codec)]
+        digest = self._digest_call(seeds)
+        nonfinite_on_cpu = any(buffer.nonfinite_at >= 0 for buffer in buffers)
+        # The maxima of digest and -digest cancel only if all ranks have the same one.
+        maxima = torch.tensor([nonfinite_on_cpu, digest, -digest], dtype=torch.int64, device="cpu")
+        maxima = upload(maxima, buffers[0].values.device)
+        nonfinite_indices = [flags[:1] for flags in self._flags if flags is not None]
+        if nonfinite_indices:
+            maxima[:1] |= (torch.cat(nonfinite_indices) != NO_INDEX).any()
+        self._communicate(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), maxima)
+        return torch.stack([maxima[0], maxima[1] + maxima[2]]) != 0
+
+    def _digest_call(self, details: object) -> int:
+        """Returns a checksum of ``details`` and of the arguments that all ranks must share."""
+        call = self._call._replace(keys=[key or "" for key in self._call.keys])
+        return zlib.crc32(repr((tuple(call), self.stats.codec, details)).encode())
+
+    # ---------------------------------------------------------------------------------------- collectives
 
     def _reduce_any(self, buffer: EncodeBuffer, request: Request) -> None:
         """All-reduces a buffer of any kind; one that streams is read and stored as a whole."""
-        whole = _InMemory(buffer) if buffer.streams else buffer
+        in_memory = _InMemory(buffer) if buffer.streams else buffer
+        numel = len(in_memory.values)
         if buffer.gathers:
-            vectors = whole.values.new_empty(self.world, len(whole.values))
-            self._gather_into(whole, vectors)
+            vectors = in_memory.values.new_empty(self.world, numel)
+            self._all_gather(in_memory, vectors)
             buffer.store_each(vectors.unbind())
             return
         if self.world > 1:
-            self._all_reduce(whole, request.mean, request.two_hops)
-        buffer.store((0, len(whole.values)), whole.values)
+            self._all_reduce(in_memory, request.mean, request.two_hops)
+        buffer.store((0, numel), in_memory.values)
 
     def _all_reduce(self, buffer: EncodeBuffer, mean: bool, two_hops: bool) -> None:
         numel = buffer.values.numel()
         dtype = str(buffer.values.dtype).removeprefix("torch.")
         buffer.begin()
-        if not numel or not two_shot(buffer.codec, numel, self.world, dtype, two_hops=two_hops):
-            buffer.add(self._gather(buffer, (0, numel)), buffer.values, mean=mean)
-            return
+        if numel and two_shot(buffer.codec, numel, self.world, dtype, two_hops=two_hops):
+            self._all_reduce_in_shards(buffer, mean)
+        else:
+            buffer.add(self._gather_packets(buffer), buffer.values, mean=mean)
+
+    def _all_reduce_in_shards(self, buffer: EncodeBuffer, mean: bool) -> None:
+        """Each rank sums one shard, and sends that sum to all others."""
         if adds_again(buffer.codec, self.world):
             buffer.codec = for_two_hops(buffer.codec, self.world)
-        spans = shards(numel, self.world)
-        start, stop = spans[self.rank]
-        room, num_bytes = self._room(buffer, spans[0]), 0
-        if stop > start:
-            packets = self._collect(buffer, spans, feedback=False)
-            total = self._packet(buffer, buffer.codec, stop - start, room)
-            buffer.encode_sum(packets, (start, stop), total, buffer.packet_seed("sum", self.rank))
-            self._flags.append(total._flags)
-            num_bytes = total.payload.numel()
+        spans = shards(buffer.values.numel(), self.world)
+        shard = spans[self.rank]
+        memory = _allocate(buffer, _length(spans[0]))  # as for the largest shard
+        sum_packet = _wrap(buffer, _length(shard), memory)
+        if _length(shard):
+            packets = self._collect_shard(buffer, spans, feedback=False)
+            buffer.encode_sum(packets, shard, sum_packet, buffer.packet_seed("sum", self.rank))
+            self._flags.append(kernel_flags(sum_packet))
         else:
-            self._trade(buffer, spans, [0] * self.world)
-        gathered = self._all_gather(buffer, room if buffer.codec.fixed_size else room[:num_bytes])
-        for rank, (first, last) in enumerate(spans):
-            if last > first:
-                packet = self._packet(buffer, buffer.codec, last - first, gathered[rank])
-                packet.seed = buffer.packet_seed("sum", rank, rank=rank)
-                weight = 1.0 / self.world if mean else 1.0
-                decode(packet, out=buffer.values[first:last], weight=weight)
+            self._exchange_spans(buffer, dict(enumerate(spans)), {})
+        payloads = self._gather_payloads(buffer, _Message(sum_packet, memory))
+        weight = 1.0 / self.world if mean else 1.0
+        for sender, (start, stop) in enumerate(spans):
+            if stop > start:
+                packet = _wrap(buffer, stop - start, payloads[sender])
+                packet.seed = buffer.packet_seed("sum", sender, rank=sender)
+                decode(packet, out=buffer.values[start:stop], weight=weight)
 
     def _reduce_scatter(self, buffer: EncodeBuffer, output: torch.Tensor, mean: bool) -> None:
         buffer.begin()
-        share = output.numel()
-        spans = [(rank * share, (rank + 1) * share) for rank in range(self.world)]
-        packets = self._collect(buffer, spans, feedback=True)
-        if share:
+        shard_numel = output.numel()
+        spans = [(rank * shard_numel, (rank + 1) * shard_numel) for rank in range(self.world)]
+        packets = self._collect_shard(buffer, spans, feedback=True)
+        if shard_numel:
             buffer.add(packets, output, mean=mean)
 
-    def _gather_into(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
+    def _all_gather(self, buffer: EncodeBuffer, output: torch.Tensor) -> None:
         buffer.begin()
-        packets = self._gather(buffer, (0, buffer.values.numel()))
-        for packet, place in zip(packets, output.view(self.world, -1), strict=True):
-            decode(packet, out=place)
+        packets = dict(enumerate(self._gather_packets(buffer)))
+        rows = output.view(self.world, buffer.values.numel())
+        if buffer.keeps_all_bits() and output.dtype == buffer.values.dtype:
+            del packets[self.rank]
+            _copy_values(buffer.values, rows[self.rank])
+        for sender, packet in packets.items():
+            decode(packet, out=rows[sender])
 
     def _broadcast(self, buffer: EncodeBuffer, root: int) -> None:
         numel = buffer.values.numel()
-        room = self._room(buffer, (0, numel))
-        packet = self._packet(buffer, buffer.codec, numel, room)
+        messages = {}
         if self.rank == root:
             buffer.begin()
-            self._encode(buffer, (0, numel), packet, "to all")
-        if not buffer.codec.fixed_size:
-            room = room[: self._sizes([packet.payload.numel()] * self.world)[root]]
-            packet = self._packet(buffer, buffer.codec, numel, room)
-        if self.rank == root:
-            self._count((self.world - 1) * room.numel(), 0)
+            message = self._encode_for_all(buffer)
+            messages = dict.fromkeys(range(self.world), message)
+            payload = message.memory
         else:
-            self._count(0, room.numel())
-        self._move(partial(dist.broadcast, group=self.group, group_src=root), room)
+            payload = _allocate(buffer, numel)
+        if not buffer.codec.fixed_size:
+            sizes = self._exchange_sizes(buffer, messages)
+            payload = payload[: sizes.recv_nbytes[root]]
+        self._communicate(partial(dist.broadcast, group=self.group, group_src=root), payload)
+        if self.rank == root:
+            self.stats.bytes_sent += (self.world - 1) * payload.numel()
+        else:
+            self.stats.bytes_received += payload.numel()
+        if self.rank == root and buffer.keeps_all_bits():
+            return  # the source is the result already, and other streams may be reading it
+        packet = _wrap(buffer, numel, payload)
         packet.seed = buffer.packet_seed("to all", 0, rank=root)
         decode(packet, out=buffer.values)
 
     def _all_to_all(
-        self, buffer: EncodeBuffer, given: Sequence[Span], places: dict[int, torch.Tensor]
+        self, buffer: EncodeBuffer, send_spans: Mapping[int, Span], outputs: Mapping[int, torch.Tensor]
     ) -> None:
-        """Sends span r of the buffer to rank r; decodes the data from that rank into ``places[r]``."""
         buffer.begin()
-        taken = [places[rank].numel() if rank in places else 0 for rank in range(self.world)]
-        for rank, packet in self._trade(buffer, given, taken).items():
-            decode(packet, out=places[rank])
+        recv_numels = {sender: output.numel() for sender, output in outputs.items()}
+        for sender, packet in self._exchange_spans(buffer, send_spans, recv_numels).items():
+            decode(packet, out=outputs[sender])
+        start, stop = send_spans[self.rank]
+        _copy_values(buffer.values[start:stop], outputs[self.rank])
 
-    def _neighbors(
-        self, buffer: EncodeBuffer, targets: Sequence[int], places: dict[int, torch.Tensor]
+    def _neighbor_exchange(
+        self, buffer: EncodeBuffer, targets: Sequence[int], outputs: Mapping[int, torch.Tensor]
     ) -> None:
-        """Sends the buffer to ``targets``; decodes the data from rank r into ``places[r]``."""
         buffer.begin()
-        numel = buffer.values.numel()
-        one = self._filled(buffer, (0, numel), "to all") if targets else None
-        rooms = [one if rank in targets else None for rank in range(self.world)]
-        taken = [places[rank].numel() if rank in places else 0 for rank in range(self.world)]
-        for rank, packet in self._exchange(buffer, rooms, taken).items():
-            packet.seed = buffer.packet_seed("to all", 0, rank=rank)
-            decode(packet, out=places[rank])
+        messages = {}
+        if targets:
+            messages = dict.fromkeys(targets, self._encode_for_all(buffer))
+        recv_numels = {sender: output.numel() for sender, output in outputs.items()}
+        for sender, packet in self._exchange_messages(buffer, messages, recv_numels).items():
+            packet.seed = buffer.packet_seed("to all", 0, rank=sender)
+            decode(packet, out=outputs[sender])
 
-    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor:
-        for buffer in buffers:
-            if buffer.residual is not None:
-                buffer.residual.drop_spike(buffer.codec)
-        seeds = [(int(each.seed), each.step) for each in buffers if _decodes_by_seed(each.codec)]
-        call = zlib.crc32(
-            repr((self._call[:-1], [key or "" for key in self._call.keys], self.stats.codec, seeds)).encode()
-        )
-        found = any(buffer.nonfinite_at >= 0 for buffer in buffers)  # known at once on the CPU
-        most = upload(
-            torch.tensor([found, call, -call], dtype=torch.int64, device="cpu"), buffers[0].values.device
-        )
-        flags = [each[:1] for each in self._flags if each is not None]
-        if flags:
-            most[:1] |= (torch.cat(flags) != _FINITE).any()
-        self._move(partial(dist.all_reduce, op=dist.ReduceOp.MAX, group=self.group), most)
-        return torch.stack([most[0], most[1] + most[2]]) != 0
+    # -------------------------------------------------------------------------------------------- packets
 
-    def _move(self, start: partial[Any], out: torch.Tensor, *given: torch.Tensor) -> None:
-        """Calls ``start(out, *given)``, one of torch's collectives, with tensors on `via`."""
-        self.watch.lap()
-        there = [each.to(self.via) for each in (out, *given)]
-        if self.observer is not None:
-            self.observer(start, there)
-        start(*there, async_op=True).wait()  # with NCCL the stream waits, not the host
-        if there[0] is not out:
-            out.copy_(there[0])
-        self.watch.lap()
+    def _encode(self, buffer: EncodeBuffer, span: Span, seed: int) -> _Message:
+        memory = _allocate(buffer, _length(span))
+        packet = _wrap(buffer, _length(span), memory)
+        buffer.encode(span, packet, seed=seed)
+        self._flags.append(kernel_flags(packet))
+        return _Message(packet, memory)
 
-    # ------------------------------------------------------------------------------------------- messages
+    def _encode_for_all(self, buffer: EncodeBuffer) -> _Message:
+        return self._encode(buffer, (0, buffer.values.numel()), buffer.packet_seed("to all", 0))
 
-    def _gather(self, buffer: EncodeBuffer, span: Span) -> list[Packet]:
-        """Sends ``span`` to all ranks; returns the packets of all, in order of rank."""
-        numel = span[1] - span[0]
+    def _gather_packets(self, buffer: EncodeBuffer) -> list[Packet]:
+        """Sends the buffer to all ranks; returns the packets of all, in order of rank."""
+        payloads = self._gather_payloads(buffer, self._encode_for_all(buffer))
         packets = []
-        for rank, payload in enumerate(self._all_gather(buffer, self._filled(buffer, span, "to all"))):
-            packet = self._packet(buffer, buffer.codec, numel, payload)
-            packet.seed = buffer.packet_seed("to all", 0, rank=rank)
+        for sender, payload in enumerate(payloads):
+            packet = _wrap(buffer, buffer.values.numel(), payload)
+            packet.seed = buffer.packet_seed("to all", 0, rank=sender)
             packets.append(packet)
         return packets
 
-    def _trade(self, buffer: EncodeBuffer, given: Sequence[Span], taken: Sequence[int]) -> dict[int, Packet]:
-        """Sends span r to rank r; returns the packets, of ``taken[r]`` elements, that the others sent."""
-        rooms: list[torch.Tensor | None] = [None] * self.world
-        for rank, span in enumerate(given):
-            if rank != self.rank and span[1] > span[0]:
-                rooms[rank] = self._filled(buffer, span, "to", rank)
-        packets = self._exchange(buffer, rooms, taken)
-        for rank, packet in packets.items():
-            packet.seed = buffer.packet_seed("to", self.rank, rank=rank)
-        return packets
-
-    def _collect(self, buffer: EncodeBuffer, spans: Sequence[Span], *, feedback: bool) -> list[Packet]:
-        """Sends span r to rank r; returns the packets of this rank's span from all ranks, its own exact."""
-        start, stop = spans[self.rank]
-        own = self._packet(buffer, EXACT, stop - start)
-        buffer.encode_own((start, stop), own, feedback=feedback)
-        self._flags.append(own._flags)
-        packets = self._trade(buffer, spans, [stop - start] * self.world) | {self.rank: own}
-        return [packets[rank] for rank in sorted(packets)]
-
-    def _exchange(
-        self, buffer: EncodeBuffer, rooms: Sequence[torch.Tensor | None], taken: Sequence[int]
+    def _exchange_spans(
+        self, buffer: EncodeBuffer, send_spans: Mapping[int, Span], recv_numels: Mapping[int, int]
     ) -> dict[int, Packet]:
-        """Sends ``rooms[r]`` to rank r; returns the received packets, of ``taken[r]`` elements."""
-        to = [0 if room is None else room.numel() for room in rooms]
-        of = [0 if rank == self.rank else self._nbytes(buffer, numel) for rank, numel in enumerate(taken)]
-        of = of if buffer.codec.fixed_size else self._sizes(to)
-        none = torch.empty(0, dtype=torch.uint8, device=buffer.values.device)
-        sends = torch.cat([none, *(room for room in rooms if room is not None)])
-        received = none.new_empty(sum(of))
-        sizes: dict[str, Any] = {"output_split_sizes": of, "input_split_sizes": to}
-        self._move(partial(dist.all_to_all_single, **sizes, group=self.group), received, sends)
-        self._count(sends.numel(), received.numel())
-        packets = {}
-        for rank, payload in enumerate(torch.split(received, of)):
-            if of[rank]:
-                packets[rank] = self._packet(buffer, buffer.codec, taken[rank], payload)
+        """Sends each other rank its span; returns the packets that they sent, by sender."""
+        messages = {}
+        for peer, span in send_spans.items():
+            if peer != self.rank and _length(span):
+                messages[peer] = self._encode(buffer, span, buffer.packet_seed("to", peer))
+        packets = self._exchange_messages(buffer, messages, recv_numels)
+        for sender, packet in packets.items():
+            packet.seed = buffer.packet_seed("to", self.rank, rank=sender)
         return packets
 
-    def _encode(self, buffer: EncodeBuffer, span: Span, packet: Packet, phase: str, at: int = 0) -> None:
-        buffer.encode(span, packet, seed=buffer.packet_seed(phase, at))
-        self._flags.append(packet._flags)
+    def _collect_shard(self, buffer: EncodeBuffer, spans: Sequence[Span], *, feedback: bool) -> list[Packet]:
+        """Sends span r to rank r; returns the packets of this rank's span from all ranks, its own exact."""
+        numel = _length(spans[self.rank])
+        payload = buffer.values.new_empty(numel * buffer.values.element_size(), dtype=torch.uint8)
+        exact_packet = wrap_payload(EXACT, numel, buffer.dtype, payload)
+        buffer.encode_own(spans[self.rank], exact_packet, feedback=feedback)
+        self._flags.append(kernel_flags(exact_packet))
+        recv_numels = dict.fromkeys(range(self.world), numel)
+        packets = self._exchange_spans(buffer, dict(enumerate(spans)), recv_numels)
+        packets[self.rank] = exact_packet
+        return [packets[sender] for sender in sorted(packets)]
 
-    def _filled(self, buffer: EncodeBuffer, span: Span, phase: str, at: int = 0) -> torch.Tensor:
-        """Returns the bytes to send for ``span``."""
-        room = self._room(buffer, span)
-        packet = self._packet(buffer, buffer.codec, span[1] - span[0], room)
-        self._encode(buffer, span, packet, phase, at)
-        return room if buffer.codec.fixed_size else room[: packet.payload.numel()]
+    # ---------------------------------------------------------------------------------------------- bytes
 
-    def _sizes(self, to: Sequence[int]) -> list[int]:
-        """Sends the size ``to[r]`` to rank r; waits for and returns the sizes that the ranks sent here."""
-        told = torch.tensor(to, dtype=torch.int64, device=self.via)
-        self._move(partial(dist.all_to_all_single, group=self.group), sizes := torch.empty_like(told), told)
-        self._count(8 * (self.world - 1), 8 * (self.world - 1))
-        return sizes.tolist()
+    def _exchange_messages(
+        self, buffer: EncodeBuffer, messages: Mapping[int, _Message], recv_numels: Mapping[int, int]
+    ) -> dict[int, Packet]:
+        """Sends ``messages[r]`` to rank r; returns the packets that the others sent, by sender."""
+        ranks = range(self.world)
+        numels = [recv_numels.get(peer, 0) for peer in ranks]
+        numels[self.rank] = 0
+        if buffer.codec.fixed_size:
+            sizes = _Sizes(
+                send_nbytes=[len(messages[peer].memory) if peer in messages else 0 for peer in ranks],
+                recv_nbytes=[_padded_nbytes(buffer, numel) for numel in numels],
+                recv_numels=numels,
+            )
+        else:
+            sizes = self._exchange_sizes(buffer, messages)
+        incoming = buffer.values.new_empty(sum(sizes.recv_nbytes), dtype=torch.uint8)
+        payloads = [messages[peer].memory[: sizes.send_nbytes[peer]] for peer in sorted(messages)]
+        outgoing = torch.cat(payloads) if payloads else incoming.new_empty(0)
+        all_to_all = partial(
+            dist.all_to_all_single,
+            output_split_sizes=sizes.recv_nbytes,
+            input_split_sizes=sizes.send_nbytes,
+            group=self.group,
+        )
+        self._communicate(all_to_all, incoming, outgoing)
+        self.stats.bytes_sent += outgoing.numel()
+        self.stats.bytes_received += incoming.numel()
+        if sizes.recv_numels != numels:  # only now, because the senders cannot know of it
+            raise PeerError(
+                f"{self._call.collective}: expected {numels} elements from the ranks, but they sent "
+                f"{sizes.recv_numels}; pass outputs of the sizes that are sent"
+            )
+        packets = {}
+        for sender, payload in enumerate(incoming.split(sizes.recv_nbytes)):
+            if payload.numel():
+                packets[sender] = _wrap(buffer, numels[sender], payload)
+        return packets
 
-    def _all_gather(self, buffer: EncodeBuffer, room: torch.Tensor) -> list[torch.Tensor]:
-        """Returns the ``room`` of each rank; their sizes may differ if those of the codec vary."""
-        sizes = [room.numel()] * self.world
-        if not buffer.codec.fixed_size:
-            sizes = self._sizes(sizes)
-            room = torch.cat([room, room.new_zeros(max(sizes) - room.numel())])
-        gathered = room.new_empty(self.world * room.numel())
-        sent = (self.world - 1) * room.numel()
-        self._move(partial(torch_all_gather, group=self.group), gathered, room)
-        self._count(sent, sent)
-        return [row[:size] for row, size in zip(gathered.view(self.world, room.numel()), sizes, strict=True)]
+    def _gather_payloads(self, buffer: EncodeBuffer, message: _Message) -> list[torch.Tensor]:
+        """Returns the payloads of all ranks. They travel padded to the size of the largest."""
+        if buffer.codec.fixed_size:
+            recv_nbytes = [message.memory.numel()] * self.world
+        else:
+            messages = dict.fromkeys(range(self.world), message)
+            recv_nbytes = self._exchange_sizes(buffer, messages).recv_nbytes
+        row_nbytes = max(recv_nbytes)
+        rows = message.memory.new_empty(self.world, row_nbytes)
+        all_gather = partial(torch_all_gather, group=self.group)
+        self._communicate(all_gather, rows.view(-1), message.memory[:row_nbytes])
+        self._count_per_peer(row_nbytes)
+        return [rows[sender, :nbytes] for sender, nbytes in enumerate(recv_nbytes)]
 
-    def _count(self, sent: int, received: int) -> None:
-        self.stats.bytes_sent += sent
-        self.stats.bytes_received += received
+    def _exchange_sizes(self, buffer: EncodeBuffer, messages: Mapping[int, _Message]) -> _Sizes:
+        """Announces ``messages[r]`` to rank r, and waits for the device; for a codec without a fixed size.
 
-    def _nbytes(self, buffer: EncodeBuffer, numel: int) -> int:
-        payload_nbytes = buffer.codec.layout(numel, buffer.dtype)[1] if numel else 0
-        return -(-payload_nbytes // _ALIGN) * _ALIGN
+        A digest of the call travels along. If two ranks differ in it, all raise PeerError.
+        """
+        numels_may_differ = self._call.collective in ("all_to_all", "neighbor_exchange")
+        digest = self._digest_call((buffer.dtype, None if numels_may_differ else buffer.values.numel()))
+        outgoing = _tabulate(messages, self.world, digest, buffer.values.device).to(self.via)
+        incoming = torch.empty_like(outgoing)
+        self._communicate(partial(dist.all_to_all_single, group=self.group), incoming, outgoing)
+        self._count_per_peer(outgoing[0].nbytes)
+        table = torch.cat([outgoing[:, :1], incoming], dim=1).cpu()  # the only wait
+        send_nbytes, recv_nbytes, recv_numels, digests = table.T.tolist()
+        for peer, peer_digest in enumerate(digests):
+            if peer_digest != digest:
+                raise PeerError(
+                    f"{self._call.collective}: ranks {self.rank} and {peer} differ in collective, operation, "
+                    "source, key, codec, dtype or size; pass the same at all ranks"
+                )
+        self._has_compared_calls = True
+        return _Sizes(send_nbytes, recv_nbytes, recv_numels)
 
-    def _room(self, buffer: EncodeBuffer, span: Span) -> torch.Tensor:
-        num_bytes = self._nbytes(buffer, span[1] - span[0])
-        return torch.zeros(num_bytes, dtype=torch.uint8, device=buffer.values.device)
+    def _communicate(self, collective: partial[Any], out: torch.Tensor, *inputs: torch.Tensor) -> None:
+        """Calls ``collective(out, *inputs)``, one of torch's, with tensors on `via`."""
+        self.watch.lap()
+        tensors = [tensor.to(self.via) for tensor in (out, *inputs)]
+        if self.observer is not None:
+            self.observer(collective, tensors)
+        collective(*tensors, async_op=True).wait()  # with NCCL the stream waits, not the host
+        if tensors[0] is not out:
+            out.copy_(tensors[0])
+        self.watch.lap()
 
-    def _packet(
-        self, buffer: EncodeBuffer, codec: Codec, numel: int, room: torch.Tensor | None = None
-    ) -> Packet:
-        """Returns a packet at the start of ``room``, to encode into or with a received payload."""
-        spec, num_bytes, _ = codec.layout(numel, buffer.dtype)
-        device = buffer.values.device
-        if room is None:
-            room = torch.empty(num_bytes, dtype=torch.uint8, device=device)
-        payload = room[:num_bytes]
-        ordinal = device.index if device.type == "cuda" else -1
-        memory = (payload.data_ptr(), payload.numel(), ordinal, payload, 0)
-        packet = Packet(codec, (numel,), spec, kind_of(payload, "payload"), memory, numel)
-        packet._dtype = buffer.dtype
-        return packet
+    def _count_per_peer(self, nbytes: int) -> None:
+        self.stats.bytes_sent += (self.world - 1) * nbytes
+        self.stats.bytes_received += (self.world - 1) * nbytes
+
+
+def _tabulate(
+    messages: Mapping[int, _Message], world: int, digest: int, device: torch.device
+) -> torch.Tensor:
+    """Returns a row (bytes, elements, digest) for each rank, without waiting for the encodes."""
+    rows = [[0, 0, digest] for _ in range(world)]
+    nbytes_on_gpu = {}
+    for peer, message in messages.items():
+        flags = kernel_flags(message.packet)
+        if flags is None:
+            rows[peer][0] = message.packet.payload.numel()
+        else:
+            nbytes_on_gpu[peer] = flags[1]
+        rows[peer][1] = message.packet.numel
+    table = upload(torch.tensor(rows, dtype=torch.int64, device="cpu"), device)
+    if nbytes_on_gpu:
+        table[:, 0] = torch.stack([nbytes_on_gpu.get(peer, table[peer, 0]) for peer in range(world)])
+    return table
+
+
+def _split_output(request: Request, out: torch.Tensor) -> dict[int, torch.Tensor]:
+    """Returns the part of ``out`` for each sender, in a collective between pairs."""
+    return {sender: out[start:stop] for sender, (start, stop) in request.taken.items()}
+
+
+def _copy_values(source: torch.Tensor, target: torch.Tensor) -> None:
+    """Copies unless the call is in place. Like the kernels, this is invisible to autograd."""
+    if target.data_ptr() != source.data_ptr():
+        with torch.inference_mode():
+            target.data.copy_(source)
+
+
+def _length(span: Span) -> int:
+    return span[1] - span[0]
+
+
+def _padded_nbytes(buffer: EncodeBuffer, numel: int) -> int:
+    if not numel:
+        return 0
+    _, nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
+    return (nbytes + _ALIGN - 1) // _ALIGN * _ALIGN
+
+
+def _allocate(buffer: EncodeBuffer, numel: int) -> torch.Tensor:
+    """Returns zeroed memory for the largest payload of ``numel`` elements."""
+    return torch.zeros(_padded_nbytes(buffer, numel), dtype=torch.uint8, device=buffer.values.device)
+
+
+def _wrap(buffer: EncodeBuffer, numel: int, memory: torch.Tensor) -> Packet:
+    """Returns a packet at the start of ``memory``, to encode into or with a received payload."""
+    _, nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
+    return wrap_payload(buffer.codec, numel, buffer.dtype, memory[:nbytes])
 
 
 def _decodes_by_seed(codec: Codec) -> bool:
-    return isinstance(codec, RandK) or isinstance(codec.dense if isinstance(codec, Sparse) else codec, Eden)
+    value_codec = codec.dense if isinstance(codec, Sparse) else codec
+    return isinstance(codec, RandK) or isinstance(value_codec, Eden)

@@ -77,12 +77,3 @@ def make_output(request: Request, buffer: EncodeBuffer, out: torch.Tensor) -> En
     if buffer.streams:
         return ScatteredBuffer(buffer.codec, request.outputs)
     return EncodeBuffer(buffer.codec, out)
-
-
-def places_of(request: Request, out: torch.Tensor, world: int) -> dict[int, torch.Tensor]:
-    """Returns the part of ``out`` that the data of each rank goes to, if nothing is reduced."""
-    if request.source is not None:
-        return {request.source: out}
-    if request.collective == "all_gather":
-        return dict(enumerate(out.view(world, len(out) // world)))
-    return {rank: out[start:stop] for rank, (start, stop) in request.taken.items()}

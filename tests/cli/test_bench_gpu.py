@@ -144,7 +144,8 @@ def test_calls_that_wait_are_marked_eager_and_never_captured():
     report, table = observed()["waits"]
     timing = {(row["codec"].partition(":")[0], row["peer"]): row["timing"] for row in report["results"]}
     assert timing["int8", None] == timing["int8", "torch, in place"] == "graph"
-    assert timing["lossless", None] == timing["threshold", "torch mask and nonzero"] == "eager"
+    assert timing["lossless", None] == "graph"
+    assert timing["threshold", "torch mask and nonzero"] == "eager"
     marked = [line for line in table.splitlines() if line.rstrip().endswith(" eager")]
     assert len(marked) == [*timing.values()].count("eager")
     assert observed()["failed captures"] == 0

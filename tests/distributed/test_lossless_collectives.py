@@ -16,6 +16,7 @@ from torch.distributed.fsdp import MixedPrecisionPolicy, fully_shard
 import dance.distributed as dd
 import dance.fsdp
 import dance.local_sgd
+from dance.errors import NonFiniteError, PeerError
 from dance.policy import Auto
 
 NUMEL = 600_001  # two packets
@@ -143,6 +144,57 @@ def test_three_ranks_get_every_bit_in_fewer_bytes() -> None:
     run_ranks(work, 3)
 
 
+def check_host_waits(rank: int, group: dist.ProcessGroup) -> None:
+    """The host waits once per hop, for the sizes."""
+    shard = weights(rank).cuda()
+    whole = shard.repeat(3)
+    for collective, arguments, hops in (
+        (dd.all_gather_into_tensor, (whole, shard), 1),
+        (dd.reduce_scatter_tensor, (shard, whole), 1),
+        (dd.all_to_all_single, (whole.clone(), whole), 1),
+        (dd.broadcast, (shard, 1), 1),
+        (dd.all_reduce, (shard[:1000],), 1),
+        (dd.all_reduce, (whole,), 2),
+    ):
+        waits_before = simulated_gpu.host_waits()
+        collective(*arguments, codec="lossless", group=group, min_bytes=0)  # type: ignore[operator]
+        assert simulated_gpu.host_waits() - waits_before == hops, collective
+
+
+def check_inputs_are_only_read(rank: int, group: dist.ProcessGroup) -> None:
+    """A write would race with the read in the caller's stream, which the simulated device reports."""
+    options: dict[str, Any] = {"codec": "lossless", "group": group, "async_op": True}
+    whole = weights(rank).repeat(3).cuda()
+    shard = whole.chunk(3)[rank]
+    work = dd.all_gather_into_tensor(whole, shard, **options)
+    shard.clone()
+    work.wait()
+    work = dd.broadcast(shard, 1, **options)
+    if rank == 1:
+        shard.clone()
+    work.wait()
+    assert simulated_gpu.faults() == []
+
+
+def check_errors(rank: int, group: dist.ProcessGroup) -> None:
+    options: dict[str, Any] = {"codec": "lossless", "group": group, "min_bytes": 0}
+    ones = torch.ones(300).cuda()
+    for unequal in (ones[: 100 + rank // 2], ones.half() if rank == 2 else ones.bfloat16()):
+        with pytest.raises(PeerError, match="dtype or size"):
+            dd.all_reduce(unequal, **options)
+    with pytest.raises(PeerError, match="source"):
+        dd.broadcast(ones, rank, **options)
+    if rank == 0:
+        with pytest.raises(PeerError, match=r"they sent \[0, 100, 100\]"):
+            dd.all_to_all_single(ones.clone(), ones, [100, 99, 101], [100] * 3, **options)
+    else:
+        dd.all_to_all_single(ones.clone(), ones, [100] * 3, [100] * 3, **options)
+    with pytest.raises(NonFiniteError):
+        dd.all_reduce(ones / rank, feedback=dance.ErrorFeedback("lossless"), key="grad", **options)
+    dd.all_reduce(ones, **options)
+    assert (ones == 3).all()
+
+
 def on_gpus(rank: int) -> None:
     simulated_gpu.start(simulated_gpu.build())
     for with_gloo in (False, True):
@@ -151,6 +203,9 @@ def on_gpus(rank: int) -> None:
         sums(rank, [[0], [1], [2]], "cuda", group)
         if hasattr(torch.distributed.fsdp.FSDPModule, "set_custom_all_gather"):
             sharded("cuda", group)
+        check_host_waits(rank, group)
+        check_inputs_are_only_read(rank, group)
+        check_errors(rank, group)
     assert simulated_gpu.faults() == []
 
 

@@ -16,9 +16,8 @@ import torch
 from ptx import build
 
 import dance
-from dance.codecs import lossless_cuda
 from dance.codecs.lossless import CHUNK
-from dance.patches import WrongBaseError, apply, diff, digest
+from dance.patches import WrongBaseError, apply, cuda, diff, digest
 
 COMPARISON = "tests/emulated_cuda/patches.cpp"
 INCLUDES = ("-Itests/emulated_cuda", "-Icsrc", "-I.")
@@ -99,13 +98,25 @@ def on_a_gpu() -> None:
     assert torch.equal(dance.decode(dance.reduce(packets, codec="lossless")), x + 1 + x)
     x[3] = torch.inf
     with pytest.raises(dance.NonFiniteError):
-        dance.encode_feedback(x, residual, "lossless")
+        dance.encode_feedback(x, residual, "lossless").check_finite()
+    check_packets_need_no_wait(x)
+
+
+def check_packets_need_no_wait(x: torch.Tensor) -> None:
+    side_stream = torch.cuda.Stream()
+    torch.cuda.set_sync_debug_mode("error")
+    packet = dance.encode(x, "lossless")
+    with torch.cuda.stream(side_stream):
+        decoded = dance.decode(packet)
+    torch.cuda.set_sync_debug_mode("default")
+    side_stream.synchronize()
+    assert torch.equal(decoded, x)
 
 
 def on_a_simulated_gpu(library: Path) -> tuple[int, Any]:
     simulated_gpu.start(library)
-    lossless_cuda._CHUNKS = 2
-    with mock.patch.object(lossless_cuda, "_launches", wraps=lossless_cuda._launches) as launches:
+    cuda._LAUNCH_CHUNKS = 2
+    with mock.patch.object(cuda, "_split_job", wraps=cuda._split_job) as launches:
         on_a_gpu()
     return launches.call_count, simulated_gpu.faults()
 
