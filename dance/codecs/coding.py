@@ -1,4 +1,8 @@
-"""Encode, decode, reduce and mix arrays of any library: checks the arguments and calls the core."""
+"""Encode, decode, reduce and mix arrays of any library: checks the arguments and calls the core.
+
+With small arrays most of the time goes into Python. So `_encode` and `decode` read caches directly, and call
+a check only if a cheap test fails.
+"""
 
 from __future__ import annotations
 
@@ -8,8 +12,9 @@ from typing import Any, TypeAlias
 
 import numpy as np
 
-from dance.codecs import Codec, Like, Lossless, _native, codec, of_text
-from dance.codecs.arrays import CPU, KINDS, SMALL_PAYLOAD, Kind, kind_of
+from dance.codecs import Codec, Like, Lossless, _native, of_text
+from dance.codecs import codec as to_codec
+from dance.codecs.arrays import CPU, KINDS, SMALL_PAYLOAD, Kind, Memory, kind_of
 from dance.codecs.checks import (
     FLT_MAX,
     SIZES,
@@ -26,8 +31,11 @@ from dance.codecs.checks import (
 from dance.codecs.packet import Packet, nonfinite_error
 from dance.codecs.recoding import NONE, expand_lossless, read_lossless, recode_lossless, write_lossless
 
-_ENCODE, _FEEDBACK, _DIFFERENCE = 0, 1, 2
-_STATE = ("", "residual", "reference")
+# The core's operations, and the argument that each updates.
+_ENCODE = 0
+_FEEDBACK = 1
+_DIFFERENCE = 2
+_STATE_NAMES = {_FEEDBACK: "residual", _DIFFERENCE: "reference"}
 
 _Options: TypeAlias = "tuple[int, str, Packet | None]"  # seed, nonfinite, out
 
@@ -118,56 +126,63 @@ def _encode(
     operation: int,
     x: Any,
     state: Any,
-    like: Like,
+    codec_like: Like,
     options: _Options,
     prepare: Callable[[], Any] | None = None,
 ) -> Packet:
-    # With small arrays most of the time goes into Python, so calls are skipped where possible.
-    c = of_text(like) if type(like) is str else codec(like)
+    codec = of_text(codec_like) if type(codec_like) is str else to_codec(codec_like)
     seed, nonfinite, out = options
     if nonfinite != "raise" or type(seed) is not int or seed >> 64:
-        seed = checked(c.name, seed, nonfinite)
-    kind = KINDS.get(type(x)) or kind_of(x, c.name)
-    memory = kind.read(x, c.name)
-    address, numel, device, _, dtype = memory
+        seed = checked(codec.name, seed, nonfinite)
+    kind = KINDS.get(type(x)) or kind_of(x, codec.name)
+    input_memory = kind.read(x, codec.name)
+    address, numel, device, _, dtype = input_memory
     state_address = state_dtype = 0
-    if operation:
-        state_address, state_dtype = open_state(_STATE[operation], state, memory)
-    layout = c._layouts[dtype].get(numel) or c.layout(numel, dtype)
-    spec, num_bytes, fixed = layout
-    if not fixed and type(c) is Lossless and not operation and "float64" in str(getattr(x, "dtype", "")):
+    if operation != _ENCODE:
+        state_address, state_dtype = open_state(_STATE_NAMES[operation], state, input_memory)
+    layout = codec._layouts[dtype].get(numel) or codec.layout(numel, dtype)
+    spec, capacity, has_fixed_size = layout
+    is_lossless = not has_fixed_size and isinstance(codec, Lossless)
+    if is_lossless and operation == _ENCODE and "float64" in str(getattr(x, "dtype", "")):
         raise ValueError("lossless: float64 would lose bits; cast it, or view its bits as float32")
+
     if out is None:
         # NumPy asks for huge pages; with small ones a lossless encode would take twice as long.
-        if device < 0 and (num_bytes < SMALL_PAYLOAD or type(c) is Lossless):
-            payload, payload_address = _native.new_bytes(num_bytes)
+        if device == CPU and (capacity < SMALL_PAYLOAD or is_lossless):
+            payload, payload_address = _native.new_bytes(capacity)
         else:
-            payload, payload_address = kind.new_payload(num_bytes, device)
-        shape = x.shape
-        if type(shape) is not tuple:
-            shape = tuple(shape)
-        out = Packet(c, shape, spec, kind, (payload_address, num_bytes, device, payload, 0), numel)
+            payload, payload_address = kind.new_payload(capacity, device)
+        packet = Packet(
+            codec, tuple(x.shape), spec, kind, (payload_address, capacity, device, payload, 0), numel
+        )
+    elif isinstance(out, Packet):
+        packet = out
+        shape = packet.shape if x.shape == packet.shape else tuple(x.shape)  # comparing is faster
+        packet._reuse(codec, shape, (kind, numel, device), layout)
+        payload_address = packet._memory[0]
     else:
-        if not isinstance(out, Packet):
-            raise refused_out(c.name, out)
-        shape = x.shape
-        out._reuse(c, out.shape if shape == out.shape else tuple(shape), (kind, numel, device), layout)
-        payload_address = out._memory[0]
-    out.seed = seed
-    out._dtype = dtype
+        raise refused_out(codec.name, out)
+    packet.seed = seed
+    packet._dtype = dtype
     if prepare is not None:
         state = prepare()
-        state_address = kind.write(state, _STATE[operation])[0]
-    if not fixed and isinstance(c, Lossless):
-        if operation:
-            return recode_lossless(out, partial(_encode, operation, x, state, NONE, (seed, nonfinite, None)))
-        return write_lossless(out, address)
-    if device >= 0:
-        _launch(operation, out, (address, dtype, state_address, state_dtype), nonfinite == "raise")
-        return out
-    if numel >= c.parallel_numel:
+        state_address, _, _, _, _ = kind.write(state, _STATE_NAMES[operation])
+
+    if is_lossless:
+        if operation == _ENCODE:
+            return write_lossless(packet, address)
+        return recode_lossless(packet, partial(_encode, operation, x, state, NONE, (seed, nonfinite, None)))
+    stream_address = flags_address = scratch_address = 0
+    if device != CPU:
+        packet._report = nonfinite == "raise"
+        packet._flags, flags_address = _new_flags(packet)
+        packet._stream, stream_address = kind.stream(device)
+        _scratch, scratch_address = _new_scratch(
+            kind, _native.cuda_scratch_nbytes(spec, dtype, numel), device
+        )
+    elif numel >= codec.parallel_numel:
         _native.sync_threads_with_torch(numel)
-    bad, count = _native.encode(
+    report = _native.encode(
         spec,
         operation,
         address,
@@ -177,45 +192,30 @@ def _encode(
         numel,
         seed,
         payload_address,
-        num_bytes,
-        CPU,
-        0,
-        0,
-        0,
-    )
-    if not fixed:
-        out._trim(count)
-    if bad >= 0 and nonfinite == "raise":
-        raise nonfinite_error(out, bad)
-    return out
-
-
-def _launch(operation: int, packet: Packet, arrays: tuple[int, int, int, int], report: bool) -> None:
-    """Enqueues an encode on the caller's CUDA stream without waiting; its flags stay in device memory."""
-    kind, spec, dtype, numel = packet._kind, packet._spec, packet._dtype, packet.numel
-    to, num_bytes, device, _, _ = packet._memory
-    packet._report = report
-    packet._flags, flags_address = _new_flags(packet)
-    scratch, scratch_address = _scratch(kind, _native.cuda_scratch_nbytes(spec, dtype, numel), device)
-    packet._stream, stream = kind.stream(device)
-    _native.encode(
-        spec,
-        operation,
-        *arrays,
-        numel,
-        packet.seed,
-        to,
-        num_bytes,
+        capacity,
         device,
-        stream,
+        stream_address,
         flags_address,
         scratch_address,
     )
-    del scratch  # safe: the allocators of torch and CuPy reuse memory in stream order
+    if device != CPU:
+        return packet  # the kernel is only enqueued, and will report in the flags
+    nonfinite_index, num_values = report
+    if not has_fixed_size:
+        packet._trim(num_values)
+    if nonfinite_index >= 0 and nonfinite == "raise":
+        raise nonfinite_error(packet, nonfinite_index)
+    return packet
 
 
-def _scratch(kind: Kind, num_bytes: int, device: int) -> tuple[Any, int]:
-    return kind.new_payload(num_bytes, device) if num_bytes else (None, 0)
+def _new_scratch(kind: Kind, nbytes: int, device: int) -> tuple[object, int]:
+    """Returns scratch memory on a GPU, and its address. Hold it until the kernel is enqueued.
+
+    That is long enough, because the allocators of torch and CuPy reuse memory in stream order.
+    """
+    if not nbytes:
+        return None, 0
+    return kind.new_payload(nbytes, device)
 
 
 def _new_flags(packet: Packet) -> tuple[Any, int]:
@@ -224,7 +224,8 @@ def _new_flags(packet: Packet) -> tuple[Any, int]:
     An empty array launches no kernel, so its flags would never be written.
     """
     if packet.numel and (packet._report or not packet.codec.fixed_size):
-        return packet._kind.new_flags(packet._memory[2])
+        _, _, device, _, _ = packet._memory
+        return packet._kind.new_flags(device)
     return None, 0
 
 
@@ -251,54 +252,56 @@ def decode(p: Packet, *, out: Any = None, add: bool = False, weight: float = 1.0
     Example:
         >>> x = dance.decode(dance.encode(torch.randn(1024), "int8"))
     """
-    if not isinstance(p, Packet):
-        raise ValueError(f"decode: expected a Packet, got {type(p).__name__}; see Packet.from_bytes")
-    if p._flags is not None and type(p.codec) is not Lossless:  # whose kernel finds the end itself
-        p._size()
-    address, num_bytes, device, _, _ = p._memory
-    if type(weight) is not float or not abs(weight) <= FLT_MAX:  # skips the call in the usual case
+    packet = p
+    if not isinstance(packet, Packet):
+        raise ValueError(f"decode: expected a Packet, got {type(packet).__name__}; see Packet.from_bytes")
+    is_lossless = type(packet.codec) is Lossless
+    if packet._flags is not None and not is_lossless:  # that kernel finds the end of a payload itself
+        packet._size()
+    payload_address, nbytes, device, _, _ = packet._memory
+    if type(weight) is not float or not abs(weight) <= FLT_MAX:
         weight = finite("decode", "weight", weight)
     if out is None:
         if add:
             raise ValueError("decode: add needs out, the array to add to")
-        kind = p._kind
-        target = kind.new_output(p.shape, device, p._dtype)
+        kind = packet._kind
+        out_memory = kind.new_output(packet.shape, device, packet._dtype)
     else:
         kind = KINDS.get(type(out)) or kind_of(out, "out")
-        target = kind.write(out, "out")
-        check_same("out", target, p.numel, device)
-    stream = scratch_address = 0
-    scratch = None
-    if type(p.codec) is Lossless:
-        if not add and weight == 1.0 and target[4] == p._dtype:
-            read_lossless(p, target[0], kind)
-            return kind.result(target[3]) if out is None else out
-        p = expand_lossless(p)
-        address, num_bytes, _, _, _ = p._memory
-    if device >= 0:
-        current, stream = kind.stream(device)
-        p._order_behind_encode(kind, current)
-        scratch_nbytes = _native.cuda_scratch_nbytes(p._spec, p._dtype, p.numel)
-        scratch, scratch_address = _scratch(kind, scratch_nbytes, device)
-    elif p.numel >= p.codec.parallel_numel:
-        _native.sync_threads_with_torch(p.numel)
+        out_memory = kind.write(out, "out")
+        check_same("out", out_memory, packet.numel, device)
+    out_address, _, _, out_owner, out_dtype = out_memory
+
+    if is_lossless:
+        if not add and weight == 1.0 and out_dtype == packet._dtype:
+            read_lossless(packet, out_address, kind)
+            return kind.result(out_owner) if out is None else out
+        packet = expand_lossless(packet)
+        payload_address, nbytes, _, _, _ = packet._memory
+    stream_address = scratch_address = 0
+    if device != CPU:
+        stream, stream_address = kind.stream(device)
+        packet._order_behind_encode(kind, stream)
+        scratch_nbytes = _native.cuda_scratch_nbytes(packet._spec, packet._dtype, packet.numel)
+        _scratch, scratch_address = _new_scratch(kind, scratch_nbytes, device)
+    elif packet.numel >= packet.codec.parallel_numel:
+        _native.sync_threads_with_torch(packet.numel)
     _native.decode(
-        p._spec,
-        p._dtype,
-        p.seed,
-        address,
-        num_bytes,
-        target[0],
-        target[4],
-        p.numel,
+        packet._spec,
+        packet._dtype,
+        packet.seed,
+        payload_address,
+        nbytes,
+        out_address,
+        out_dtype,
+        packet.numel,
         add,
         weight,
         device,
-        stream,
+        stream_address,
         scratch_address,
     )
-    del scratch
-    return kind.result(target[3]) if out is None else out
+    return kind.result(out_owner) if out is None else out
 
 
 def reduce(
@@ -332,100 +335,133 @@ def reduce(
     Example:
         >>> mean = dance.reduce([dance.encode(x, "int8") for x in torch.randn(4, 1024)], mean=True)
     """
-    if type(packets) is not list or not packets or not all(type(p) is Packet for p in packets):
+    if type(packets) is not list or not packets or not all(type(packet) is Packet for packet in packets):
         check_packets(packets)
     seed = checked("reduce", seed, nonfinite)
-    packets = [expand_lossless(p) if type(p.codec) is Lossless else p for p in packets]
-    first = packets[0]
-    place = first._kind, first.numel, first._memory[2]
-    kind, numel, device = place
-    weight = float(np.float32(1.0 / len(packets))) if mean else 1.0
-    stream = kind.stream(device) if device >= 0 else (None, 0)
-    task = _native.Reduction(numel, weight, device, stream[1])
-    least = _native.PARALLEL_NUMEL if codec is None else _native.PARALLEL_SPARSE_NUMEL
-    for k, p in enumerate(packets):
-        p._size()
-        if device >= 0:
-            p._order_behind_encode(kind, stream[0])
-        if p.codec.parallel_numel < least:
-            least = p.codec.parallel_numel
-        address, num_bytes, _, _, _ = p._memory
-        check_same(f"packet {k}", (address, p.numel, p._memory[2], None, 0), numel, device)
-        task.add(p._spec, p._dtype, p.seed, address, num_bytes, p.numel)
-    if device < 0 and numel * len(packets) >= least:
-        _native.sync_threads_with_torch(numel * len(packets))
+    packets = [expand_lossless(packet) if type(packet.codec) is Lossless else packet for packet in packets]
+    reduction = _prepare_reduction(packets, mean, is_encoded=codec is not None)
     if codec is not None:
-        packet = _reduce_encode(task, packets, codec, residual, (seed, nonfinite, out))
-        packet._stream = stream[0]
-        return packet
+        return _encode_sum(reduction, packets, codec, residual, (seed, nonfinite, out))
     if residual is not None:
         raise ValueError("reduce: a residual keeps the error of an encode; pass codec, too")
-    if out is None:
-        target = kind.new_output(first.shape, device, first._dtype)
-    elif isinstance(out, Packet):
+    if isinstance(out, Packet):
         raise ValueError("reduce: without codec the sum is an array, but out is a Packet; pass codec, too")
+    first = packets[0]
+    kind = first._kind  # its stream and scratch memory serve for an `out` of any library
+    _, _, device, _, _ = first._memory
+    if out is None:
+        out_memory = kind.new_output(first.shape, device, first._dtype)
     else:
-        # Stream and scratch memory are still those of the packets' library.
-        target = (KINDS.get(type(out)) or kind_of(out, "out")).write(out, "out")
-        check_same("out", target, numel, device)
-        check_apart("out", target[0], SIZES[target[4]] * numel, packets)
-    task.store(target[0], target[4])
-    _run(task, kind, device)
-    return kind.result(target[3]) if out is None else out
+        out_memory = _open_output("out", out, packets)
+    out_address, _, _, out_owner, out_dtype = out_memory
+    reduction.store(out_address, out_dtype)
+    _run_reduction(reduction, kind, device)
+    return kind.result(out_owner) if out is None else out
 
 
-def _reduce_encode(
-    task: _native.Reduction, packets: Sequence[Packet], like: Like, residual: Any, options: _Options
+def _prepare_reduction(packets: Sequence[Packet], mean: bool, *, is_encoded: bool) -> _native.Reduction:
+    """Returns the core's description of the sum of ``packets``, which still lacks a destination."""
+    first = packets[0]
+    numel = first.numel
+    _, _, device, _, _ = first._memory
+    weight = float(np.float32(1.0 / len(packets))) if mean else 1.0
+    stream, stream_address = (None, 0) if device == CPU else first._kind.stream(device)
+    reduction = _native.Reduction(numel, weight, device, stream_address)
+    parallel_numel = _native.PARALLEL_SPARSE_NUMEL if is_encoded else _native.PARALLEL_NUMEL
+    for index, packet in enumerate(packets):
+        packet._size()
+        address, nbytes, packet_device, _, _ = packet._memory
+        if packet.numel != numel or packet_device != device:
+            check_same(f"packet {index}", (address, packet.numel, packet_device, None, 0), numel, device)
+        if device != CPU:
+            packet._order_behind_encode(first._kind, stream)
+        if packet.codec.parallel_numel < parallel_numel:
+            parallel_numel = packet.codec.parallel_numel
+        reduction.add(packet._spec, packet._dtype, packet.seed, address, nbytes, numel)
+    if device == CPU and numel * len(packets) >= parallel_numel:
+        _native.sync_threads_with_torch(numel * len(packets))
+    return reduction
+
+
+def _open_output(name: str, array: Any, packets: Sequence[Packet]) -> Memory:
+    """Returns the memory of an array that a sum of ``packets`` writes to; ValueError if it does not suit."""
+    kind = KINDS.get(type(array)) or kind_of(array, name)
+    memory = kind.write(array, name)
+    address, numel, _, _, dtype = memory
+    _, _, packets_device, _, _ = packets[0]._memory
+    check_same(name, memory, packets[0].numel, packets_device)
+    check_apart(name, address, SIZES[dtype] * numel, packets)
+    return memory
+
+
+def _encode_sum(
+    reduction: _native.Reduction,
+    packets: Sequence[Packet],
+    codec_like: Like,
+    residual: Any,
+    options: _Options,
 ) -> Packet:
-    c = like if isinstance(like, Codec) else codec(like)
+    codec = codec_like if isinstance(codec_like, Codec) else to_codec(codec_like)
     seed, nonfinite, out = options
     if out is not None and not isinstance(out, Packet):
         raise refused_out("reduce: with codec", out)
     first = packets[0]
-    kind, numel, device = first._kind, first.numel, first._memory[2]
+    kind = first._kind
+    numel = first.numel
+    _, _, device, _, _ = first._memory
     residual_address = residual_dtype = 0
     if residual is not None:
-        state = (KINDS.get(type(residual)) or kind_of(residual, "residual")).write(residual, "residual")
-        check_same("residual", state, numel, device)
-        residual_address, residual_dtype = state[0], state[4]
-        check_apart("residual", state[0], SIZES[state[4]] * numel, packets)
-    layout = c.layout(numel, first._dtype)
+        residual_address, _, _, _, residual_dtype = _open_output("residual", residual, packets)
+    layout = codec.layout(numel, first._dtype)
+    spec, capacity, has_fixed_size = layout
+
     if out is None:
-        payload, payload_address = kind.new_payload(layout[1], device)
-        memory = (payload_address, layout[1], device, payload, 0)
-        out = Packet(c, first.shape, layout[0], kind, memory, numel)
-    else:
-        room = out._memory[0], (out._buffer or out._memory[1:])[0]  # the whole buffer
-        check_apart("out", *room, packets)
-        if residual is not None and meet(*room, residual_address, SIZES[residual_dtype] * numel):
-            raise ValueError("reduce: residual lies in the memory of out; pass an array of its own")
-        out._reuse(c, first.shape, (kind, numel, device), layout)
-    out.seed, out._dtype = seed, first._dtype
-    if isinstance(c, Lossless):
-        return recode_lossless(
-            out, partial(_reduce_encode, task, packets, NONE, residual, (seed, nonfinite, None))
+        payload, payload_address = kind.new_payload(capacity, device)
+        packet = Packet(
+            codec, first.shape, spec, kind, (payload_address, capacity, device, payload, 0), numel
         )
-    address, num_bytes, _, _, _ = out._memory
-    out._report = device >= 0 and nonfinite == "raise"
-    out._flags, flags_address = _new_flags(out) if device >= 0 else (None, 0)
-    task.encode(
-        out._spec, out._dtype, residual_address, residual_dtype, seed, address, num_bytes, flags_address
+    else:
+        packet = out
+        payload_address, buffer_nbytes, _, _, _ = packet._memory
+        if packet._buffer is not None:
+            buffer_nbytes, _ = packet._buffer
+        check_apart("out", payload_address, buffer_nbytes, packets)
+        residual_nbytes = SIZES[residual_dtype] * numel
+        if residual is not None and meet(payload_address, buffer_nbytes, residual_address, residual_nbytes):
+            raise ValueError("reduce: residual lies in the memory of out; pass an array of its own")
+        packet._reuse(codec, first.shape, (kind, numel, device), layout)
+    packet.seed = seed
+    packet._dtype = first._dtype
+
+    if isinstance(codec, Lossless):
+        encode_uncompressed = partial(
+            _encode_sum, reduction, packets, NONE, residual, (seed, nonfinite, None)
+        )
+        return recode_lossless(packet, encode_uncompressed)
+    flags_address = 0
+    if device != CPU:
+        packet._report = nonfinite == "raise"
+        packet._flags, flags_address = _new_flags(packet)
+        packet._stream, _ = kind.stream(device)
+    reduction.encode(
+        spec, packet._dtype, residual_address, residual_dtype, seed, payload_address, capacity, flags_address
     )
-    bad, count = _run(task, kind, device)
-    if device >= 0:
-        return out
-    if not layout[2]:
-        out._trim(count)
-    if bad >= 0 and nonfinite == "raise":
-        raise nonfinite_error(out, bad)
-    return out
+    nonfinite_index, num_values = _run_reduction(reduction, kind, device)
+    if device != CPU:
+        return packet
+    if not has_fixed_size:
+        packet._trim(num_values)
+    if nonfinite_index >= 0 and nonfinite == "raise":
+        raise nonfinite_error(packet, nonfinite_index)
+    return packet
 
 
-def _run(task: _native.Reduction, kind: Kind, device: int) -> tuple[int, int]:
-    scratch, scratch_address = _scratch(kind, task.scratch_nbytes() if device >= 0 else 0, device)
-    found = task.run(scratch_address)
-    del scratch
-    return found
+def _run_reduction(reduction: _native.Reduction, kind: Kind, device: int) -> tuple[int, int]:
+    """Returns, on the CPU, the first non-finite index or -1, and the number of encoded values."""
+    scratch_address = 0
+    if device != CPU:
+        _scratch, scratch_address = _new_scratch(kind, reduction.scratch_nbytes(), device)
+    return reduction.run(scratch_address)
 
 
 def mix(x: Any, neighbour_sum: Any, reference: Any, step_size: float) -> None:
@@ -445,26 +481,28 @@ def mix(x: Any, neighbour_sum: Any, reference: Any, step_size: float) -> None:
     """
     step_size = finite("mix", "step_size", step_size)
     kind = KINDS.get(type(x)) or kind_of(x, "x")
-    moved = kind.write(x, "x")
-    address, numel, device, _, dtype = moved
-    others = []  # keeps copies of arrays that were not contiguous alive
-    for name, y in (("neighbour_sum", neighbour_sum), ("reference", reference)):
-        memory = (KINDS.get(type(y)) or kind_of(y, name)).read(y, name)
-        check_same(name, memory, numel, device)
-        if memory[4] != dtype:
-            raise ValueError(f"{name}: expected the dtype of x; cast one of the two")
-        if memory[0] != address and overlap(memory, moved):
-            raise ValueError(f"{name}: overlaps x; pass an array of its own")
-        others.append(memory)
-    if device < 0 and numel >= _native.PARALLEL_NUMEL:
+    x_memory = kind.write(x, "x")
+    address, numel, device, _, dtype = x_memory
+    # The owners keep copies of arrays that were not contiguous alive.
+    sum_address, _sum_owner = _read_operand("neighbour_sum", neighbour_sum, x_memory)
+    reference_address, _reference_owner = _read_operand("reference", reference, x_memory)
+    stream_address = 0
+    if device != CPU:
+        _, stream_address = kind.stream(device)
+    elif numel >= _native.PARALLEL_NUMEL:
         _native.sync_threads_with_torch(numel)
-    _native.mix(
-        address,
-        others[0][0],
-        others[1][0],
-        dtype,
-        step_size,
-        numel,
-        device,
-        kind.stream(device)[1] if device >= 0 else 0,
-    )
+    _native.mix(address, sum_address, reference_address, dtype, step_size, numel, device, stream_address)
+
+
+def _read_operand(name: str, array: Any, x_memory: Memory) -> tuple[int, object]:
+    """Returns the address and the owner of an input of `mix`; ValueError if it does not suit ``x``."""
+    x_address, numel, device, _, x_dtype = x_memory
+    kind = KINDS.get(type(array)) or kind_of(array, name)
+    memory = kind.read(array, name)
+    address, _, _, owner, dtype = memory
+    check_same(name, memory, numel, device)
+    if dtype != x_dtype:
+        raise ValueError(f"{name}: expected the dtype of x; cast one of the two")
+    if address != x_address and overlap(memory, x_memory):
+        raise ValueError(f"{name}: overlaps x; pass an array of its own")
+    return address, owner
