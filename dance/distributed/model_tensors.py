@@ -49,30 +49,37 @@ class ModelTensors:
         If all are frozen and were not given as a module, all count as trained: the caller changes them
         without gradients.
         """
-        whole = isinstance(parameters, torch.nn.Module)
+        is_module = isinstance(parameters, torch.nn.Module)
         buffers: dict[str, torch.Tensor] = {}
         if isinstance(parameters, torch.nn.Module):
             buffers = dict(parameters.named_buffers())
             parameters = parameters.named_parameters()
-        items: Any = parameters.items() if isinstance(parameters, Mapping) else list(parameters)
+        items: list[Any] = list(parameters.items()) if isinstance(parameters, Mapping) else list(parameters)
         if any(not isinstance(item, tuple) for item in items):
             raise ValueError(
                 f"{caller}: expected names with tensors; pass module.named_parameters(), or the module"
             )
-        found = distinct(items)
-        trained = {name: each for name, each in found.items() if not is_frozen(each)}
-        if not trained and not whole:
-            trained = found
+        tensors = distinct(items)
+        trained = {name: tensor for name, tensor in tensors.items() if not is_frozen(tensor)}
+        if not trained and not is_module:
+            trained = tensors
         if not trained:
             raise ValueError(f"{caller}: expected at least one parameter that requires a gradient, got none")
-        frozen = {name: each for name, each in found.items() if name not in trained}
+        frozen = {name: tensor for name, tensor in tensors.items() if name not in trained}
         return cls(caller=caller, trained=trained, frozen=frozen, buffers=distinct(buffers.items()))
 
     def without(self, names: Container[str]) -> ModelTensors:
         """Returns these tensors except for ``names``."""
-        kinds = {"trained": self.trained, "frozen": self.frozen, "buffers": self.buffers}
-        kept = {kind: {k: v for k, v in each.items() if k not in names} for kind, each in kinds.items()}
-        return ModelTensors(caller=self.caller, **kept)
+
+        def omit_names(tensors: Mapping[str, torch.Tensor]) -> dict[str, torch.Tensor]:
+            return {name: tensor for name, tensor in tensors.items() if name not in names}
+
+        return ModelTensors(
+            caller=self.caller,
+            trained=omit_names(self.trained),
+            frozen=omit_names(self.frozen),
+            buffers=omit_names(self.buffers),
+        )
 
     @property
     def device(self) -> torch.device:
@@ -84,12 +91,12 @@ class ModelTensors:
         It is outside of `torch.inference_mode`, whose tensors cannot be changed outside of it, unless the
         parameters themselves were made in it.
         """
-        return torch.inference_mode(any(each.is_inference() for each in self.trained.values()))
+        return torch.inference_mode(any(tensor.is_inference() for tensor in self.trained.values()))
 
     def check_frozen(self) -> None:
         """Raises ValueError if a parameter that was frozen at the start is trained now."""
-        for name, each in self.frozen.items():
-            if each.requires_grad:
+        for name, tensor in self.frozen.items():
+            if tensor.requires_grad:
                 raise ValueError(
                     f"{self.caller}: {name!r} was frozen when this was made and is trained now, at each rank "
                     "by itself; make a new one after unfreezing parameters"
@@ -104,37 +111,45 @@ class ModelTensors:
         compare and to copy. Raises ValueError at all ranks, with nothing changed, if they differ in names,
         shapes or which parameters are trained.
         """
-        layout = {name: f"{tuple(each.shape)}" for name, each in self.trained.items()}
-        for name, each in (self.frozen | self.buffers).items():  # copied as they are, so dtypes count, too
-            layout[name] = f"{tuple(each.shape)} {str(each.dtype).removeprefix('torch.')}, not trained"
-        sites, group = group, process_group(group)
-        place = place_between_sites(sites, self.device) if hierarchical else None
-        gather = gather_over(group, self.device)
-        check_layouts(self.caller, gather_settings(layout, gather) or [])
-        world = dist.get_world_size(group)
+        torch_group = process_group(group)
+        site_place = place_between_sites(group, self.device) if hierarchical else None
+        gather = gather_over(torch_group, self.device)
+        check_layouts(self.caller, gather_settings(self._describe_layout(), gather) or [])
+        rank = dist.get_rank(torch_group)
+        world = dist.get_world_size(torch_group)
         if world == 1:
             return 0, 0
-        tensors = differing([values_of(each) for kind in kinds for each in kind.values()], gather)
-        num_bytes, send = 0, partial(dist.broadcast, group=group, group_src=0)
-        if place is not None:
-            send = partial(broadcast, group=sites, group_src=0, codec="none")
-        for pieces in (Pieces(some) for some in _by_dtype(tensors)):
-            step = _BROADCAST_NBYTES // pieces.tensors[0].element_size()
-            for start in range(0, pieces.numel, step):
-                span = start, min(start + step, pieces.numel)
+
+        if site_place is None:
+            send = partial(dist.broadcast, group=torch_group, group_src=0)
+            num_copies = broadcast_sends(rank, world)
+        else:  # the first rank of each site carries the broadcast between the sites
+            site, num_sites, lanes, _ = site_place
+            send = partial(broadcast, group=group, group_src=0, codec="none")
+            num_copies = broadcast_sends(site, num_sites) if 0 in lanes else 0
+
+        tensors = [values_of(tensor) for kind in kinds for tensor in kind.values()]
+        num_bytes = 0
+        for same_dtype in _group_by_dtype(differing(tensors, gather)):
+            pieces = Pieces(same_dtype)
+            for span in pieces.spans(_BROADCAST_NBYTES // same_dtype[0].element_size()):
                 values = pieces.gather(span).to(working_device(self.device))
-                num_bytes += _broadcast(values, send, sends=dist.get_rank(group) == 0)
+                num_bytes += _broadcast(values, send, is_source=rank == 0)
                 pieces.scatter(span, values)
-        copies = broadcast_sends(dist.get_rank(group), world)
-        if place is not None:
-            site, num_sites, lanes, _ = place
-            copies = broadcast_sends(site, num_sites) if 0 in lanes else 0
-        return gather.bytes_sent, copies * num_bytes
+        return gather.bytes_sent, num_copies * num_bytes
+
+    def _describe_layout(self) -> dict[str, str]:
+        """Returns what must be equal at all ranks about each tensor."""
+        layout = {name: str(tuple(tensor.shape)) for name, tensor in self.trained.items()}
+        for name, tensor in (self.frozen | self.buffers).items():  # copied as they are, so dtypes count, too
+            dtype = str(tensor.dtype).removeprefix("torch.")
+            layout[name] = f"{tuple(tensor.shape)} {dtype}, not trained"
+        return layout
 
 
 def check_layouts(caller: str, layouts: Sequence[Mapping[str, Any]]) -> None:
     """Raises ValueError if the ranks' descriptions of their tensors, by name, differ."""
-    for name in dict.fromkeys(name for each in layouts for name in each):
+    for name in dict.fromkeys(name for layout in layouts for name in layout):
         if values := by_value(layouts, name, "rank"):
             raise ValueError(
                 f"{caller}: ranks differ in {name!r}: {values}; pass the same model at all ranks"
@@ -143,22 +158,25 @@ def check_layouts(caller: str, layouts: Sequence[Mapping[str, Any]]) -> None:
 
 def digest(tensor: torch.Tensor) -> int:
     """Returns a 56-bit checksum of the tensor's elements; it is not cryptographically secure."""
-    pieces, sums = Pieces([tensor.detach()]), hashlib.sha256()
+    pieces = Pieces([tensor.detach()])
+    checksums = hashlib.sha256()
     for span in pieces.spans():
         # After Tensor.numpy() the tensor could never be resized again.
         raw = np.from_dlpack(pieces.gather(span).cpu().view(torch.uint8))
         for half in (raw[: len(raw) // 2], raw[len(raw) // 2 :]):  # a checksum has only 32 bits
-            sums.update(_native.crc32c(half).to_bytes(4, "little"))
-    return int.from_bytes(sums.digest()[:7], "little")
+            checksums.update(_native.crc32c(half).to_bytes(4, "little"))
+    return int.from_bytes(checksums.digest()[:7], "little")
 
 
 def differing(tensors: Sequence[torch.Tensor], gather: Gather) -> list[torch.Tensor]:
     """Returns those of ``tensors`` that are not equal at all ranks."""
-    own = [digest(each) for each in tensors]
-    if gather_settings({"digests": hashlib.sha256(repr(own).encode()).hexdigest()}, gather) is None:
+    digests = [digest(tensor) for tensor in tensors]
+    summary = hashlib.sha256(repr(digests).encode()).hexdigest()
+    if gather_settings({"digests": summary}, gather) is None:  # equal at all ranks
         return []
-    digests = gather(torch.tensor(own, dtype=torch.int64, device="cpu"))
-    return list(compress(tensors, (digests != digests[0]).any(0).tolist()))
+    digests_by_rank = gather(torch.tensor(digests, dtype=torch.int64, device="cpu"))
+    differs = (digests_by_rank != digests_by_rank[0]).any(0)
+    return list(compress(tensors, differs.tolist()))
 
 
 def values_of(tensor: torch.Tensor) -> torch.Tensor:
@@ -168,28 +186,32 @@ def values_of(tensor: torch.Tensor) -> torch.Tensor:
     return values
 
 
-def _by_dtype(tensors: Iterable[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
-    found: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
-    for each in tensors:
-        found.setdefault((each.dtype, each.device), []).append(each)
-    return found.values()
+def _group_by_dtype(tensors: Iterable[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
+    groups: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
+    for tensor in tensors:
+        groups.setdefault((tensor.dtype, tensor.device), []).append(tensor)
+    return groups.values()
 
 
-def _broadcast(values: torch.Tensor, send: Callable[[torch.Tensor], object], *, sends: bool) -> int:
+def _broadcast(values: torch.Tensor, send: Callable[[torch.Tensor], object], *, is_source: bool) -> int:
     """Copies the bits of rank 0 over any backend, as a lossless packet if that pays; returns the bytes."""
     dtype = str(values.dtype).removeprefix("torch.")
     if dtype not in DTYPES or values.nbytes < _LOSSLESS_NBYTES:
         send(values.view(torch.uint8))
         return values.nbytes
-    packet = bytearray(encode(values.cpu(), "lossless").to_bytes() if sends else b"")
-    size = torch.tensor([len(packet)], dtype=torch.int64, device=values.device)
+    encoded = bytearray()
+    if is_source:
+        encoded = bytearray(encode(values.cpu(), "lossless").to_bytes())
+    size = torch.tensor([len(encoded)], dtype=torch.int64, device=values.device)
     send(size)
-    data = torch.frombuffer(packet or bytearray(int(size)), dtype=torch.uint8).to(values.device)
+    if not is_source:
+        encoded = bytearray(int(size))
+    data = torch.frombuffer(encoded, dtype=torch.uint8).to(values.device)
     send(data)
-    if not sends:
-        arrived = Packet.from_bytes(data.cpu().numpy(), expect=("lossless", values.shape, dtype))
+    if not is_source:
+        packet = Packet.from_bytes(data.cpu().numpy(), expect=("lossless", values.shape, dtype))
         with torch.inference_mode(values.is_inference()):
-            values.copy_(decode(arrived, out=torch.empty_like(values, device="cpu")))
+            values.copy_(decode(packet, out=torch.empty_like(values, device="cpu")))
     return size.nbytes + data.nbytes
 
 
@@ -198,18 +220,19 @@ def is_frozen(tensor: torch.Tensor) -> bool:
     return isinstance(tensor, torch.nn.Parameter) and not tensor.requires_grad
 
 
-def in_groups(tensors: Iterable[torch.Tensor], most_nbytes: int) -> Iterator[list[torch.Tensor]]:
-    """Yields small tensors in groups of up to ``most_nbytes``, because a call for each would take longer, and
+def in_groups(tensors: Iterable[torch.Tensor], max_nbytes: int) -> Iterator[list[torch.Tensor]]:
+    """Yields small tensors in groups of up to ``max_nbytes``, because a call for each would take longer, and
     larger ones alone.
     """
     group: list[torch.Tensor] = []
     num_bytes = 0
-    for each in tensors:
-        if group and num_bytes + each.nbytes > most_nbytes:
+    for tensor in tensors:
+        if group and num_bytes + tensor.nbytes > max_nbytes:
             yield group
-            group, num_bytes = [], 0
-        group.append(each)
-        num_bytes += each.nbytes
+            group = []
+            num_bytes = 0
+        group.append(tensor)
+        num_bytes += tensor.nbytes
     if group:
         yield group
 
@@ -217,11 +240,11 @@ def in_groups(tensors: Iterable[torch.Tensor], most_nbytes: int) -> Iterator[lis
 def distinct(named: Iterable[tuple[str, torch.Tensor]]) -> dict[str, torch.Tensor]:
     """Sorts tensors by name, without tied weights that ``state_dict()`` has under a second name."""
     seen = set()
-    found = {}
-    for name, each in sorted(dict(named).items(), key=lambda item: item[0]):
-        values = values_of(each)
+    tensors = {}
+    for name, tensor in sorted(dict(named).items(), key=lambda item: item[0]):
+        values = values_of(tensor)
         place = values.device, values.data_ptr(), values.shape, values.stride(), values.dtype
         if values.numel() == 0 or place not in seen:
-            found[name] = each
+            tensors[name] = tensor
         seen.add(place)
-    return found
+    return tensors

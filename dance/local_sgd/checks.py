@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 import torch
 import torch.distributed as dist
@@ -12,23 +11,22 @@ from torch.nn.parallel import DistributedDataParallel
 
 from dance.distributed.model_tensors import digest
 from dance.distributed.torch_internals import all_ddp_modules
+from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.warning import warn
 
-if TYPE_CHECKING:
-    from dance.local_sgd.shared_model import SharedModel
-
-_JUMP = 0.5  # relative to the weights' norm: no optimizer moves that far in one step
-_UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
+_MAX_FIRST_STEP = 0.5  # relative to the weights' norm: no optimizer moves that far in one step
+_MAX_UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
 
 
 def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:
     """Returns the DDP among ``modules`` that reduces the gradients of ``parameters``, if there is one."""
-    own = {id(each) for each in parameters}
-    for ddp in modules:
-        if isinstance(ddp, DistributedDataParallel) and "forward" not in vars(ddp):
-            reduces = getattr(ddp, "require_forward_param_sync", False)
-            if reduces and any(id(each) in own for each in ddp.parameters()):
-                return ddp
+    param_ids = {id(param) for param in parameters}
+    for module in modules:
+        if not isinstance(module, DistributedDataParallel) or "forward" in vars(module):
+            continue  # a forward set on the instance bypasses DDP
+        reduces = getattr(module, "require_forward_param_sync", False)  # False after no_sync
+        if reduces and any(id(param) in param_ids for param in module.parameters()):
+            return module
     return None
 
 
@@ -36,9 +34,9 @@ def check_ddp(
     ddp: DistributedDataParallel | None, group: dist.ProcessGroup | None, *, automatic: bool
 ) -> bool:
     """Warns, and returns True, if ``ddp``, whose ranks do not form a site, conflicts with local SGD."""
-    replicas = (
-        set() if ddp is None else {*dist.get_process_group_ranks(ddp.process_group)} - {dist.get_rank()}
-    )
+    if ddp is None:
+        return False
+    replicas = set(dist.get_process_group_ranks(ddp.process_group)) - {dist.get_rank()}
     if not replicas:
         return False
     if not replicas.isdisjoint(dist.get_process_group_ranks(group or dist.group.WORLD)):
@@ -58,7 +56,10 @@ def check_ddp(
 
 def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
     """Warns if samples show that the weights were overwritten between the constructor and the first step."""
-    if start.shape == weights.shape and 0.0 < _JUMP * start.norm() < (weights - start).norm() < torch.inf:
+    if start.shape != weights.shape:
+        return
+    distance = (weights - start).norm()
+    if 0.0 < _MAX_FIRST_STEP * start.norm() < distance < torch.inf:
         warn(
             "the weights seem to have been replaced after the constructor, and a lossy codec will send them "
             "as if they had been learned; make LocalSGD after loading them, or pass it the module and use "
@@ -66,16 +67,16 @@ def check_first_step(start: torch.Tensor, weights: torch.Tensor) -> None:
         )
 
 
-def check_unsent(moved: torch.Tensor, residuals: torch.Tensor) -> bool:
+def check_unsent(applied: torch.Tensor, residuals: torch.Tensor) -> bool:
     """Warns, and returns True, if samples show that much of the learned change is still in the residuals."""
-    share = float(residuals.norm() / (moved + residuals).norm())
-    if share > _UNSENT:
+    share = float(residuals.norm() / (applied + residuals).norm())
+    if share > _MAX_UNSENT:
         warn(
             f"after sync() the model lacks up to {min(share, 1.0):.0%} of what this rank has learned, which "
-            "the codec has not sent yet. It follows if you train longer; to send it at once, at one byte a "
+            "the codec has not sent yet. It follows if you train longer; to send it at once, at one byte per "
             "parameter, pass sync_codec='int8' where you pass the codec"
         )
-    return share > _UNSENT
+    return share > _MAX_UNSENT
 
 
 @dataclass
@@ -83,6 +84,10 @@ class Resumed:
     """The weights that a snapshot was saved with, and those that the model had when it was loaded.
 
     The model may be loaded before or after the snapshot, so the first step compares them.
+
+    Attributes:
+        saved, saved_sample: Digests by name, and a few elements, of the weights at the time of saving.
+        found, found_sample: The same at the time of loading.
     """
 
     saved: Mapping[str, int]
@@ -92,17 +97,21 @@ class Resumed:
 
     def check(self, loaded: dict[str, torch.Tensor], sample: torch.Tensor) -> None:
         """Warns unless the weights are this rank's saved ones; removes matching weights from ``loaded``."""
-        later = {name: digest(each) for name, each in loaded.items()}
-        for name in [name for name, each in later.items() if self.saved.get(name, each) == each]:
-            del loaded[name]
-        foreign = [name for name, each in self.saved.items() if later.get(name, self.found[name]) != each]
-        if not foreign:
+        loaded_digests = {name: digest(weight) for name, weight in loaded.items()}
+        for name, loaded_digest in loaded_digests.items():
+            if name not in self.saved or self.saved[name] == loaded_digest:
+                del loaded[name]
+        digests = {**self.found, **loaded_digests}
+        mismatched = [name for name in self.saved if digests[name] != self.saved[name]]
+        if not mismatched:
             return
-        comparable = not later and sample.shape == self.saved_sample.shape == self.found_sample.shape
-        if comparable and 2.0 * (sample - self.saved_sample).norm() < (sample - self.found_sample).norm():
-            return  # they were copied in without load_state_dict
+        if not loaded_digests and sample.shape == self.saved_sample.shape == self.found_sample.shape:
+            distance_to_saved = (sample - self.saved_sample).norm()
+            distance_to_found = (sample - self.found_sample).norm()
+            if 2.0 * distance_to_saved < distance_to_found:
+                return  # they were copied in without load_state_dict
         warn(
-            f"{foreign[0]!r} is not the weight that this rank's snapshot was saved with, so the run will "
+            f"{mismatched[0]!r} is not the weight that this rank's snapshot was saved with, so the run will "
             "differ from an uninterrupted one; save each rank's own model, or call sync() before saving one "
             "for all"
         )
@@ -136,7 +145,9 @@ class Checks:
 
     def first_step(self, shared: SharedModel, *, begins: bool) -> None:
         """Checks the first step after the constructor or a snapshot; ``begins``: it is the run's first."""
-        self.stepped, resumed, self.resumed = True, self.resumed, None
+        self.stepped = True
+        resumed = self.resumed
+        self.resumed = None
         self.ddp(all_ddp_modules(), shared)
         model = shared.model
         if resumed is not None:
@@ -147,7 +158,9 @@ class Checks:
     def unsent(self, shared: SharedModel) -> None:
         """Warns if much of what this rank has learned is still in its residuals."""
         feedback = shared.options.feedback
-        if not self.told_unsent and feedback and feedback.has_any_residual(shared.tensors):
-            device = next(each.device for each in map(feedback.residual, shared.tensors) if each is not None)
-            residuals, _ = shared.residuals(feedback, device)
-            self.told_unsent = check_unsent(shared.origin - shared.start.sample(), residuals.sample())
+        if self.told_unsent or feedback is None or not feedback.has_any_residual(shared.tensors):
+            return
+        name = next(name for name in shared.tensors if feedback.residual(name) is not None)
+        residuals, _ = shared.residuals(feedback, feedback.residual(name).device)
+        applied = shared.origin - shared.start.sample()
+        self.told_unsent = check_unsent(applied, residuals.sample())

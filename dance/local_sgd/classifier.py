@@ -15,6 +15,7 @@ from torch.nn.functional import one_hot
 
 import dance
 from dance.codecs import Codec
+from dance.distributed.bypass import bypass
 from dance.distributed.execution import submit
 from dance.distributed.request import Request, one_bundle
 from dance.distributed.staging import working_device
@@ -33,31 +34,42 @@ def fit_classifier(
 ) -> None:
     """Fits the last layer of a classifier to the examples of all ranks, with softmax and cross entropy.
 
-    Call it at all ranks at the end of training, when they have the same model. ``features`` (examples,
-    in_features) are the layer's inputs for a few thousand of this rank's examples, and ``labels`` their
-    classes. The layer is updated in place and ends bit-identical at all ranks. The call sends ``inputs ** 2 /
-    2`` elements of 16 bits once, and ``inputs * classes`` elements in ``codec`` per step.
-    """
-    _check(layer, features, labels, steps)
+    Call it at all ranks at the end of training, when they have the same model. The call sends
+    ``inputs ** 2 / 2`` elements of 16 bits once, and ``inputs * classes`` elements per step.
 
-    def mean(rows: Tensor, chosen: str | Codec) -> Tensor:
-        found = rows[0].clone()
-        inputs = [one_bundle(found, chosen, None)]
-        submit(Request(collective="all_reduce", inputs=inputs, op=dist.ReduceOp.AVG, two_hops=True), group)
-        return found
+    Args:
+        layer: It is updated in place, and ends bit-identical at all ranks.
+        features: The layer's inputs (examples, in_features) for a few thousand of this rank's examples.
+        labels: Their classes.
+        steps: The number of gradient steps.
+        codec: The codec of their gradients.
+        group: The process group; None for the default one.
+
+    Raises:
+        ValueError: If the shapes or the classes do not fit the layer.
+    """
+    _check_arguments(layer, features, labels, steps)
+
+    def average_over_ranks(rows: Tensor, row_codec: str | Codec) -> Tensor:
+        vector = rows[0].clone()
+        bundles = [one_bundle(vector, row_codec, None)]
+        submit(Request(collective="all_reduce", inputs=bundles, op=dist.ReduceOp.AVG, two_hops=True), group)
+        return vector
 
     with torch.no_grad():
-        weight, inputs = layer.weight.float(), features.float()
-        if layer.bias is not None:
+        weight = layer.weight.float()
+        inputs = features.float()
+        if layer.bias is not None:  # the weight of a constant input
             weight = torch.cat([weight, layer.bias[:, None].float()], 1)
             inputs = torch.cat([inputs, inputs.new_ones(len(inputs), 1)], 1)
-        found = fitted(weight, [(inputs, labels)], mean, steps, codec)
-        found = found.to(working_device(found.device)).contiguous()
+        weight = fitted(weight, [(inputs, labels)], average_over_ranks, steps, codec)
+        weight = weight.to(working_device(weight.device)).contiguous()
         # Eigenvectors are rounded differently on different machines.
-        dist.broadcast(found, dist.get_global_rank(group, 0) if group else 0, group)
-        layer.weight.copy_(found[:, : layer.in_features])
+        with bypass():
+            dist.broadcast(weight, group=group, group_src=0)
+        layer.weight.copy_(weight[:, : layer.in_features])
         if layer.bias is not None:
-            layer.bias.copy_(found[:, -1])
+            layer.bias.copy_(weight[:, -1])
 
 
 def fitted(
@@ -75,29 +87,41 @@ def fitted(
     For each class the Hessian is at most half of the inputs' second moments (Boehning 1992), so steps of
     twice their inverse do not overshoot.
     """
-    classes, width = weight.shape
-    sums = torch.stack([torch.cat([x.new_tensor([len(x)]), x.square().sum(0)]) for x, _ in examples])
-    count, squares = mean(sums, "none").tensor_split([1])
-    count = count.clamp(min=1.0)
-    size = torch.where(squares > 0.0, squares / count, 1.0).sqrt()
-    scaled = [(x / size, one_hot(labels, classes).to(x.dtype)) for x, labels in examples]
-    pairs = torch.triu_indices(width, width, 1, device=weight.device).unbind()
-    fine = "none" if dance.codec(codec).name == "none" else "fp16"
-    correlations = torch.eye(width, device=weight.device)
-    correlations[pairs] = mean(torch.stack([(x.T @ x)[pairs] for x, _ in scaled]) / count, fine)
-    variances, axes = torch.linalg.eigh(correlations, UPLO="U")
+    num_classes, width = weight.shape
+
+    # Scale each input to a root mean square of 1.
+    sums = [torch.cat([x.new_tensor([len(x)]), x.square().sum(0)]) for x, _ in examples]
+    num_examples, squares = mean(torch.stack(sums), "none").tensor_split([1])
+    num_examples = num_examples.clamp(min=1.0)
+    scale = torch.where(squares > 0.0, squares / num_examples, 1.0).sqrt()
+    inputs = [x / scale for x, _ in examples]
+    targets = [one_hot(labels, num_classes).to(x.dtype) for x, labels in examples]
+
     # Gradients are whitened before they are sent, so that quantization error weighs equally on all axes.
-    whiten = axes / (variances.clamp(min=0.0) + _RIDGE).sqrt() @ axes.T
-    now = before = weight * size
+    upper_triangle = torch.triu_indices(width, width, 1, device=weight.device).unbind()
+    products = torch.stack([(x.T @ x)[upper_triangle] for x in inputs])
+    fine_codec = "none" if dance.codec(codec).name == "none" else "fp16"
+    correlations = torch.eye(width, device=weight.device)
+    correlations[upper_triangle] = mean(products / num_examples, fine_codec)
+    variances, axes = torch.linalg.eigh(correlations, UPLO="U")
+    whitening = axes / (variances.clamp(min=0.0) + _RIDGE).sqrt() @ axes.T
+
+    # Nesterov's accelerated gradient descent.
+    weight = weight * scale
+    previous_weight = weight
     for step in range(steps):
-        ahead = now + step / (step + 3) * (now - before)
-        gradients = torch.stack([((x @ ahead.T).softmax(1) - y).T @ x @ whiten for x, y in scaled])
-        gradient = mean(gradients.flatten(1) / count, codec).view_as(weight)
-        before, now = now, ahead - 2.0 * gradient @ whiten
-    return now / size
+        lookahead = weight + step / (step + 3) * (weight - previous_weight)
+        grads = []
+        for x, target in zip(inputs, targets, strict=True):
+            errors = (x @ lookahead.T).softmax(1) - target
+            grads.append(errors.T @ x @ whitening)
+        grad = mean(torch.stack(grads).flatten(1) / num_examples, codec).view_as(weight)
+        previous_weight = weight
+        weight = lookahead - 2.0 * grad @ whitening
+    return weight / scale
 
 
-def _check(layer: nn.Linear, features: Tensor, labels: Tensor, steps: int) -> None:
+def _check_arguments(layer: nn.Linear, features: Tensor, labels: Tensor, steps: int) -> None:
     if features.ndim != 2 or features.shape[1] != layer.in_features:
         raise ValueError(
             f"fit_classifier: expected features (examples, {layer.in_features}), got {tuple(features.shape)}"

@@ -54,7 +54,7 @@ class ExtraStepRounds(Rounds):
 
     def __init__(self, schedule: Schedule, shared: SharedModel, checks: Checks) -> None:
         super().__init__(schedule, shared, checks)
-        self._in_a_row = 0  # uncounted steps since the last counted one
+        self._extra_streak = 0  # uncounted steps since the last counted one
         self._calls_when_late = 0
         self._counts: deque[tuple[int, int]] = deque()  # counted and extra steps at the latest messages
         self._pace = 1.0
@@ -64,23 +64,25 @@ class ExtraStepRounds(Rounds):
         self._has_warned = False
 
     def is_late(self) -> bool:
-        return self._in_a_row > 0
+        return self._extra_streak > 0
 
     def step(self) -> bool:
+        """Takes a counted step of `Rounds`, or an extra one if that would have to wait."""
         keep_pace(self.shared.model.device)  # to a host far ahead of its GPU every message would seem late
         self._check_no_other_calls()
         if not self._should_train_on():
-            self._in_a_row = 0
+            self._extra_streak = 0
             return super().step()
         self._note_step()
-        self._in_a_row += 1
+        self._extra_streak += 1
         self.schedule.extra_taken += 1
         self._calls_when_late = self._count_calls()
         return False
 
     def _should_train_on(self) -> bool:
+        """Returns whether a message is due in this step but has not arrived, and extra steps are left."""
         message = self.pending
-        if message is None or message.steps > 1 or self._in_a_row >= self.schedule.extra_steps:
+        if message is None or message.steps > 1 or self._extra_streak >= self.schedule.extra_steps:
             return False
         is_late = not all(work.is_completed() for work in message.works)
         for group in self._site_groups:  # ranks that share a model must take the same steps
@@ -101,6 +103,7 @@ class ExtraStepRounds(Rounds):
         return groups
 
     def _count_calls(self) -> int:
+        """Returns how many compressed collectives the group has started."""
         placement = self.shared.placement
         levels = placement.levels()
         calls = group_and_state(placement.everyone())[1].calls
@@ -114,6 +117,7 @@ class ExtraStepRounds(Rounds):
             )
 
     def send(self, part: Spans, *, buffers: bool, delay: int = 0, codec: Codec | None = None) -> Message:
+        """Starts a message, and gathers the rows with it unless `sync` has done that."""
         if self._has_gathered:
             self._has_gathered = False
             return super().send(part, buffers=buffers, delay=delay, codec=codec)
@@ -124,6 +128,7 @@ class ExtraStepRounds(Rounds):
         return message
 
     def _measure_pace(self) -> None:
+        """Sets the pace: all steps divided by the counted ones, over about the latest round."""
         schedule = self.schedule
         self._counts.append((schedule.steps, schedule.extra_taken))
         while len(self._counts) > 2 and self._counts[0][0] < schedule.steps - schedule.every:
@@ -132,6 +137,7 @@ class ExtraStepRounds(Rounds):
         self._pace = 1.0 + (schedule.extra_taken - extra_before) / max(1, schedule.steps - steps_before)
 
     def _gather_rows(self, *, wants_sync: bool) -> dd.Work:
+        """Starts to gather the `_Row` of every rank."""
         placement = self.shared.placement
         group, state = group_and_state(placement.everyone())
         row = _Row(self._pace, wants_sync, self.schedule.since, self.schedule.steps)
@@ -149,17 +155,18 @@ class ExtraStepRounds(Rounds):
         return [_Row(*numbers) for numbers in self._rows.tolist()]
 
     def arrived(self, message: Message, *, is_usual: bool) -> None:
+        """Sets this rank's weight in the next mean from the paces that came with ``message``."""
         if message.is_new:
             weights = weigh_by_pace([row.pace for row in self._read_rows()])
             self.shared.weight = weights[dist.get_rank(self.shared.placement.everyone())]
 
     def sync(self) -> None:
         """Takes part in the messages of ranks that still train, and ends the round once all have stopped."""
-        self._in_a_row = 0
+        self._extra_streak = 0
         first_step = self.schedule.steps
         rows = self._ask_for_sync()
         while not all(row.wants_sync for row in rows):
-            while self._has_gathered:
+            while self._has_gathered:  # counts idle steps until the next message is sent
                 super().step()
             self._warn_if_far_ahead(self.schedule.steps - first_step)
             rows = self._ask_for_sync()
@@ -169,6 +176,7 @@ class ExtraStepRounds(Rounds):
         self._syncs += 1
 
     def _ask_for_sync(self) -> list[_Row]:
+        """Tells the others that this rank wants to sync; returns their rows for the next message."""
         self.receive()
         with self.costs.waits.measure(self.shared.model.device):
             work = self._gather_rows(wants_sync=True)
@@ -205,7 +213,7 @@ class ExtraStepRounds(Rounds):
 
     def _start_anew(self) -> None:
         """Forgets the paces, since the ranks or their machines may be others now."""
-        self._in_a_row = 0
+        self._extra_streak = 0
         self._has_gathered = False
         self._counts.clear()
         self._pace = 1.0

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Mapping
-from typing import Any
+from typing import Any, NamedTuple
 from weakref import WeakKeyDictionary, ref
 
 from torch.optim import Optimizer
@@ -30,8 +30,8 @@ class RateScale:
     def __init__(self, learners: float | Callable[[], float], optimizers: Iterable[Optimizer] = ()) -> None:
         self._learners = learners
         self.optimizers: list[Optimizer] = []
-        for each in optimizers:
-            self.add(each)
+        for optimizer in optimizers:
+            self.add(optimizer)
 
     def add(self, optimizer: Any) -> None:
         """Scales the steps of ``optimizer``, in place of any other `RateScale`."""
@@ -45,13 +45,21 @@ class RateScale:
 
     def factor(self, optimizer: Optimizer) -> float:
         """Returns the factor of the learning rate of ``optimizer``."""
-        names = [kind.__name__ for kind in type(optimizer).__mro__]
-        if any("SGD" in name or name == "LBFGS" for name in names):
+        class_names = [base.__name__ for base in type(optimizer).__mro__]
+        if any("SGD" in name or name == "LBFGS" for name in class_names):
             return 1.0
-        return math.sqrt(self._learners() if callable(self._learners) else self._learners)
+        num_learners = self._learners() if callable(self._learners) else self._learners
+        return math.sqrt(num_learners)
 
     def __reduce__(self) -> tuple[Any, ...]:
         return RateScale, (self._learners, self.optimizers)  # copies of optimizers have no hooks
+
+
+class _ScaledSetting(NamedTuple):
+    param_group: dict[str, Any]
+    key: str
+    original: object
+    scaled: object
 
 
 class _Hooks:
@@ -59,32 +67,38 @@ class _Hooks:
 
     def __init__(self, optimizer: Optimizer) -> None:
         self.scale: Callable[[], RateScale | None] = lambda: None
-        self._changed: list[tuple[dict[str, Any], str, Any, Any]] = []  # group, key, given and scaled value
-        optimizer.register_step_pre_hook(self._before)
-        optimizer.register_step_post_hook(self._after)
+        self._settings: list[_ScaledSetting] = []
+        optimizer.register_step_pre_hook(self._scale_settings)
+        optimizer.register_step_post_hook(self._restore_settings)
 
-    def _before(self, optimizer: Optimizer, *_: object) -> None:
-        self._after()  # the previous step may have raised, or this one be that of a base class
+    def _scale_settings(self, optimizer: Optimizer, *_: object) -> None:
+        self._restore_settings()  # the previous step may have raised, or this one be that of a base class
         scale = self.scale()
-        if scale is None or (factor := scale.factor(optimizer)) == 1.0:
+        factor = 1.0 if scale is None else scale.factor(optimizer)
+        if factor == 1.0:
             return
         for group in optimizer.param_groups:
-            if group.get("lr") is not None:
-                self._change(group, "lr", factor)
-                if group.get("weight_decay") and _is_decoupled(optimizer, group):
-                    self._change(group, "weight_decay", 1.0 / factor)  # weights shrink as under DDP
+            if group.get("lr") is None:
+                continue
+            self._multiply(group, "lr", factor)
+            if group.get("weight_decay") and _is_decoupled(optimizer, group):
+                self._multiply(group, "weight_decay", 1.0 / factor)  # weights shrink as under DDP
 
-    def _change(self, group: dict[str, Any], key: str, factor: float) -> None:
-        given, group[key] = group[key], group[key] * factor
-        self._changed.append((group, key, given, group[key]))
+    def _multiply(self, group: dict[str, Any], key: str, factor: float) -> None:
+        original = group[key]
+        group[key] = original * factor
+        self._settings.append(_ScaledSetting(group, key, original, group[key]))
 
-    def _after(self, *_: object) -> None:
-        for group, key, given, scaled in self._changed:
+    def _restore_settings(self, *_: object) -> None:
+        for group, key, original, scaled in self._settings:
             if group[key] is scaled:  # unless a closure or a scheduler has set another
-                group[key] = given
-        self._changed = []
+                group[key] = original
+        self._settings = []
 
 
 def _is_decoupled(optimizer: Optimizer, group: Mapping[str, Any]) -> bool:
-    kinds = (each.__name__ for each in type(optimizer).__mro__ if each.__module__.startswith("torch."))
-    return bool(group.get("decoupled_weight_decay")) or next(kinds) not in _COUPLED
+    """Returns whether the weight decay of ``group`` is proportional to its learning rate."""
+    if group.get("decoupled_weight_decay"):
+        return True
+    torch_class = next(base for base in type(optimizer).__mro__ if base.__module__.startswith("torch."))
+    return torch_class.__name__ not in _COUPLED

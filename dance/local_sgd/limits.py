@@ -4,14 +4,12 @@ from __future__ import annotations
 
 import math
 import re
+from contextlib import suppress
 from dataclasses import dataclass
 from datetime import datetime, timedelta
 from datetime import time as time_of_day
-from typing import Any
 
-from dance.local_sgd.arguments import as_codec, check_arguments
-
-__all__ = ["Limits", "as_codec", "check_arguments"]
+from dance.local_sgd.arguments import is_integer
 
 _UNITS = {
     "": 1.0,
@@ -24,8 +22,17 @@ _UNITS = {
     "Mi": 2.0**20,
     "Gi": 2.0**30,
 }
-_PERIODS_S = {"second": 1.0, "minute": 60.0, "hour": 3600.0, "day": 86400.0, "week": 604800.0}
-_PERIODS_S |= {"s": 1.0, "min": 60.0, "h": 3600.0, "month": 30 * 86400.0}
+_PERIODS_S = {
+    "second": 1.0,
+    "minute": 60.0,
+    "hour": 3600.0,
+    "day": 86400.0,
+    "week": 604800.0,
+    "s": 1.0,
+    "min": 60.0,
+    "h": 3600.0,
+    "month": 30 * 86400.0,
+}
 _BUDGET = re.compile(
     r"(?P<number>\d+(?:\.\d*)?|\.\d+)\s*(?P<unit>[kKMGT]?|[KMG]i)B"
     r"(?:\s*(?:/|an?\s|per\s|each\s|every\s)\s*(?P<period>[a-z]+))?"
@@ -46,15 +53,15 @@ class Limits:
     period_s: float | None = None
 
     @classmethod
-    def of(cls, steps: int | None, deadline: Any, budget: Any, now_s: float) -> Limits:
+    def of(cls, steps: int | None, deadline: object, budget: object, now_s: float) -> Limits:
         """Returns the limits of a run that begins at ``now_s``, in seconds since 1970."""
-        if steps is not None and (isinstance(steps, bool) or not isinstance(steps, int) or steps < 1):
+        if steps is not None and (not is_integer(steps) or steps < 1):
             raise ValueError(
                 f"local_sgd: expected steps to be a number of inner steps, at least 1, got {steps!r}; leave "
                 "it out if it is not known"
             )
-        end_s = None if deadline is None else _end_s(deadline, now_s)
-        nbytes, period_s = (None, None) if budget is None else _budget(budget)
+        end_s = None if deadline is None else _parse_deadline(deadline, now_s)
+        nbytes, period_s = (None, None) if budget is None else _parse_budget(budget)
         if nbytes is not None and period_s is None and steps is None and end_s is None:
             raise ValueError(
                 f"local_sgd: a budget of {budget!r} for the whole run is spread over it; pass steps or "
@@ -63,8 +70,9 @@ class Limits:
         return cls(steps=steps, end_s=end_s, nbytes=nbytes, period_s=period_s)
 
 
-def _end_s(deadline: Any, now_s: float) -> float:
-    end = _time_of(deadline, now_s) if isinstance(deadline, str) else deadline
+def _parse_deadline(deadline: object, now_s: float) -> float:
+    """Returns the deadline in seconds since 1970."""
+    end = _parse_time(deadline, now_s) if isinstance(deadline, str) else deadline
     if isinstance(end, timedelta):
         end_s = now_s + end.total_seconds()
     elif isinstance(end, datetime):
@@ -81,32 +89,33 @@ def _end_s(deadline: Any, now_s: float) -> float:
     return end_s
 
 
-def _time_of(text: str, now_s: float) -> datetime | None:
+def _parse_time(text: str, now_s: float) -> datetime | None:
     """Parses a date and time, or a time of day as its next occurrence; None if ``text`` is neither."""
-    for kind in (time_of_day, datetime):
-        try:
-            found = kind.fromisoformat(re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.strip()))
-        except ValueError:
-            continue
-        if isinstance(found, datetime):
-            return found
-        now = datetime.fromtimestamp(now_s, found.tzinfo)
-        today = datetime.combine(now.date(), found)
+    text = re.sub(r"(^| )(\d:)", r"\g<1>0\2", text.strip())  # 9:30 becomes 09:30
+    with suppress(ValueError):
+        clock_time = time_of_day.fromisoformat(text)
+        now = datetime.fromtimestamp(now_s, clock_time.tzinfo)
+        today = datetime.combine(now.date(), clock_time)
         return today if today > now else today + timedelta(days=1)
+    with suppress(ValueError):
+        return datetime.fromisoformat(text)
     return None
 
 
-def _budget(budget: Any) -> tuple[float, float | None]:
+def _parse_budget(budget: object) -> tuple[float, float | None]:
     """Returns the bytes of a budget and its period in seconds, which is None for the whole run."""
     if isinstance(budget, (int, float)) and not isinstance(budget, bool) and 0 < budget < math.inf:
         return float(budget), None
-    found = _BUDGET.fullmatch(budget.strip()) if isinstance(budget, str) else None
-    period = None if found is None else found["period"]
-    periods = [period] if period is None or period in _PERIODS_S else [period.removesuffix("s")]
-    if found is None or float(found["number"]) == 0.0 or periods[0] not in (None, *_PERIODS_S):
-        raise ValueError(
-            "local_sgd: expected budget to be a number of bytes, or a text such as '500 MB' or '2 GB a day', "
-            f"got {budget!r}; B is a byte, and a period is one of {', '.join(_PERIODS_S)}"
-        )
-    nbytes = float(found["number"]) * _UNITS[found["unit"]]
-    return nbytes, None if periods[0] is None else _PERIODS_S[periods[0]]
+    match = _BUDGET.fullmatch(budget.strip()) if isinstance(budget, str) else None
+    if match is not None and float(match["number"]) > 0.0:
+        nbytes = float(match["number"]) * _UNITS[match["unit"]]
+        period = match["period"]
+        if period is None:
+            return nbytes, None
+        period_s = _PERIODS_S.get(period) or _PERIODS_S.get(period.removesuffix("s"))
+        if period_s is not None:
+            return nbytes, period_s
+    raise ValueError(
+        "local_sgd: expected budget to be a number of bytes, or a text such as '500 MB' or '2 GB a day', "
+        f"got {budget!r}; B is a byte, and a period is one of {', '.join(_PERIODS_S)}"
+    )

@@ -7,7 +7,7 @@ a randomised SVD (Halko et al. 2011) and sends the factors to all others; the re
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from copy import copy
 from itertools import pairwise
 
@@ -27,94 +27,121 @@ def factored(
     spans: Spans,
     tensors: Mapping[str, torch.Tensor],
     rank: int,
-    segment: Callable[[Spans], Segment],
+    make_segment: Callable[[Spans], Segment],
     numel: int,
 ) -> list[EncodeBuffer]:
     """Returns the buffers that send ``spans``: factors, and segments of at most ``numel`` other elements."""
-    blocks = [*matrices(spans, tensors, rank)]
-    factors = [Factors(segment(some), columns, rank) for some, columns in blocks if columns]
-    # Leftover rows of a tensor at the edge of a part are not adjacent, so each is a buffer of its own.
-    rest: list[Spans] = [{}]
-    for some in (some for some, columns in blocks if not columns):
-        if some.keys() & rest[-1].keys():
-            rest.append({})
-        rest[-1] |= some
-    return [*factors, *(segment(some) for each in rest for some in cut(each, numel))]
-
-
-def matrices(spans: Spans, tensors: Mapping[str, torch.Tensor], rank: int) -> Iterator[tuple[Spans, int]]:
-    """Divides ``spans`` into blocks of whole rows that are worth factoring, and the rest.
-
-    Yields each with the length of its rows, or with 0. A tensor of shape (n, ...) is a matrix of n rows.
-    """
+    buffers: list[EncodeBuffer] = []
+    leftovers: list[Spans] = [{}]
     for name, (start, stop) in spans.items():
-        columns = max(1, math.prod(tensors[name].shape[1:]))
-        first, last = -(-start // columns), stop // columns
-        most = min(_MATRIX_NUMEL // columns, CHUNK_NUMEL // rank - columns)  # the factors are one packet
-        count = -(-(last - first) // most) if most > 0 and last > first else 0
-        rows = (last - first) // max(1, count)
-        if not count or 2 * rank * (rows + columns) > rows * columns:
-            yield {name: (start, stop)}, 0
+        num_columns = max(1, math.prod(tensors[name].shape[1:]))  # shape (n, ...) is a matrix of n rows
+        blocks = _divide_into_blocks((start, stop), num_columns, rank)
+        if not blocks:
+            leftovers[-1][name] = (start, stop)
             continue
-        edges = [(first + (last - first) * k // count) * columns for k in range(count + 1)]
-        yield from (({name: span}, columns) for span in pairwise(edges))
-        yield from (({name: span}, 0) for span in ((start, edges[0]), (edges[-1], stop)) if span[0] < span[1])
+        buffers += [Factors(make_segment({name: block}), num_columns, rank) for block in blocks]
+        # The span may begin and end within a row.
+        blocks_start = blocks[0][0]
+        blocks_stop = blocks[-1][1]
+        if start < blocks_start:
+            leftovers[-1][name] = (start, blocks_start)
+        if blocks_stop < stop:
+            if name in leftovers[-1]:  # a segment holds only one span of a tensor
+                leftovers.append({})
+            leftovers[-1][name] = (blocks_stop, stop)
+    for leftover in leftovers:
+        buffers += [make_segment(segment_spans) for segment_spans in cut(leftover, numel)]
+    return buffers
+
+
+def _divide_into_blocks(span: Span, num_columns: int, rank: int) -> list[Span]:
+    """Divides the whole rows in ``span`` into even blocks; none unless factors would halve their size."""
+    start, stop = span
+    first_row = math.ceil(start / num_columns)
+    num_rows = stop // num_columns - first_row
+    max_rows = min(_MATRIX_NUMEL // num_columns, CHUNK_NUMEL // rank - num_columns)  # factors are one packet
+    if num_rows <= 0 or max_rows <= 0:
+        return []
+    num_blocks = math.ceil(num_rows / max_rows)
+    block_rows = num_rows // num_blocks
+    if 2 * rank * (block_rows + num_columns) > block_rows * num_columns:
+        return []
+    edge_rows = [first_row + num_rows * index // num_blocks for index in range(num_blocks + 1)]
+    return list(pairwise(row * num_columns for row in edge_rows))
 
 
 class Factors(Derived):
-    """The factors of rank ``rank`` of ``segment``, a matrix whose rows have ``columns`` elements."""
+    """Sends ``segment``, a matrix of ``num_columns`` columns, as two factors of rank ``matrix_rank``."""
 
-    def __init__(self, segment: Segment, columns: int, rank: int) -> None:
-        self.source, self._span = segment, (0, segment.values.numel())
-        self._update, self._adds = segment.update, False
-        self._rows, self._rank = self._span[1] // columns, rank
-        values = placeholder(rank * (self._rows + columns), torch.float32, segment.values.device)
-        super().__init__(segment.codec, values, None, segment.key, segment.seed, segment.step, segment.rank)
+    def __init__(self, segment: Segment, num_columns: int, matrix_rank: int) -> None:
+        numel = segment.values.numel()
+        self.source = segment
+        self._update = segment.update
+        self._span = (0, numel)
+        self._num_rows = numel // num_columns
+        self._matrix_rank = matrix_rank
+        self._is_between_sites = False
+        factors_numel = matrix_rank * (self._num_rows + num_columns)
+        values = placeholder(factors_numel, torch.float32, segment.values.device)
+        super().__init__(
+            segment.codec, values, key=segment.key, seed=segment.seed, step=segment.step, rank=segment.rank
+        )
 
     def over(self, share: EncodeBuffer) -> Factors:
-        other = copy(self)
-        other.source, other._adds = share, True
-        return other
+        """Returns factors of ``share``, the sum within a site, which they replace by the sum of all sites."""
+        factors = copy(self)
+        factors.source = share
+        factors._is_between_sites = True
+        return factors
 
-    def _matrix(self) -> tuple[torch.Tensor, torch.Tensor | None]:
+    def _read_matrix(self) -> tuple[torch.Tensor, torch.Tensor | None]:
         """Returns the pseudo-gradient plus the residual, and the residual."""
-        delta, residual = self.source.read(self._span), self.source.residual_of(self._span)
+        grad = self.source.read(self._span)
+        residual = self.source.residual_of(self._span)
         with self._update.computing():
-            return (delta if residual is None else delta + residual).view(self._rows, -1), residual
+            if residual is not None:
+                grad = grad + residual
+            return grad.view(self._num_rows, -1), residual
 
     def read(self, span: Span) -> torch.Tensor:
-        matrix, _ = self._matrix()
+        """Returns both factors as one vector, from a random projection and one power iteration."""
+        matrix, _ = self._read_matrix()
         with self._update.computing(), torch.autocast(matrix.device.type, enabled=False):
-            chance = torch.Generator().manual_seed(self.seed)
-            shape = matrix.shape[1], self._rank
-            probes = torch.randn(shape, generator=chance, dtype=torch.float32, device="cpu")
-            found = matrix @ upload(probes, matrix.device)
-            found /= found.abs().amax().clamp(min=1e-30)  # the next products must not underflow
-            left = torch.linalg.qr(matrix @ (matrix.T @ found)).Q.T
+            generator = torch.Generator().manual_seed(self.seed)
+            shape = (matrix.shape[1], self._matrix_rank)
+            directions = torch.randn(shape, generator=generator, dtype=torch.float32, device="cpu")
+            projection = matrix @ upload(directions, matrix.device)
+            projection /= projection.abs().amax().clamp(min=1e-30)  # the next products must not underflow
+            left = torch.linalg.qr(matrix @ (matrix.T @ projection)).Q.T
             right = left @ matrix
             # Both factors of a direction get the same norm, so that quantization error affects them equally.
             scale = torch.linalg.vector_norm(right, dim=1, keepdim=True).sqrt().clamp(min=1e-18)
             return torch.cat([(left * scale).flatten(), (right / scale).flatten()])
 
     def store_each(self, vectors: Sequence[torch.Tensor]) -> None:
-        matrix, residual = self._matrix()
+        """Stores the mean product of all ranks' factors; what this rank's product misses is its residual."""
+        matrix, residual = self._read_matrix()
         with self._update.computing():
-            mean = torch.zeros_like(matrix)
-            for rank, factors in enumerate(vectors):
-                product = self._product(factors)
-                mean += product
-                if rank == self.rank and residual is not None:
-                    residual.copy_(matrix.sub_(product).view(-1))
-            if self._adds:
-                self.source.values.copy_(mean.view(-1))
+            total = torch.zeros_like(matrix)
+            for sender, factors in enumerate(vectors):
+                product = self._multiply(factors)
+                total += product
+                if sender == self.rank and residual is not None:
+                    matrix -= product
+                    residual.copy_(matrix.view(-1))
+            if self._is_between_sites:
+                self.source.values.copy_(total.view(-1))
                 return
-            mean *= 1.0 / len(vectors)
+            mean = total.mul_(1.0 / len(vectors))
         if residual is not None:
             self.source.keep(self._span, residual, None)
         self.source.store(self._span, mean.view(-1))
 
-    def _product(self, factors: torch.Tensor) -> torch.Tensor:
+    def _multiply(self, factors: torch.Tensor) -> torch.Tensor:
         """Returns the product of ``factors``; it sums integers, so all machines get the same bits."""
         unit = factors.abs().amax().double().clamp(min=1e-30) / _GRID
-        left, right = (factors.double() / unit).round().tensor_split([self._rank * self._rows])
-        return (left.view(self._rank, -1).T @ right.view(self._rank, -1)).mul_(unit * unit).float()
+        integers = (factors.double() / unit).round()
+        left, right = integers.tensor_split([self._matrix_rank * self._num_rows])
+        product = left.view(self._matrix_rank, -1).T @ right.view(self._matrix_rank, -1)
+        product *= unit * unit
+        return product.float()

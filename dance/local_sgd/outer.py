@@ -19,7 +19,7 @@ from dance.distributed.model_tensors import in_groups
 
 GROUP_NBYTES = 1 << 18  # bytes of tensors in one foreach call; intermediate results take as much memory
 _DECAY = 0.95
-_MOST_MORE = 1.0  # reached at a ratio of 1/128; sparser codecs would need more, but are too noisy for it
+_MAX_EXTRA_RATE = 1.0  # reached at a ratio of 1/128; sparser codecs would need more, but are too noisy
 
 
 class OuterSGD(torch.optim.Optimizer):
@@ -47,10 +47,11 @@ class OuterSGD(torch.optim.Optimizer):
         """Changes the parameters that have a gradient, in place."""
         assert closure is None
         for group in self.param_groups:
-            for some in in_groups((each for each in group["params"] if each.grad is not None), GROUP_NBYTES):
-                gradients = [each.grad for each in some if each.grad is not None]
-                buffers = [self.momentum_buffer(each) for each in some] if group["momentum"] else []
-                torch._foreach_sub_(some, steps_of(gradients, buffers, group))
+            with_grads = [param for param in group["params"] if param.grad is not None]
+            for params in in_groups(with_grads, GROUP_NBYTES):
+                grads = [param.grad for param in params if param.grad is not None]
+                buffers = [self.momentum_buffer(param) for param in params] if group["momentum"] else []
+                torch._foreach_sub_(params, steps_of(grads, buffers, group))
 
     def momentum_buffer(self, parameter: torch.Tensor) -> torch.Tensor:
         """Returns the momentum of ``parameter``, which starts as zeros."""
@@ -65,27 +66,35 @@ def steps_of(
     gradients: list[torch.Tensor], buffers: list[torch.Tensor], settings: Mapping[str, Any]
 ) -> list[torch.Tensor]:
     """Returns the updates that `OuterSGD` subtracts, and advances the momentum ``buffers`` in place."""
-    updates, momentum = gradients, settings["momentum"]
+    updates = gradients
+    momentum = settings["momentum"]
     if momentum:
+        torch._foreach_mul_(buffers, momentum)
+        torch._foreach_add_(buffers, gradients)
         updates = buffers
-        torch._foreach_mul_(updates, momentum)
-        torch._foreach_add_(updates, gradients)
         if settings["nesterov"]:
-            updates = [*torch._foreach_mul(updates, momentum)]
+            updates = list(torch._foreach_mul(buffers, momentum))
             torch._foreach_add_(updates, gradients)
-    return updates if settings["lr"] == 1.0 else [*torch._foreach_mul(updates, settings["lr"])]
+    if settings["lr"] != 1.0:
+        updates = list(torch._foreach_mul(updates, settings["lr"]))
+    return updates
 
 
 def rebind(
     optimizer: torch.optim.Optimizer, old: Mapping[str, torch.Tensor], new: Mapping[str, torch.Tensor]
 ) -> None:
     """Points ``optimizer`` at the ``new`` tensors; each keeps the group and state of its ``old`` version."""
-    groups = {each: k for k, group in enumerate(optimizer.param_groups) for each in group["params"]}
-    states = {new[name]: optimizer.state[each] for name, each in old.items() if each in optimizer.state}
+    states = {new[name]: optimizer.state[param] for name, param in old.items() if param in optimizer.state}
     optimizer.state.clear()
     optimizer.state.update(states)
-    for k, group in enumerate(optimizer.param_groups):
-        group["params"] = [each for name, each in new.items() if groups.get(old.get(name), 0) == k]
+    group_by_param = {}
+    for group in optimizer.param_groups:
+        for param in group["params"]:
+            group_by_param[param] = group
+        group["params"] = []
+    for name, param in new.items():
+        group = group_by_param.get(old.get(name), optimizer.param_groups[0])
+        group["params"].append(param)
 
 
 def decay_of(codec: Codec) -> float:
@@ -102,8 +111,8 @@ def rate_of(codec: Codec, decay: float, hops: int = 1) -> float:
     """
     if not isinstance(codec, (TopK, Dgc)):
         return 1.0
-    more = (1.0 - decay) / (1.0 - _DECAY) / (128.0 * codec.ratio)
-    return 1.0 + hops * min(_MOST_MORE, more)
+    extra_rate = (1.0 - decay) / (1.0 - _DECAY) / (128.0 * codec.ratio)
+    return 1.0 + hops * min(_MAX_EXTRA_RATE, extra_rate)
 
 
 averaging = partial(OuterSGD, lr=1.0, momentum=0.0)

@@ -18,57 +18,101 @@ from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import Options, SharedModel
 from dance.local_sgd.snapshot import load_message, save_message
 
-
-def _keys(*same: str, **renamed: str) -> dict[str, str]:
-    """Maps attributes to their keys; the key ``_name`` is that of the attribute ``name``."""
-    return {key.lstrip("_"): key for key in same} | renamed
-
-
-# An attribute whose key is missing from an earlier version's pickle keeps its default.
-_SCHEDULE = _keys("every", "delay", "round", "_since", "_whole_tensors", "_extra_steps", "_extra_taken")
-_SCHEDULE |= _keys(lockstep="_in_lockstep", steps="_inner_steps")
-_PLACEMENT = _keys("_sites", "_sharded", "_all_on_gpus", "bytes_sent", "raw_bytes", "_copied_nbytes")
-_OPTIONS = _keys("codec", "sync_codec", "decay", "feedback", "_make_outer", "_has_rule", "_low_rank")
-_OPTIONS |= _keys("_owns_feedback", "_low_memory", "_folds", "_atomic")
-_SHARED = _keys("_origin", "_landed", "_skipped", "_folded", "_resumed", "_warned")
-_CHECKS = _keys("_has_ddp", "_told_unsent", "_told_waiting", stepped="_checked", resumed="_resuming")
-_RETIRED = ("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector")
+# For each part, the key of each attribute. One that is missing from an earlier pickle keeps its default.
+_SCHEDULE_KEYS = {
+    "every": "every",
+    "delay": "delay",
+    "round": "round",
+    "since": "_since",
+    "whole_tensors": "_whole_tensors",
+    "extra_steps": "_extra_steps",
+    "extra_taken": "_extra_taken",
+    "lockstep": "_in_lockstep",
+    "steps": "_inner_steps",
+}
+_PLACEMENT_KEYS = {
+    "sites": "_sites",
+    "sharded": "_sharded",
+    "all_on_gpus": "_all_on_gpus",
+    "bytes_sent": "bytes_sent",
+    "raw_bytes": "raw_bytes",
+    "copied_nbytes": "_copied_nbytes",
+}
+_OPTIONS_KEYS = {
+    "codec": "codec",
+    "sync_codec": "sync_codec",
+    "decay": "decay",
+    "feedback": "feedback",
+    "make_outer": "_make_outer",
+    "has_rule": "_has_rule",
+    "low_rank": "_low_rank",
+    "owns_feedback": "_owns_feedback",
+    "low_memory": "_low_memory",
+    "folds": "_folds",
+    "atomic": "_atomic",
+}
+_SHARED_KEYS = {
+    "origin": "_origin",
+    "landed": "_landed",
+    "skipped": "_skipped",
+    "folded": "_folded",
+    "resumed": "_resumed",
+    "warned": "_warned",
+}
+_CHECKS_KEYS = {
+    "has_ddp": "_has_ddp",
+    "told_unsent": "_told_unsent",
+    "told_waiting": "_told_waiting",
+    "stepped": "_checked",
+    "resumed": "_resuming",
+}
+_RETIRED_KEYS = ("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector")
 
 
 def flattened(rounds: Rounds) -> dict[str, Any]:
     """Returns the state of all parts. Raises TypeError unless they use the default process group."""
-    shared, placement = rounds.shared, rounds.shared.placement
+    shared = rounds.shared
+    placement = shared.placement
     check_group(placement.given or placement.group, "local_sgd")
-    state = {
+    state: dict[str, object] = {
         "_message": save_message(rounds.pending),  # first: it waits
         "_model": shared.model,
         "_trained": shared.model.touched,
-        "_start": {name: each.clone() for name, each in shared.tensors.items()},
+        "_start": {name: start.clone() for name, start in shared.tensors.items()},
         "outer_optimizer": deepcopy(shared.outer_optimizer.state_dict()),
         "_learning": rounds.tuner if isinstance(rounds, TunedRounds) else None,
     }
-    parts = (rounds.schedule, placement, shared.options, shared, rounds.checks)
-    for part, keys in zip(parts, (_SCHEDULE, _PLACEMENT, _OPTIONS, _SHARED, _CHECKS), strict=True):
-        state |= {key: getattr(part, name) for name, key in keys.items()}
+    state |= _read_attributes(rounds.schedule, _SCHEDULE_KEYS)
+    state |= _read_attributes(placement, _PLACEMENT_KEYS)
+    state |= _read_attributes(shared.options, _OPTIONS_KEYS)
+    state |= _read_attributes(shared, _SHARED_KEYS)
+    state |= _read_attributes(rounds.checks, _CHECKS_KEYS)
     return state
+
+
+def _read_attributes(part: object, keys: Mapping[str, str]) -> dict[str, object]:
+    return {key: getattr(part, attribute) for attribute, key in keys.items()}
+
+
+def _pop_attributes(state: dict[str, Any], keys: Mapping[str, str]) -> dict[str, Any]:
+    return {attribute: state.pop(key) for attribute, key in keys.items() if key in state}
 
 
 def rebuilt(flat: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
     """Returns the parts of a `flattened` state, and its other entries, such as those of a subclass."""
-    state = {key: value for key, value in flat.items() if key not in _RETIRED}
-
-    def taken(keys: Mapping[str, str]) -> dict[str, Any]:
-        return {name: state.pop(key) for name, key in keys.items() if key in state}
-
-    model, tuner = state.pop("_model"), state.pop("_learning")
+    state = {key: value for key, value in flat.items() if key not in _RETIRED_KEYS}
+    model = state.pop("_model")
+    tuner = state.pop("_learning")
     if isinstance(model, ModelTensors):  # of version 0.2, which did not keep the module
         model = TrackedModel((), model, state.pop("_buffers"))
         state |= {"_whole_tensors": True, "_checked": True}
     model.touched = state.pop("_trained")
-    schedule, checks = Schedule(**taken(_SCHEDULE)), Checks(automatic=tuner is not None, **taken(_CHECKS))
-    placement = Placement(model=model, **taken(_PLACEMENT))
-    shared = SharedModel(placement, Options(**taken(_OPTIONS)), state.pop("_start"))
-    vars(shared).update(taken(_SHARED))
+    schedule = Schedule(**_pop_attributes(state, _SCHEDULE_KEYS))
+    checks = Checks(automatic=tuner is not None, **_pop_attributes(state, _CHECKS_KEYS))
+    placement = Placement(model=model, **_pop_attributes(state, _PLACEMENT_KEYS))
+    options = Options(**_pop_attributes(state, _OPTIONS_KEYS))
+    shared = SharedModel(placement, options, state.pop("_start"))
+    vars(shared).update(_pop_attributes(state, _SHARED_KEYS))
     shared.outer_optimizer.load_state_dict(state.pop("outer_optimizer"))
     rounds: Rounds
     if tuner is not None:

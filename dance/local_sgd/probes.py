@@ -28,7 +28,7 @@ def read_probes(params: Mapping[str, torch.Tensor]) -> dict[str, bytes]:
     for views in _view_probes(params):
         joined = Download(torch.cat(list(views.values()))).wait().double()
         sizes = [len(view) for view in views.values()]
-        for name, values in zip(views, joined.split(sizes), strict=True):
+        for name, values in zip(views, torch.split(joined, sizes), strict=True):
             probes[name] = values.numpy().tobytes()
     return probes
 

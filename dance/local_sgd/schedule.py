@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from typing import Any
 
 from dance.local_sgd.parts import even_parts, whole_parts
 from dance.local_sgd.vectors import Spans
@@ -32,7 +31,8 @@ class Schedule:
     extra_taken: int = 0
     lockstep: bool = False
     whole_tensors: bool = False
-    _parts: tuple[Any, list[Spans]] = field(default=(None, []), compare=False, repr=False)  # by their key
+    _cached_parts: list[Spans] = field(default_factory=list, compare=False, repr=False)
+    _cache_key: object = field(default=None, compare=False, repr=False)
 
     def is_over(self) -> bool:
         """Returns whether all steps of this round are taken."""
@@ -48,18 +48,23 @@ class Schedule:
 
     def slot_due(self) -> int:
         """Returns the slot that ends with this step, counted from 1; 0 if none does."""
-        slots = self.slots()
-        due = self.since * slots // self.every
-        return due if (self.since - 1) * slots // self.every < due <= slots else 0
+        num_slots = self.slots()
+        ended_slots = self.since * num_slots // self.every
+        ended_before = (self.since - 1) * num_slots // self.every
+        return ended_slots if ended_before < ended_slots <= num_slots else 0
 
     def parts(self, spans: Spans, slots: int, *, splits: bool) -> list[Spans]:
         """Divides ``spans`` into at most ``slots`` parts, within tensors only if ``splits`` allows it."""
         divide = even_parts if splits and not self.whole_tensors else whole_parts
-        key = slots, divide, spans
-        if self._parts[0] != key:
-            self._parts = key, divide(spans, slots)
-        return self._parts[1]
+        key = (slots, divide, spans)
+        if key != self._cache_key:
+            self._cached_parts = divide(spans, slots)
+            self._cache_key = key
+        return self._cached_parts
 
-    def position(self) -> dict[str, Any]:
+    def position(self) -> dict[str, object]:
         """Returns the counters that must be equal at all ranks when they send."""
-        return {"round": self.round} | ({"steps into the round": self.since} if self.lockstep else {})
+        position: dict[str, object] = {"round": self.round}
+        if self.lockstep:
+            position["steps into the round"] = self.since
+        return position

@@ -37,12 +37,12 @@ def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str,
         "ddp_bytes": schedule.steps * ddp_step_bytes,
         "wait_s": costs.waits.seconds,
         "wait_share": costs.waits.seconds / max(1e-9, time.monotonic() - costs.began_s),
-        **_link(recent, placement),
-        "drift": _drift(recent),
+        **_estimate_link(recent, placement),
+        "drift": _estimate_drift(recent),
     }
 
 
-def _link(messages: Sequence[Message], placement: Placement) -> dict[str, float | None]:
+def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[str, float | None]:
     """Returns the kernel's figures; between near ranks the timed rate, unless the kernel knows better."""
     link = link_stats(placement.everyone())
     path = path_of(placement.everyone())
@@ -59,9 +59,19 @@ def wire_s_of(message: Message) -> float:
     return message.seconds if message.wire_s is None else message.wire_s
 
 
-def _drift(messages: Sequence[Message]) -> float | None:
+def _estimate_drift(messages: Sequence[Message]) -> float | None:
+    """Returns the distance of the sent weights from the new shared ones, over that from the old ones."""
     if not messages:
         return None
-    own, before, after = torch.cat([torch.stack(each.samples).cpu() for each in messages], dim=1).double()
-    change, apart = (float((own - each).nan_to_num(0.0, 0.0, 0.0).norm()) for each in (before, after))
-    return apart / change if change else float(apart > 0.0)
+    samples = torch.cat([torch.stack(message.samples).cpu() for message in messages], dim=1)
+    weights, old_start, new_start = samples.double()
+    change = _measure_distance(weights, old_start)
+    remaining = _measure_distance(weights, new_start)
+    if change == 0.0:
+        return 1.0 if remaining > 0.0 else 0.0
+    return remaining / change
+
+
+def _measure_distance(first: torch.Tensor, second: torch.Tensor) -> float:
+    """Returns the Euclidean distance, without infinite elements."""
+    return float((first - second).nan_to_num(0.0, 0.0, 0.0).norm())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping
-from itertools import accumulate, compress
+from itertools import compress
 
 import torch
 
@@ -19,7 +19,7 @@ SAMPLE_NUMEL = 1 << 12  # size of the samples of weights on which warnings are b
 
 def whole(tensors: Mapping[str, torch.Tensor]) -> Spans:
     """Returns the spans of all elements of ``tensors``."""
-    return {name: (0, each.numel()) for name, each in tensors.items()}
+    return {name: (0, tensor.numel()) for name, tensor in tensors.items()}
 
 
 def count(spans: Spans) -> int:
@@ -30,15 +30,16 @@ def count(spans: Spans) -> int:
 def cut(spans: Spans, size: int) -> list[Spans]:
     """Divides ``spans``, in order, into parts of ``size`` elements; the last one may have fewer."""
     parts: list[Spans] = []
-    free = 0
+    free_numel = 0  # in the last part
     for name, (start, stop) in spans.items():
         while start < stop:
-            if not free:
+            if free_numel == 0:
                 parts.append({})
-                free = size
-            taken = min(free, stop - start)
-            parts[-1][name] = start, start + taken
-            start, free = start + taken, free - taken
+                free_numel = size
+            numel = min(free_numel, stop - start)
+            parts[-1][name] = (start, start + numel)
+            start += numel
+            free_numel -= numel
     return parts
 
 
@@ -51,10 +52,13 @@ class Vector:
     """A contiguous vector ``values`` that holds ``spans``, one after another."""
 
     def __init__(self, spans: Spans, values: torch.Tensor) -> None:
-        self.spans, self.values = spans, values
-        firsts = accumulate((stop - start for start, stop in spans.values()), initial=0)
-        # Where element 0 of each tensor would lie.
-        self._offsets = {name: at - span[0] for (name, span), at in zip(spans.items(), firsts, strict=False)}
+        self.spans = spans
+        self.values = values
+        self._offsets = {}  # where element 0 of each tensor would lie
+        position = 0
+        for name, (start, stop) in spans.items():
+            self._offsets[name] = position - start
+            position += stop - start
 
     @classmethod
     def empty(cls, spans: Spans, device: torch.device, dtype: torch.dtype = torch.float32) -> Vector:
@@ -64,16 +68,17 @@ class Vector:
     def of(cls, spans: Spans, tensors: Mapping[str, torch.Tensor], device: torch.device) -> Vector:
         """Returns a float32 copy of ``tensors``, each of which holds only its span."""
         vector = cls.empty(spans, device)
-        copy(vector.by_name(), {name: each.reshape(-1) for name, each in tensors.items()})
+        copy(vector.by_name(), {name: tensor.reshape(-1) for name, tensor in tensors.items()})
         return vector
 
     def pieces(self, spans: Spans) -> Pieces:
         """Returns ``spans``, which lie within its own, as one vector."""
         runs: list[Span] = []
         for name, (start, stop) in spans.items():
-            start, stop = start + self._offsets[name], stop + self._offsets[name]
-            if runs and runs[-1][1] == start:
-                start = runs.pop()[0]
+            start += self._offsets[name]
+            stop += self._offsets[name]
+            if runs and runs[-1][1] == start:  # adjacent spans become one view
+                start, _ = runs.pop()
             runs.append((start, stop))
         return Pieces(self.values[start:stop] for start, stop in runs)
 
@@ -90,7 +95,7 @@ def copy(into: Mapping[str, torch.Tensor], source: Mapping[str, torch.Tensor]) -
     """Copies the tensors of ``source`` to those of the same names in ``into``."""
     if into:
         with torch.no_grad():
-            torch._foreach_copy_([*into.values()], [source[name] for name in into])
+            torch._foreach_copy_(list(into.values()), [source[name] for name in into])
 
 
 def select_flagged(flags: Mapping[str, torch.Tensor]) -> set[str]:
@@ -102,16 +107,20 @@ def select_flagged(flags: Mapping[str, torch.Tensor]) -> set[str]:
     return set(compress(flags, Download(values).wait().tolist()))
 
 
-def sample(pieces: Pieces, most: int) -> torch.Tensor:
-    """Returns about ``most`` evenly spread elements of ``pieces``, in float32 on the CPU."""
-    return spread(pieces, most).cpu() if pieces.numel else torch.zeros(0, dtype=torch.float32, device="cpu")
+def sample(pieces: Pieces, numel: int) -> torch.Tensor:
+    """Returns about ``numel`` evenly spread elements of ``pieces``, in float32 on the CPU."""
+    if pieces.numel == 0:
+        return torch.zeros(0, dtype=torch.float32, device="cpu")
+    return spread(pieces, numel).cpu()
 
 
-def spread(pieces: Pieces, most: int = SAMPLE_NUMEL) -> torch.Tensor:
+def spread(pieces: Pieces, numel: int = SAMPLE_NUMEL) -> torch.Tensor:
     """Returns the `sample` of ``pieces``, which are not empty, on their device; the host does not wait."""
-    stride = max(1, pieces.numel // most) | 1  # odd, so that it does not sample just a few columns
-    found, first = [], 0
-    for each in pieces.tensors:
-        found.append(each.reshape(-1)[-first % stride :: stride].float())
-        first += each.numel()
-    return torch.cat(found)
+    stride = max(1, pieces.numel // numel) | 1  # odd, so that it does not sample just a few columns
+    samples = []
+    offset = 0
+    for tensor in pieces.tensors:
+        first_index = -offset % stride  # continues the stride of the previous tensor
+        samples.append(tensor.reshape(-1)[first_index::stride].float())
+        offset += tensor.numel()
+    return torch.cat(samples)

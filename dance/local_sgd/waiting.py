@@ -117,6 +117,7 @@ def _advise_on_straggler(delays: Delays, schedule: Schedule, step_s: float) -> s
 
 
 def _measure_delays(messages: Sequence[Message], placement: Placement, path: PathEstimate | None) -> Delays:
+    """Divides the mean duration of ``messages`` among its causes; ``path`` is the kernel's view of TCP."""
     round_trip_s = 0.0 if path is None else path.round_trip_s
     seconds = mean(message.seconds for message in messages)
     num_bytes = mean(message.bytes_sent for message in messages)
@@ -126,7 +127,8 @@ def _measure_delays(messages: Sequence[Message], placement: Placement, path: Pat
         # Behind a slow uplink, the others are late because they still receive from this rank.
         if not path.is_lower_bound or (path.is_distant and sending_s > 3 * round_trip_s):
             transfer_s = max(transfer_s, sending_s)
-    latency_s = min(seconds, round_trip_s * (2.0 if placement.senders() == 2 else 2.5))
+    round_trips_per_message = 2.0 if placement.senders() == 2 else 2.5
+    latency_s = min(seconds, round_trip_s * round_trips_per_message)
     transfer_s = min(transfer_s, seconds - latency_s)
     rest_s = seconds - latency_s - transfer_s
     late_s = min(rest_s, max(0.0, mean(message.late_s for message in messages) - round_trip_s))
@@ -142,6 +144,7 @@ def _measure_delays(messages: Sequence[Message], placement: Placement, path: Pat
 
 
 def _name_straggler(messages: Sequence[Message], placement: Placement) -> str:
+    """Returns the rank or site that was most often the last to begin a message, in words."""
     late_ranks = Counter(message.late_rank for message in messages if message.late_rank is not None)
     if not late_ranks:
         return "another rank"

@@ -7,7 +7,9 @@ import warnings
 
 def warn(text: str) -> None:
     """Issues a warning that points to the caller of this package."""
-    frame, level = inspect.currentframe(), 1
+    frame = inspect.currentframe()
+    level = 1
     while frame is not None and os.path.dirname(frame.f_code.co_filename) == os.path.dirname(__file__):
-        frame, level = frame.f_back, level + 1
+        frame = frame.f_back
+        level += 1
     warnings.warn(f"local_sgd: {text}", stacklevel=level)
