@@ -161,10 +161,20 @@ def test_clocks_repeat_and_resume() -> None:
     assert [whole.elapsed_s(k) for k in range(3)] == [first.elapsed_s(k) for k in range(3)]
     assert np.all(np.diff([whole.elapsed_s(k) for k in range(3)]) != 0)
     second.load_state_dict(first.state_dict())
+    assert second.state_dict() == first.state_dict()
     assert second.elapsed_s(2) == first.elapsed_s(2)
     rounds(first, 2)
     rounds(second, 2)
     assert second.state_dict() == first.state_dict()
+    # One message occupies the sender's link at 3 Mbit/s, and after both delays the receiver's at 7.
+    single = SimulatedExchange(2, links)
+    single.deliver([message(0, 1)], [expect(0, 1)])
+    megabits = 8e-6 * message(0, 1).packet.nbytes
+    assert single.state_dict() == {
+        "clock_s": pytest.approx([megabits / 3, 0.008 + megabits / 3]),
+        "up_free_s": pytest.approx([megabits / 3, 0.0]),
+        "down_free_s": pytest.approx([0.0, 0.008 + megabits / 7]),
+    }
     with pytest.raises(ValueError, match="expected seconds of at least 0, got -1"):
         whole.compute(0, -1.0)
     with pytest.raises(ValueError, match="at least 1 node, got 0"):
