@@ -19,7 +19,7 @@ from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.settings_check import check_same, gather_over, gather_settings
 from dance.gossip.node import GossipNode
-from dance.gossip.replica import GossipReplica, found_members, guard
+from dance.gossip.replica import GossipReplica, agree_on_halving, can_survive_losses, make_replica
 from dance.gossip.step_size import GossipOptions
 from dance.topology import Topology
 
@@ -79,45 +79,56 @@ class ChocoGossip(HasRankState):
             "step_size": step_size,
             "codec": str(to_codec(codec)) if step_size == "auto" else None,
         }
-        self._replica: GossipReplica | None = None
         if members is not None and group is not None:
             raise ValueError("gossip: members make their own groups; pass them or a group, not both")
+        self._replica: GossipReplica | None = None
         if members is not None:
             self._replica = GossipReplica(members, topology, self._model, settings)
-        elif elastic and (found := found_members(topology, group)) is not None:
-            self._replica = GossipReplica(found[0], topology, self._model, settings, found[1])
-            finalize(
-                self, lambda replica: replica.members.close(), self._replica
-            ).atexit = False  # they leave anyway
+        elif elastic and can_survive_losses(topology, group):
+            self._replica = make_replica(topology, self._model, settings)
+            finalizer = finalize(self, self._replica.leave)
+            finalizer.atexit = False  # members leave at exit anyway
         with self._model.inference_mode():
             numel = sum(parameter.numel() for parameter in self._parameters.values())
             theta = torch.empty(numel, dtype=torch.float32, device="cpu")
             self._views = self._split(theta)
-            self._gather(options, first=True)
-            if (replica := self._replica) is None:
-                self._group, self.exchange = group, ProcessGroupExchange(group)
-                self._node = self._first_node(theta, topology, options, settings)
-                return
-            while replica.begins:
-                self._group, self.exchange = replica.exchange.group, replica.exchange
-                try:
-                    replica.begin(self._first_node(theta, topology, options, settings))
-                    break
-                except RuntimeError:  # a node was lost meanwhile
-                    replica.enter_again()
+            self._read_parameters(options, first=True)
+            if self._replica is None:
+                self._group = group
+                self.exchange = ProcessGroupExchange(group)
+                self._node = self._make_first_node(theta, topology, options, settings)
             else:
-                replica.join(theta, options)
-            self._follow(replica)
+                self._start_replica(self._replica, theta, topology, options, settings)
+                self._follow(self._replica)
 
-    def _first_node(
-        self, theta: torch.Tensor, topology: Topology, options: GossipOptions, settings: Mapping[str, Any]
+    def _start_replica(
+        self,
+        replica: GossipReplica,
+        theta: torch.Tensor,
+        topology: Topology,
+        options: GossipOptions,
+        settings: Mapping[str, object],
+    ) -> None:
+        """Begins a run together with all nodes, or else joins the one in progress."""
+        while replica.begins:
+            self.exchange = replica.exchange
+            try:
+                replica.begin(self._make_first_node(theta, topology, options, settings))
+                return
+            except RuntimeError:  # a node was lost meanwhile
+                replica.enter_again()
+        replica.join(theta, options)
+
+    def _make_first_node(
+        self, theta: torch.Tensor, topology: Topology, options: GossipOptions, settings: Mapping[str, object]
     ) -> GossipNode:
         """Returns this rank's node for a run that all ranks start together."""
         if topology.num_nodes != self.exchange.num_nodes:
             raise ValueError(
                 f"gossip: {topology} needs as many ranks, the group has {self.exchange.num_nodes}"
             )
-        group, on_host = self.exchange.group, replace(self._model, trained=self._views)
+        group = self.exchange.group
+        on_host = replace(self._model, trained=self._views)
         check_same("gossip", settings, group)
         on_host.synchronize(on_host.frozen, on_host.buffers, group=group)
         # The public copies start from the weights if all nodes have the same ones, as usual, else from zero.
@@ -171,23 +182,25 @@ class ChocoGossip(HasRankState):
         """
         self._model.check_frozen()
         replica = self._replica
-        if replica is not None and replica.rests():
+        if replica is not None and replica.skips_round():
             return
         with self._model.inference_mode():
-            self._gather(self._node.options)
+            self._read_parameters(self._node.options)
             if replica is None:
                 received = self.exchange.deliver(self._node.messages(), self._node.expected())
                 self._node.receive({message.source: message.packet for message in received})
-                self._scatter()
-                guard(self._node, self.exchange)
+                self._write_parameters()
+                agree_on_halving(self._node, self.exchange)
             else:
-                replica.recovery.run(replica.round)
+                replica.recovery.run(replica.run_round)
                 self._follow(replica)
 
     def _follow(self, replica: GossipReplica) -> None:
         """Adopts the node and the group of ``replica``, which change when nodes are lost or join."""
-        self._node, self._group, self.exchange = replica.node, replica.exchange.group, replica.exchange
-        self._scatter()
+        self._node = replica.node
+        self._group = replica.exchange.group
+        self.exchange = replica.exchange
+        self._write_parameters()
 
     def rejoin(self, state: Mapping[str, Any]) -> None:
         """With ``members``: resumes from this node's `state_dict`, after its parameters were loaded.
@@ -197,21 +210,19 @@ class ChocoGossip(HasRankState):
         if self._replica is None:
             raise ValueError("gossip: rejoin needs members; call load_state_dict at all ranks instead")
         with self._model.inference_mode():
-            is_usable = self._gather(self._node.options)
-            self._replica.rejoin(int(restored(state)["round"]) if is_usable else 0)
+            is_usable = self._read_parameters(self._node.options)
+            saved_round = int(restored(state)["round"]) if is_usable else 0
+            self._replica.rejoin(saved_round)
             self._follow(self._replica)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot without the parameters, which the module saves; vectors by parameter name."""
         state = self._node.state_dict()
-        flat = self._flat(state)
-        rest = {key: value for key, value in state.items() if key not in flat}
-        vectors = {
-            f"{key}/{name}": view.clone()
-            for key, value in flat.items()
-            for name, view in self._split(value).items()
-        }
-        return with_whole({**rest, **vectors})
+        for key, vector in self._select_vectors(state).items():
+            del state[key]
+            for name, view in self._split(vector).items():
+                state[f"{key}/{name}"] = view.clone()
+        return with_whole(state)
 
     def _state_group(self) -> dist.ProcessGroup | None:
         return self._group
@@ -228,8 +239,8 @@ class ChocoGossip(HasRankState):
             state = state["ranks"][rank]
         check_rank(state, "gossip")
         state = restored(state)
-        loaded = {key: value for key, value in state.items() if "/" not in key}
-        for key, value in self._flat(self._node.state_dict()).items():
+        node_state = {key: value for key, value in state.items() if "/" not in key}
+        for key, value in self._select_vectors(self._node.state_dict()).items():
             for name, view in self._split(value).items():
                 stored = state.get(f"{key}/{name}")
                 if stored is None or stored.shape != view.shape:
@@ -237,29 +248,30 @@ class ChocoGossip(HasRankState):
                         f"gossip: the state has no {key} of {name!r} with shape {tuple(view.shape)}"
                     )
                 view.copy_(stored)
-            loaded[key] = value
-        self._node.load_state_dict(loaded)
+            node_state[key] = value
+        self._node.load_state_dict(node_state)
 
-    def _flat(self, state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
+    def _select_vectors(self, state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
         """Returns the vectors of a node's snapshot that have one element per model weight."""
-        vectors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
-        shape = self._node.theta.shape
-        return {key: each for key, each in vectors.items() if each.shape == shape and "guard" not in key}
+        tensors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
+        return {key: tensor for key, tensor in tensors.items() if not key.startswith("guard.")}
 
     def _split(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
-        views, start = {}, 0
+        """Returns views of ``flat`` with the names and shapes of the parameters."""
+        views = {}
+        start = 0
         for name, parameter in self._parameters.items():
             views[name] = flat[start : start + parameter.numel()].view(parameter.shape)
             start += parameter.numel()
         return views
 
     @torch.no_grad()
-    def _scatter(self) -> None:
+    def _write_parameters(self) -> None:
         for name, parameter in self._parameters.items():
             parameter.copy_(self._views[name])
 
     @torch.no_grad()
-    def _gather(self, options: GossipOptions, *, first: bool = False) -> bool:
+    def _read_parameters(self, options: GossipOptions, *, first: bool = False) -> bool:
         """Copies the parameters into theta; returns False if they were dropped as not finite."""
         replica = self._replica if options.nonfinite == "raise" else None
         if replica is not None and not replica.admits(self._parameters.values(), first=first):

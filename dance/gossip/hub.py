@@ -176,5 +176,5 @@ class HubRelay:
         self._packet = None
 
     def _vectors(self) -> dict[str, torch.Tensor]:
-        copies = {f"received.{k}": vector for k, vector in self.copies.vectors.items()}
+        copies = {f"received.{position}": vector for position, vector in self.copies.vectors.items()}
         return {**copies, "relayed": self.relayed}

@@ -79,12 +79,12 @@ class NodeBase(Copyable):
 
     @codec.setter
     def codec(self, codec: Like) -> None:
-        c = to_codec(codec)
-        if c == self._codec:
+        codec = to_codec(codec)
+        if codec == self._codec:
             return
-        self._codec = c
+        self._codec = codec
         if self._default is not None:
-            self._full_step = self._default(c)
+            self._full_step = self._default(codec)
         for guard in self._guards.values():
             guard.reset()
 
@@ -173,14 +173,18 @@ class NodeBase(Copyable):
             "alarm": self.alarm,
         }
         for key, guard in self._guards.items():
-            state.update({f"guard.{key}.{name}": value for name, value in guard.state_dict().items()})
-        return {**state, **{name: vector.clone() for name, vector in self._vectors().items()}}
+            for name, value in guard.state_dict().items():
+                state[f"guard.{key}.{name}"] = value
+        for name, vector in self._vectors().items():
+            state[name] = vector.clone()
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot; a round that was under way is dropped."""
         load_vectors(self._vectors(), state)
         self._codec = to_codec(state["codec"])
-        self._full_step, self._backoff = float(state["full_step"]), float(state["backoff"])
+        self._full_step = float(state["full_step"])
+        self._backoff = float(state["backoff"])
         self.alarm = bool(state["alarm"])
         for key, guard in self._guards.items():
             prefix = f"guard.{key}."
@@ -240,19 +244,19 @@ class GossipNode(NodeBase):
         self._fixed = topology.period == 1
         edges = topology.distinct_neighbors(position)
         # This node's public copies: one on a fixed graph, one per edge of a sequence.
-        self._own = {key: start.clone() for key in ((position,) if self._fixed else edges)}
+        self._own = {key: start.clone() for key in self._copy_keys(edges)}
         default = partial(default_step_size, topology=topology)
         super().__init__(theta, options or GossipOptions(), self.ids[position], default, self._own)
-        self._theirs: Copies | Sums = (
-            Sums(start, position, topology.weights()[position])
-            if self._chooses_sums()
-            else Copies(start, edges)
-        )
+        self._theirs: Copies | Sums  # the public copies of its neighbours
+        if self._chooses_sums():
+            self._theirs = Sums(start, position, topology.weights()[position])
+        else:
+            self._theirs = Copies(start, edges)
 
     @property
     def packet_codec(self) -> Codec:
         """The codec of this round's packets: `codec`, or "none" in a round that rebuilds the sums."""
-        return Uncompressed() if self._rebuilds() else self.codec
+        return Uncompressed() if self._is_rebuild_round() else self.codec
 
     @property
     def reference(self) -> torch.Tensor:
@@ -263,7 +267,7 @@ class GossipNode(NodeBase):
 
     def sent_to(self, peer: int) -> torch.Tensor:
         """Returns this node's public copy as ``peer`` (its id) holds it."""
-        return self._own[self._own_key(self.ids.index(peer))]
+        return self._own[self._copy_key(self.ids.index(peer))]
 
     def received_from(self, peer: int) -> torch.Tensor:
         """Returns the public copy of ``peer`` (its id); ValueError with memory="sum"."""
@@ -280,8 +284,9 @@ class GossipNode(NodeBase):
         """Computes that sum again from the whole public ``copies`` of all neighbours, by id."""
         if not isinstance(self._theirs, Sums):
             raise ValueError("gossip: memory='copies' keeps no sum; write to received_from(peer) instead")
-        whole = {self.ids.index(peer): packet for peer, packet in copies.items()}
-        self._theirs.add({**whole, self.position: encode(self.reference, Uncompressed())}, rebuild=True)
+        packets = {self.ids.index(peer): packet for peer, packet in copies.items()}
+        packets[self.position] = encode(self.reference, Uncompressed())
+        self._theirs.add(packets, rebuild=True)
 
     def keep_packet(self, spare: Packet | None = None) -> Packet:
         """Returns the packet of `encode` on a fixed graph, and leaves it intact so that it can be resent.
@@ -299,7 +304,7 @@ class GossipNode(NodeBase):
     @property
     def peers(self) -> tuple[int, ...]:
         """The ids of the nodes to exchange packets with in this round."""
-        return tuple(self.ids[j] for j in self._neighbors())
+        return tuple(self.ids[neighbor] for neighbor in self._neighbors())
 
     def encode(self) -> dict[int, Packet]:
         """Returns the packet for each peer (its id) and adds its values to the public copy, in place.
@@ -311,8 +316,8 @@ class GossipNode(NodeBase):
         if self.options.order == "overlap" and self.round > 0:
             self._mix(self.round - 1)
         neighbors = self._neighbors()
-        self._sent = {key: self._packet(key) for key in ((self.position,) if self._fixed else neighbors)}
-        return {self.ids[j]: self._sent[self._own_key(j)] for j in neighbors}
+        self._sent = {key: self._encode_copy(key) for key in self._copy_keys(neighbors)}
+        return {self.ids[neighbor]: self._sent[self._copy_key(neighbor)] for neighbor in neighbors}
 
     def receive(self, packets: Mapping[int, Packet]) -> None:
         """Decodes the packets of all `peers`, by id, and moves theta, in place. Ends the round."""
@@ -327,9 +332,9 @@ class GossipNode(NodeBase):
                 raise ValueError(
                     f"gossip: expected {self.theta.numel()} elements from node {peer}, got {packet.numel}"
                 )
-        arrived = {j: packets[self.ids[j]] for j in self._neighbors()}
+        arrived = {neighbor: packets[self.ids[neighbor]] for neighbor in self._neighbors()}
         if isinstance(self._theirs, Sums):
-            self._theirs.add({**sent, **arrived}, rebuild=self._rebuilds())
+            self._theirs.add({**sent, **arrived}, rebuild=self._is_rebuild_round())
         else:
             self._theirs.add(arrived)
         self._sent = None
@@ -348,7 +353,8 @@ class GossipNode(NodeBase):
 
     def expected(self, kind: str = "gossip") -> list[Expected]:
         """Returns the messages that an `Exchange` must deliver for `receive`. Nodes may differ in codec."""
-        shape, codec = tuple(self.theta.shape), Uncompressed() if self._rebuilds() else None
+        shape = tuple(self.theta.shape)
+        codec = Uncompressed() if self._is_rebuild_round() else None
         return [
             Expected(source=peer, target=self.node, kind=kind, shape=shape, codec=codec, round=self.round)
             for peer in self.peers
@@ -368,33 +374,39 @@ class GossipNode(NodeBase):
     def _neighbors(self) -> tuple[int, ...]:
         return self.topology.neighbors(self.position, self.round)
 
-    def _own_key(self, edge: int) -> int:
-        return self.position if self._fixed else edge
+    def _copy_key(self, neighbor: int) -> int:
+        """Returns the key of this node's public copy at the position ``neighbor``."""
+        return self.position if self._fixed else neighbor
 
-    def _rebuilds(self) -> bool:
+    def _copy_keys(self, neighbors: Sequence[int]) -> Sequence[int]:
+        """Returns the keys of this node's public copies at ``neighbors``, who share one on a fixed graph."""
+        return (self.position,) if self._fixed else neighbors
+
+    def _is_rebuild_round(self) -> bool:
         every = self.options.rebuild_every
         return isinstance(self._theirs, Sums) and every > 0 and self.round > 0 and self.round % every == 0
 
-    def _packet(self, edge: int) -> Packet:
-        reference = self._own[edge]
-        if not self._rebuilds():
-            return self._encode_change(edge, reference, "" if self._fixed else f"/{self.ids[edge]}")
+    def _encode_copy(self, key: int) -> Packet:
+        reference = self._own[key]
+        if not self._is_rebuild_round():
+            return self._encode_change(key, reference, "" if self._fixed else f"/{self.ids[key]}")
         # Send the public copy itself. Restarting the copies from theta would make sign diverge at its usual
         # step size: the remaining difference is then sparse, and sign spreads it over the block.
-        self._probe(edge, reference)
+        self._probe(key, reference)
         packet = encode(reference, Uncompressed(), seed=packet_seed(self.options, self.round, self.node))
-        packet.round, packet.sender = self.round, self.node
+        packet.round = self.round
+        packet.sender = self.node
         return packet
 
     def _mix(self, round_: int) -> None:
         neighbors = self.topology.neighbors(self.position, round_)
-        with self._guarded(self._own if self._fixed else neighbors):
+        with self._guarded(self._copy_keys(neighbors)):
             if isinstance(self._theirs, Sums):
                 self._theirs.mix(self.theta, self.reference, self.step_size)
             else:
-                own = {j: self._own[self._own_key(j)] for j in neighbors}
+                sent_copies = {neighbor: self._own[self._copy_key(neighbor)] for neighbor in neighbors}
                 row = self.topology.weights(round_)[self.position]
-                self._theirs.mix(self.theta, own, row, self.step_size)
+                self._theirs.mix(self.theta, sent_copies, row, self.step_size)
 
     def _vectors(self) -> dict[str, torch.Tensor]:
         sent = {f"sent.{self.ids[key]}": vector for key, vector in self._own.items()}

@@ -29,12 +29,14 @@ _HUB = {"sign": 0.95}  # through a hub, for codecs that are coarser than _FINE
 _RING_PULL = 2.0 / 3.0  # 1 - w_ii on that ring
 _FINE = 0.7  # codecs of at least this contraction are stable at their step size on any graph
 
-_ROUNDS = 3
-_LAG, _HISTORY = 32, 64
+_ROUNDS = 3  # in which the distance must have grown
+_LAG = 32  # a round is compared with those that are at least this much older
+_HISTORY = 64
 _GROWTH = 1.25
 _FLOOR = 1e-5  # relative to the norm of theta: smaller distances are float32 rounding
-_DOMINANCE = 2.0
-_STRETCHES, _STRETCH = 16, 1 << 10  # contiguous runs: strided elements would load nearly all cache lines
+_DOMINANCE = 2.0  # of the gossip update over the node's own updates
+_STRETCHES = 16  # contiguous runs of a sample: strided elements would load nearly all cache lines
+_STRETCH = 1 << 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -108,23 +110,28 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
         >>> dance.gossip.default_step_size("sign", dance.topology.ring(8))
         0.5
     """
-    c = to_codec(codec)
-    contraction = c.contraction
+    codec = to_codec(codec)
+    contraction = codec.contraction
     if contraction is None:
         raise ValueError(
-            f"{c}: gossip needs a codec of known contraction; use a smaller block or another codec"
+            f"{codec}: gossip needs a codec of known contraction; use a smaller block or another codec"
         )
     if topology is not None and topology.num_nodes > 1 and topology.spectral_gap() == 0.0:
         raise ValueError(
             f"{topology}: its nodes never agree (spectral gap 0); connect them or lengthen the sequence"
         )
-    base = _RING_OF_8.get(c.name, min(_CAP, _PER_CONTRACTION * contraction))
+    ring_step = _RING_OF_8.get(codec.name, min(_CAP, _PER_CONTRACTION * contraction))
     if contraction >= _FINE:
-        return base
+        return ring_step
     if topology is None:
-        return _HUB.get(c.name, base * _RING_PULL**2)
-    pull = max(float(1.0 - np.diag(topology.weights(step)).min()) for step in range(topology.period))
-    return base * min(1.0, (_RING_PULL / pull) ** 2) if pull > 0.0 else base
+        return _HUB.get(codec.name, ring_step * _RING_PULL**2)
+    pull = 0.0  # the largest total weight of a node's neighbours
+    for step in range(topology.period):
+        self_weights = np.diag(topology.weights(step))
+        pull = max(pull, float(1.0 - self_weights.min()))
+    if pull <= _RING_PULL:
+        return ring_step
+    return ring_step * (_RING_PULL / pull) ** 2
 
 
 def theory_step_size(codec: Like, topology: Topology) -> float:
@@ -175,11 +182,11 @@ class DivergenceGuard:
     @staticmethod
     def sample(theta: torch.Tensor) -> torch.Tensor:
         """Returns a copy of the elements that guards measure."""
-        return _sampled(theta).clone()
+        return _view_sample(theta).clone()
 
     def probe(self, theta: torch.Tensor, reference: torch.Tensor) -> None:
         """Measures the distance of this round, after the node's own update and before the encode."""
-        self._distance = _norm(_sampled(theta) - _sampled(reference))
+        self._distance = _norm(_view_sample(theta) - _view_sample(reference))
 
     def mixed(self, before: torch.Tensor, theta: torch.Tensor) -> bool:
         """Measures the move from the sample ``before`` the mix; returns whether the step is too large.
@@ -220,19 +227,25 @@ class DivergenceGuard:
     def state_dict(self) -> dict[str, Any]:
         """Returns the history, the distance of this round and, if there is one, the last sample."""
         state: dict[str, Any] = {"rows": [list(row) for row in self._rows], "distance": self._distance}
-        return state if self._last is None else {**state, "last": self._last.clone()}
+        if self._last is not None:
+            state["last"] = self._last.clone()
+        return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.reset()
-        self._rows.extend((float(row[0]), float(row[1]), float(row[2])) for row in state["rows"])
+        for distance, move, update in state["rows"]:
+            self._rows.append((float(distance), float(move), float(update)))
         self._distance = None if state["distance"] is None else float(state["distance"])
         last = state.get("last")
         self._last = None if last is None else last.to("cpu", copy=True)
 
 
-def _sampled(theta: torch.Tensor) -> torch.Tensor:
-    apart = theta.numel() // _STRETCHES
-    return theta if apart <= _STRETCH else theta[: _STRETCHES * apart].view(_STRETCHES, apart)[:, :_STRETCH]
+def _view_sample(theta: torch.Tensor) -> torch.Tensor:
+    """Returns a view of evenly spaced runs of ``theta``, or all of a short one."""
+    stride = theta.numel() // _STRETCHES
+    if stride <= _STRETCH:
+        return theta
+    return theta[: _STRETCHES * stride].view(_STRETCHES, stride)[:, :_STRETCH]
 
 
 def _norm(difference: torch.Tensor) -> float:

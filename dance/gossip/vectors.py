@@ -34,20 +34,20 @@ class Copies:
             decode(packet, out=self.vectors[position], add=True)
 
     def mix(
-        self, theta: torch.Tensor, own: Mapping[int, torch.Tensor], row: Matrix, step_size: float
+        self, theta: torch.Tensor, sent_copies: Mapping[int, torch.Tensor], row: Matrix, step_size: float
     ) -> None:
         """Adds step_size sum_j w_ij (theta_hat_j - theta_hat) to ``theta``, in place.
 
-        ``own`` holds this node's copy at each neighbour j. The sum comes first: theta is rounded once per
-        round.
+        ``sent_copies`` holds this node's copy at each neighbour j, and ``row`` the weights w_ij. The sum
+        comes first: theta is rounded once per round.
         """
         for start in range(0, theta.numel(), _CHUNK):
             chunk = slice(start, start + _CHUNK)
-            moved = theta[chunk]
-            force, zero = self._force[: moved.numel()].zero_(), self._zero[: moved.numel()]
-            for j, copy in own.items():
-                mix(force, self.vectors[j][chunk], copy[chunk], float(row[j]))
-            mix(moved, force, zero, step_size)
+            weights = theta[chunk]
+            force = self._force[: len(weights)].zero_()
+            for neighbor, sent_copy in sent_copies.items():
+                mix(force, self.vectors[neighbor][chunk], sent_copy[chunk], float(row[neighbor]))
+            mix(weights, force, self._zero[: len(weights)], step_size)
 
 
 class Sums:
@@ -69,8 +69,8 @@ class Sums:
         for position, packet in packets.items():
             decode(packet, out=self._sum, add=True, weight=float(self._row[position]))
 
-    def mix(self, theta: torch.Tensor, own: torch.Tensor, step_size: float) -> None:
-        mix(theta, self._sum, own, step_size)
+    def mix(self, theta: torch.Tensor, reference: torch.Tensor, step_size: float) -> None:
+        mix(theta, self._sum, reference, step_size)
 
 
 def _fixed_point(row: Matrix, position: int) -> Matrix:
@@ -109,19 +109,22 @@ def encode_change(
     packet = encode_difference(
         x, reference, codec, seed=seed, nonfinite=options.nonfinite, out=out if fits else None
     )
-    packet.round, packet.sender = round_, sender
+    packet.round = round_
+    packet.sender = sender
     return packet
 
 
 def start_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:
     """Checks both vectors and returns the public copy to start from: ``reference``, or else ``theta``."""
     reference = theta if reference is None else reference
-    for each in (theta, reference):
-        if each.dtype != torch.float32 or each.dim() != 1 or not each.is_contiguous():
-            got = f"{each.dtype} of shape {tuple(each.shape)}"
+    for vector in (theta, reference):
+        if vector.dtype != torch.float32 or vector.dim() != 1 or not vector.is_contiguous():
+            got = f"{vector.dtype} of shape {tuple(vector.shape)}"
             raise ValueError(f"gossip: expected one flat contiguous float32 tensor, got {got}")
-        if each.device.type != "cpu":
-            raise ValueError(f"gossip: expected a tensor on the CPU, got one on {each.device}; move it first")
+        if vector.device.type != "cpu":
+            raise ValueError(
+                f"gossip: expected a tensor on the CPU, got one on {vector.device}; move it first"
+            )
     if reference.shape != theta.shape:
         raise ValueError(
             f"gossip: expected a reference like theta {tuple(theta.shape)}, got {tuple(reference.shape)}"

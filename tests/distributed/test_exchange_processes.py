@@ -117,7 +117,7 @@ def test_a_ring_of_processes_equals_the_simulation_and_its_bytes_are_those_hande
 
 def _raw(exchange: ProcessGroupExchange, *buffers: bytes) -> None:
     """Sends bytes to node 1 as the next message of the pair, as a faulty peer might."""
-    tag = exchange._tag(0, 1)
+    tag = exchange._next_tag(0, 1)
     works = []
     for k, buffer in enumerate(buffers):
         tensor = torch.frombuffer(bytearray(buffer), dtype=torch.uint8)
@@ -191,7 +191,7 @@ def _left_over(rank: int) -> list[str]:
     packet = dance.encode(_input(3), "int8")
     if rank == 0:
         payload = dance.encode(_input(4), "int8").to_bytes()[64:]
-        tag = one._tag(0, 1)
+        tag = one._next_tag(0, 1)
         works = [
             dist.isend(torch.frombuffer(bytearray(part), dtype=torch.uint8), 1, tag=tag + k)
             for k, part in enumerate((bytes(64), payload))  # no header, so the payload is not asked for
@@ -428,7 +428,7 @@ def _surprise(rank: int) -> list[str]:
         for _ in range(2):
             exchange.deliver([Message(source=rank, target=0, kind="gossip", packet=packet)], [])
         return []
-    received, done = exchange._received, []
+    received, done = exchange._receive_message, []
 
     def faulty(each: Any) -> Any:
         if each.expect.source == 1 and not done:
@@ -438,7 +438,7 @@ def _surprise(rank: int) -> list[str]:
         done.append(each.expect.source)
         return received(each)
 
-    setattr(exchange, "_received", faulty)  # noqa: B010
+    setattr(exchange, "_receive_message", faulty)  # noqa: B010
     expected = [Expected(source=k, target=0, kind="gossip", shape=(NUMEL,)) for k in (1, 2, 3)]
     with pytest.raises(ZeroDivisionError, match="unforeseen"):
         exchange.deliver([], expected)

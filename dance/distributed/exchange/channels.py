@@ -13,11 +13,12 @@ import time
 from collections import deque
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from datetime import timedelta
 from queue import Empty, Full, Queue, SimpleQueue
-from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
@@ -27,12 +28,32 @@ from dance.distributed.torch_internals import timeout_of
 from dance.errors import PeerError
 
 MOST_NBYTES = 1 << 30
-_FIRST_ROOM = 1 << 18
-_LENGTH, _BODY, _REST = range(16, 19)  # tags
+_FIRST_CAPACITY = 1 << 18
+_LENGTH_TAG = 16
+_BODY_TAG = 17
+_REST_TAG = 18
 _AHEAD = 3  # posted receives: a GAN's feedback, gossip and next call leave without waiting for each other
-_UNREAD = 4  # messages of a peer that are kept until they are read
-_MEASURED = 1 << 10  # the time of shorter messages says nothing about a link's rate
+_MAX_UNREAD = 4  # messages of a peer that are kept until they are read
+_MIN_MEASURED_NBYTES = 1 << 10  # the time of shorter messages says nothing about a link's rate
 _FOREVER = timedelta(days=365)  # a timeout in gloo would close all connections, so `receive` keeps the time
+
+
+@dataclass(frozen=True)
+class _Receive:
+    """A posted receive."""
+
+    buffer: torch.Tensor
+    work: dist.Work
+
+    def wait(self) -> torch.Tensor:
+        self.work.wait(_FOREVER)
+        return self.buffer
+
+
+@dataclass(frozen=True)
+class _Arrival:
+    body: torch.Tensor
+    transfer_s: float
 
 
 class Channels:
@@ -42,24 +63,30 @@ class Channels:
     measurements of incoming messages.
     """
 
-    def __init__(self, group: Any, nodes: Sequence[int], peers: Iterable[int], links: Meters) -> None:
+    def __init__(
+        self, group: dist.ProcessGroup, nodes: Sequence[int], peers: Iterable[int], links: Meters
+    ) -> None:
         watch_connections(group)
-        self._group, self._links = group, links
+        self._group = group
+        self._links = links
         self._node = nodes[group.rank()]
         self._ranks = {peer: nodes.index(peer) for peer in peers}
         self._timeout_s = timeout_of(group).total_seconds()
-        # The lengths of each peer's posted receives.
-        self._rooms = {peer: deque([_FIRST_ROOM] * _AHEAD) for peer in self._ranks}
         self._closed = False
-        self._inboxes: dict[int, Queue[Any]] = {peer: Queue(_UNREAD) for peer in self._ranks}
-        self._sending: dict[int, SimpleQueue[Any]] = {peer: SimpleQueue() for peer in self._ranks}
-        self._threads = [
-            threading.Thread(target=target, args=(peer,), name=f"dance-channel-{peer}", daemon=True)
-            for peer in self._ranks
-            for target in (self._read, self._await_sends)
-        ]
-        for thread in self._threads:
-            thread.start()
+        self._capacities: dict[int, deque[int]] = {}  # of the receives that each peer has posted
+        self._inboxes: dict[int, Queue[_Arrival | Exception]] = {}
+        self._sending: dict[int, SimpleQueue[dist.Work | None]] = {}
+        self._threads = []
+        for peer in self._ranks:
+            self._capacities[peer] = deque([_FIRST_CAPACITY] * _AHEAD)
+            self._inboxes[peer] = Queue(_MAX_UNREAD)
+            self._sending[peer] = SimpleQueue()
+            for task in (self._read_messages, self._await_sends):
+                thread = threading.Thread(
+                    target=task, args=(peer,), name=f"dance-channel-{peer}", daemon=True
+                )
+                thread.start()
+                self._threads.append(thread)
 
     def send(self, messages: Mapping[int, bytearray]) -> None:
         """Starts to send a message to each of some peers. Raises PeerError if one of them is lost."""
@@ -68,15 +95,15 @@ class Channels:
                 raise ValueError(f"a message to node {peer} has {len(data):,} bytes, the limit is 1 GiB")
         # All lengths go first, so that each measurement includes the wait for a shared uplink.
         for peer, data in messages.items():
-            self._post(peer, torch.tensor([len(data)], dtype=torch.int64, device="cpu"), _LENGTH)
+            self._post_send(peer, torch.tensor([len(data)], dtype=torch.int64, device="cpu"), _LENGTH_TAG)
         for peer, data in messages.items():
             body = torch.frombuffer(data, dtype=torch.uint8)
-            rooms = self._rooms[peer]
-            rooms.append(_grow(rooms[-1], len(data)))
-            room = rooms.popleft()
-            self._post(peer, body[:room], _BODY)
-            if len(data) > room:
-                self._post(peer, body[room:], _REST)
+            capacities = self._capacities[peer]
+            capacities.append(_grow(capacities[-1], len(data)))
+            capacity = capacities.popleft()
+            self._post_send(peer, body[:capacity], _BODY_TAG)
+            if len(data) > capacity:
+                self._post_send(peer, body[capacity:], _REST_TAG)
 
     def has_arrived(self, peer: int) -> bool:
         """Returns whether `receive` would return or raise without waiting."""
@@ -84,24 +111,23 @@ class Channels:
 
     def receive(self, peer: int) -> memoryview:
         """Returns the next message of ``peer``. Raises PeerError if it is lost, or silent for too long."""
-        until_s = time.monotonic() + self._timeout_s
-        while not self._closed and time.monotonic() < until_s:
+        deadline_s = time.monotonic() + self._timeout_s
+        while not self._closed and time.monotonic() < deadline_s:
             try:
-                arrived = self._inboxes[peer].get(timeout=lifetime.LOOK_S)
+                arrival = self._inboxes[peer].get(timeout=lifetime.LOOK_S)
             except Empty:
                 if lifetime.is_gone(self._group):
                     break
                 continue
-            if isinstance(arrived, Exception):
-                self._inboxes[peer].put(arrived)
-                raise PeerError(lost(f"a message from node {peer}", arrived)) from arrived
-            body, seconds = arrived
-            if len(body) >= _MEASURED:
-                self._links.observe(peer, self._node, len(body), seconds)
-            return memoryview(body.numpy())
-        is_late = time.monotonic() >= until_s
-        why = f"it was silent for {self._timeout_s:g} s" if is_late else "the process group has ended"
-        raise PeerError(f"no message from node {peer}: {why}")
+            if isinstance(arrival, Exception):
+                self._inboxes[peer].put(arrival)
+                raise PeerError(lost(f"a message from node {peer}", arrival)) from arrival
+            if len(arrival.body) >= _MIN_MEASURED_NBYTES:
+                self._links.observe(peer, self._node, len(arrival.body), arrival.transfer_s)
+            return arrival.body.numpy().data
+        if time.monotonic() >= deadline_s:
+            raise PeerError(f"no message from node {peer}: it was silent for {self._timeout_s:g} s")
+        raise PeerError(f"no message from node {peer}: the process group has ended")
 
     def close(self) -> None:
         """Closes the group's connections, which ends the threads that wait for them."""
@@ -111,11 +137,11 @@ class Channels:
         lifetime.interrupt(self._group)
         for queue in self._sending.values():
             queue.put(None)
-        until_s = time.monotonic() + 5 * lifetime.LOOK_S  # gloo never ends a message that has half arrived
+        deadline_s = time.monotonic() + 5 * lifetime.LOOK_S  # gloo never ends a message that has half arrived
         for thread in self._threads:
-            thread.join(max(0.0, until_s - time.monotonic()))
+            thread.join(max(0.0, deadline_s - time.monotonic()))
 
-    def _post(self, peer: int, tensor: torch.Tensor, tag: int) -> None:
+    def _post_send(self, peer: int, tensor: torch.Tensor, tag: int) -> None:
         try:
             self._sending[peer].put(self._group.send([tensor], self._ranks[peer], tag))
         except RuntimeError as error:
@@ -127,48 +153,53 @@ class Channels:
             with suppress(RuntimeError):
                 work.wait(_FOREVER)
 
-    def _read(self, peer: int) -> None:
-        last_room = _FIRST_ROOM
+    def _read_messages(self, peer: int) -> None:
+        """Fills the inbox of ``peer`` until `close`. An error is its last entry."""
+        capacity = _FIRST_CAPACITY
         try:
-            posted = deque(self._expect(peer, last_room) for _ in range(_AHEAD))
+            posted = deque(self._expect_message(peer, capacity) for _ in range(_AHEAD))
             while not self._closed:
-                (length, length_work), (body, body_work) = posted.popleft()
-                room = len(body)
-                length_work.wait(_FOREVER)
-                start_s, num_bytes = time.monotonic(), int(length)
-                if not 0 < num_bytes <= MOST_NBYTES:
-                    raise PeerError(f"it announced {num_bytes:,} bytes, and the limit is 1 GiB")
-                if num_bytes > room:
-                    rest, rest_work = self._receiving(peer, num_bytes - room, torch.uint8, _REST)
-                body_work.wait(_FOREVER)
-                if num_bytes > room:
-                    rest_work.wait(_FOREVER)
-                    body = torch.cat([body, rest])
-                last_room = _grow(last_room, num_bytes)
-                arrived = body[:num_bytes], time.monotonic() - start_s
+                length_receive, body_receive = posted.popleft()
+                arrival = self._await_message(peer, length_receive, body_receive)
+                capacity = _grow(capacity, len(arrival.body))
                 try:
-                    posted.append(self._expect(peer, last_room))  # before any answer can leave
+                    posted.append(self._expect_message(peer, capacity))  # before any answer can leave
                 finally:
-                    self._deliver(peer, arrived)
+                    self._put_in_inbox(peer, arrival)
         except (RuntimeError, PeerError) as error:
-            self._deliver(peer, error)
+            self._put_in_inbox(peer, error)
 
-    def _expect(self, peer: int, room: int) -> list[tuple[torch.Tensor, Any]]:
-        return [
-            self._receiving(peer, 1, torch.int64, _LENGTH),
-            self._receiving(peer, room, torch.uint8, _BODY),
-        ]
+    def _await_message(self, peer: int, length_receive: _Receive, body_receive: _Receive) -> _Arrival:
+        num_bytes = int(length_receive.wait())
+        start_s = time.monotonic()
+        if not 0 < num_bytes <= MOST_NBYTES:
+            raise PeerError(f"it announced {num_bytes:,} bytes, and the limit is 1 GiB")
+        rest_nbytes = num_bytes - len(body_receive.buffer)
+        if rest_nbytes > 0:
+            rest_receive = self._post_receive(peer, rest_nbytes, torch.uint8, _REST_TAG)
+            body = torch.cat([body_receive.wait(), rest_receive.wait()])
+        else:
+            body = body_receive.wait()[:num_bytes]
+        return _Arrival(body, time.monotonic() - start_s)
 
-    def _receiving(self, peer: int, numel: int, dtype: torch.dtype, tag: int) -> tuple[torch.Tensor, Any]:
+    def _expect_message(self, peer: int, capacity: int) -> tuple[_Receive, _Receive]:
+        length_receive = self._post_receive(peer, 1, torch.int64, _LENGTH_TAG)
+        body_receive = self._post_receive(peer, capacity, torch.uint8, _BODY_TAG)
+        return length_receive, body_receive
+
+    def _post_receive(self, peer: int, numel: int, dtype: torch.dtype, tag: int) -> _Receive:
         buffer = torch.empty(numel, dtype=dtype, device="cpu")
-        return buffer, self._group.recv([buffer], self._ranks[peer], tag)
+        return _Receive(buffer, self._group.recv([buffer], self._ranks[peer], tag))
 
-    def _deliver(self, peer: int, arrived: object) -> None:
+    def _put_in_inbox(self, peer: int, arrival: _Arrival | Exception) -> None:
         while not self._closed:
             with suppress(Full):
-                return self._inboxes[peer].put(arrived, timeout=lifetime.LOOK_S)
-        return None
+                self._inboxes[peer].put(arrival, timeout=lifetime.LOOK_S)
+                return
 
 
-def _grow(room: int, num_bytes: int) -> int:
-    return room if num_bytes <= room else min(2 * num_bytes, MOST_NBYTES)
+def _grow(capacity: int, num_bytes: int) -> int:
+    """Returns the capacity of the next receive after a message of ``num_bytes``. Both ends compute it."""
+    if num_bytes <= capacity:
+        return capacity
+    return min(2 * num_bytes, MOST_NBYTES)

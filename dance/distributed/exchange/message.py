@@ -110,14 +110,20 @@ def check_boxes(
     outbox: Sequence[Message], expected: Sequence[Expected], nodes: Sequence[int], num_nodes: int
 ) -> None:
     """Raises ValueError for messages that this process cannot send or receive."""
-    here = set(nodes)
-    for what, own, peer, kind in (
-        *(("send", message.source, message.target, message.kind) for message in outbox),
-        *(("receive", expect.target, expect.source, expect.kind) for expect in expected),
-    ):
-        if own not in here:
+    local_nodes = set(nodes)
+
+    def check_ends(action: str, kind: str, node: int, peer: int) -> None:
+        if node not in local_nodes:
             raise ValueError(
-                f"exchange: cannot {what} {kind!r} for node {own}; nodes of this process are {sorted(here)}"
+                f"exchange: cannot {action} {kind!r} for node {node}; nodes of this process are "
+                f"{sorted(local_nodes)}"
             )
-        if not 0 <= peer < num_nodes or peer == own:
-            raise ValueError(f"exchange: node {own} cannot {what} {kind!r} with node {peer} of {num_nodes}")
+        if not 0 <= peer < num_nodes or peer == node:
+            raise ValueError(
+                f"exchange: node {node} cannot {action} {kind!r} with node {peer} of {num_nodes}"
+            )
+
+    for message in outbox:
+        check_ends("send", message.kind, message.source, message.target)
+    for expect in expected:
+        check_ends("receive", expect.kind, expect.target, expect.source)

@@ -14,10 +14,9 @@ import math
 import time
 from collections import Counter, defaultdict
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from functools import partial
-from typing import Any
 from weakref import WeakKeyDictionary, finalize
 
 import torch
@@ -39,11 +38,21 @@ from dance.errors import FrameError, PeerError
 
 _FIRST_TAG = 1 << 20  # above the small tags that other users of the group may use
 _TAGS = 1 << 30
-_Sends = Sequence[tuple[Message, Sequence[Any]]]  # with their operations
+
 
 # Messages so far by (source, target), shared by all exchanges of a group, whose tags must differ, too.
 _SEQUENCES: WeakKeyDictionary[dist.ProcessGroup, dict[tuple[int, int], int]] = WeakKeyDictionary()
-_TWINS: WeakKeyDictionary[Any, dist.ProcessGroup] = WeakKeyDictionary()
+_TWINS: WeakKeyDictionary[dist.ProcessGroup, dist.ProcessGroup] = WeakKeyDictionary()
+
+
+@dataclass(kw_only=True)
+class _Outgoing:
+    """One message that is being sent."""
+
+    message: Message
+    header: torch.Tensor
+    payload: torch.Tensor
+    works: list[dist.Work] = field(default_factory=list)
 
 
 @dataclass(kw_only=True)
@@ -54,7 +63,7 @@ class _Incoming:
     tag: int
     slot: tuple[int, str, int]  # source, kind, index among these in the phase; selects the buffers
     header: torch.Tensor
-    work: Any
+    work: dist.Work
     num_bytes: int = 0  # received, whether accepted or not
     raw_bytes: int = 0
     payload_s: float = 0.0  # from its header to its end
@@ -96,24 +105,25 @@ class ProcessGroupExchange:
         self.meanwhile: Callable[[], None] | None = None
         """Called once, in the next phase, while its messages are in flight."""
         self._start_s = time.monotonic()
-        world = dist.get_world_size(group)
-        self._use(
-            group if "cpu:" in dist.get_backend_config(group) else _gloo_twin(group), range(world), world
-        )
+        world_size = dist.get_world_size(group)
+        if "cpu:" not in dist.get_backend_config(group):
+            group = _gloo_twin(group)
+        self._use_group(group, range(world_size), world_size)
         self._timeout_s = timeout_of(self.group).total_seconds() if timeout_s is None else timeout_s
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[Callable[[], ProcessGroupExchange], tuple[()]]:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
-        check_group(None if self._group is _TWINS.get(dist.group.WORLD) else self._group, "exchange")
+        default_twin = _TWINS.get(default_group()) if dist.is_initialized() else None
+        check_group(None if self._group is default_twin else self._group, "exchange")
         return partial(ProcessGroupExchange, timeout_s=self._given_timeout_s), ()
 
     def continue_in(self, group: dist.ProcessGroup, nodes: Sequence[int], num_nodes: int) -> None:
         """Continues over a group whose ranks are ``nodes`` of ``num_nodes``; counts and meters stay."""
-        former = self._waiters
-        self._use(group, nodes, num_nodes)
-        former.close()
+        old_waiters = self._waiters
+        self._use_group(group, nodes, num_nodes)
+        old_waiters.close()
 
-    def _use(self, group: dist.ProcessGroup | None, nodes: Sequence[int], num_nodes: int) -> None:
+    def _use_group(self, group: dist.ProcessGroup | None, nodes: Sequence[int], num_nodes: int) -> None:
         watch_connections(group)
         self._group = group
         self.num_nodes = num_nodes
@@ -139,42 +149,37 @@ class ProcessGroupExchange:
     def deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
         """See `Exchange.deliver`."""
         check_boxes(outbox, expected, self.nodes, self.num_nodes)
-        parts = [self._parts(message) for message in outbox]  # may raise, so before anything is posted
-        self._begin()
-        incoming = self._post_receives(expected)
-        sends = self._post_sends(outbox, parts)
-        meanwhile, self.meanwhile = self.meanwhile, None
+        sends = _prepare_sends(outbox)  # may raise, so before anything is posted
+        self._begin_phase()
+        receives = self._post_receives(expected)
+        for send in sends:
+            self._post_send(send)
+        meanwhile = self.meanwhile
+        self.meanwhile = None
         if meanwhile is not None:
             meanwhile()
-        self._finish(incoming, sends)
+        self._wait_for_all(receives, sends)
+        self._count_receives(receives)
         self._check_usable()
-        for each in incoming:
-            if isinstance(each.error, FrameError):
-                raise FrameError(f"{each.expect}: {each.error}") from each.error
-            if each.error is not None:
-                raise each.error
-        return [each.message for each in incoming if each.message is not None]
+        for receive in receives:
+            if isinstance(receive.error, FrameError):
+                raise FrameError(f"{receive.expect}: {receive.error}") from receive.error
+            if receive.error is not None:
+                raise receive.error
+        return [receive.message for receive in receives if receive.message is not None]
 
     def any(self, flag: bool) -> bool:
         """See `Exchange.any`. Sends one byte from every node to node 0, and one back."""
-        self._begin()
-        own = self.nodes[0]
-        peers = [0] if own else [node for node in range(1, self.num_nodes) if node not in self.lost]
-        if own:
-            self._send_flag(own, 0, flag)
-        received = []
-        for source in peers:
-            buffer = torch.zeros(1, dtype=torch.uint8, device="cpu")
-            received.append((source, buffer, self._post(dist.irecv, buffer, source, self._tag(source, own))))
-        for source, buffer, work in received:
-            self._wait(work, f"{CONTROL} from node {source} to node {own}")
-            self._check_usable()
-            self.counts.received(own, CONTROL, 1, 1)
-            flag = flag or bool(buffer[0])
-        if not own:
-            for target in peers:
-                self._send_flag(0, target, flag)
-        return flag
+        self._begin_phase()
+        node = self.nodes[0]
+        if node != 0:
+            self._send_flag(node, 0, flag)
+            return self._receive_flags([0], node)
+        peers = [peer for peer in range(1, self.num_nodes) if peer not in self.lost]
+        is_raised = self._receive_flags(peers, node) or flag
+        for peer in peers:
+            self._send_flag(node, peer, is_raised)
+        return is_raised
 
     def elapsed_s(self, node: int) -> float:
         return time.monotonic() - self._start_s
@@ -182,122 +187,121 @@ class ProcessGroupExchange:
     def compute(self, node: int, seconds: float, share: float = 0.0) -> None:
         """Does nothing: `elapsed_s` is real time."""
 
-    def _parts(self, message: Message) -> tuple[torch.Tensor, torch.Tensor]:
-        packet = message.packet
-        packet.sender = message.source
-        stamp, payload = packet._on_host()  # gloo sends from the host
-        header = torch.frombuffer(bytearray(stamp), dtype=torch.uint8)
-        if not payload.flags.writeable:  # torch does not accept read-only memory
-            payload = payload.copy()
-        return header, torch.from_numpy(payload)
+    def _post_send(self, send: _Outgoing) -> None:
+        message = send.message
+        tag = self._next_tag(message.source, message.target)
+        send.works.append(self._post(dist.isend, send.header, message.target, tag))
+        if send.payload.numel():
+            send.works.append(self._post(dist.isend, send.payload, message.target, tag + 1))
+        raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
+        num_bytes = send.header.numel() + send.payload.numel()
+        self.counts.sent(message.source, message.kind, num_bytes, raw_bytes)
 
-    def _post_sends(
-        self, outbox: Sequence[Message], parts: Sequence[tuple[torch.Tensor, torch.Tensor]]
-    ) -> list[tuple[Message, list[Any]]]:
-        sends = []
-        for k in _canonical_order(outbox):
-            message, (header, payload) = outbox[k], parts[k]
-            tag = self._tag(message.source, message.target)
-            works = [self._post(dist.isend, header, message.target, tag)]
-            if payload.numel():
-                works.append(self._post(dist.isend, payload, message.target, tag + 1))
-            raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
-            num_bytes = header.numel() + payload.numel()
-            self.counts.sent(message.source, message.kind, num_bytes, raw_bytes)
-            sends.append((message, works))
-        return sends
+    def _receive_flags(self, sources: Sequence[int], target: int) -> bool:
+        """Returns whether any of ``sources`` has sent a raised flag."""
+        flags = torch.zeros(len(sources), 1, dtype=torch.uint8, device="cpu")
+        works = {}
+        for source, buffer in zip(sources, flags, strict=True):
+            works[source] = self._post(dist.irecv, buffer, source, self._next_tag(source, target))
+        for source, work in works.items():
+            self._wait(work, f"{CONTROL} from node {source} to node {target}")
+            self._check_usable()
+            self.counts.received(target, CONTROL, 1, 1)
+        return bool(flags.any())
 
     def _send_flag(self, source: int, target: int, flag: bool) -> None:
         buffer = torch.tensor([flag], dtype=torch.uint8, device="cpu")
-        work = self._post(dist.isend, buffer, target, self._tag(source, target))
+        work = self._post(dist.isend, buffer, target, self._next_tag(source, target))
         self.counts.sent(source, CONTROL, 1, 1)
         self._wait(work, f"{CONTROL} from node {source} to node {target}")
         self._check_usable()
 
     def _post_receives(self, expected: Sequence[Expected]) -> list[_Incoming]:
-        incoming: dict[int, _Incoming] = {}
+        receives: dict[int, _Incoming] = {}
         counts: Counter[tuple[int, str]] = Counter()
-        for k in _canonical_order(expected):
-            expect = expected[k]
+        for index in _canonical_order(expected):
+            expect = expected[index]
             slot = (expect.source, expect.kind, counts[expect.source, expect.kind])
             counts[expect.source, expect.kind] += 1
             if slot not in self._buffers:
-                room = torch.empty(HEADER_NBYTES, dtype=torch.uint8, device="cpu")
-                self._buffers[slot] = (room, room[:0])
+                header = torch.empty(HEADER_NBYTES, dtype=torch.uint8, device="cpu")
+                self._buffers[slot] = (header, header.new_empty(0))
             header = self._buffers[slot][0]
-            tag = self._tag(expect.source, expect.target)
+            tag = self._next_tag(expect.source, expect.target)
             work = self._post(dist.irecv, header, expect.source, tag)
-            incoming[k] = _Incoming(expect=expect, tag=tag, slot=slot, header=header, work=work)
-        return [incoming[k] for k in range(len(expected))]
+            receives[index] = _Incoming(expect=expect, tag=tag, slot=slot, header=header, work=work)
+        return [receives[index] for index in range(len(expected))]
 
-    def _finish(self, incoming: Sequence[_Incoming], sends: _Sends) -> None:
+    def _wait_for_all(self, receives: Sequence[_Incoming], sends: Sequence[_Outgoing]) -> None:
         """Waits until all is received and sent; a thread per source, so that a slow peer delays no other.
 
         Threads that still wait for a group that has ended are left behind.
         """
         by_source: defaultdict[int, list[_Incoming]] = defaultdict(list)
-        for each in sorted(incoming, key=lambda each: each.tag):
-            by_source[each.expect.source].append(each)
-        waited = sends if self._waiters.may_end else ()
-        last = next(reversed(by_source), self.nodes[0])  # its thread also waits until all is sent
-        tasks = {
-            source: partial(self._receive_all, by_source[source], waited if source == last else ())
-            for source in (by_source or ([last] if waited else []))
-        }
+        for receive in sorted(receives, key=lambda receive: receive.tag):
+            by_source[receive.expect.source].append(receive)
+        tasks = {source: partial(self._complete, by_source[source], ()) for source in by_source}
+        # If the group may end, a send may never complete, so the caller must not wait for it itself.
+        thread_awaits_sends = bool(sends) and self._waiters.may_end
+        if thread_awaits_sends:
+            last_source = next(reversed(by_source), self.nodes[0])
+            tasks[last_source] = partial(self._complete, by_source[last_source], sends)
         if not self._waiters.run(tasks):
-            self._break("a message", RuntimeError("the process group has ended"))
-        elif not waited:
-            self._finish_sends(sends)
-        self.payload_s = max((each.payload_s for each in incoming), default=0.0)
-        for each in incoming:  # counted here, because the threads must not write to shared objects
-            if each.num_bytes:
-                expect = each.expect
-                self.counts.received(expect.target, expect.kind, each.num_bytes, each.raw_bytes)
+            self._mark_broken("a message", RuntimeError("the process group has ended"))
+        elif not thread_awaits_sends:
+            self._complete((), sends)
 
-    def _finish_sends(self, sends: _Sends) -> None:
-        group = self._group
-        for message, works in sends:
-            for work in works:
-                if self._group is group:
-                    self._wait(work, f"{message.kind} from node {message.source} to node {message.target}")
+    def _count_receives(self, receives: Sequence[_Incoming]) -> None:
+        """Runs on the caller's thread, because the waiting threads must not write to shared objects."""
+        self.payload_s = max((receive.payload_s for receive in receives), default=0.0)
+        for receive in receives:
+            if receive.num_bytes:
+                expect = receive.expect
+                self.counts.received(expect.target, expect.kind, receive.num_bytes, receive.raw_bytes)
 
-    def _receive_all(self, incoming: Sequence[_Incoming], sends: _Sends) -> None:
+    def _complete(self, receives: Sequence[_Incoming], sends: Sequence[_Outgoing]) -> None:
+        """Waits for these messages in turn, unless the exchange moves to another group meanwhile."""
         group = self._group
-        for each in incoming:
-            if self._group is not group:  # left behind
+        for receive in receives:
+            if self._group is not group:
                 return
             try:
-                each.message = self._received(each)
+                receive.message = self._receive_message(receive)
             except Exception as error:  # raised later: the other threads must finish with their buffers first
-                each.error = error
-        if self._group is group:
-            self._finish_sends(sends)
+                receive.error = error
+        for send in sends:
+            message = send.message
+            for work in send.works:
+                if self._group is not group:
+                    return
+                self._wait(work, f"{message.kind} from node {message.source} to node {message.target}")
 
-    def _received(self, each: _Incoming) -> Message | None:
-        expect = each.expect
-        if not self._wait(each.work, f"header of {expect}"):
+    def _receive_message(self, receive: _Incoming) -> Message | None:
+        """Waits for the header, checks it, and fetches the payload. Returns None if the exchange broke."""
+        expect = receive.expect
+        if not self._wait(receive.work, f"header of {expect}"):
             return None
-        each.num_bytes = each.raw_bytes = HEADER_NBYTES
-        header = parse_header(each.header)  # if it raises, the payload is never received; no tag is reused
-        refused: Exception | None = None
+        receive.num_bytes = receive.raw_bytes = HEADER_NBYTES
+        header = parse_header(receive.header)  # if it raises, the payload is never received
+        rejection: Exception | None = None
         try:
             expect.check(header)
         except PeerError as error:
             if not expect.drains(header.payload_nbytes):
                 raise  # too large to receive and drop; the sender will run into its timeout
-            refused = error
-        payload = self._payload_buffer(each.slot, header.payload_nbytes)
+            rejection = error
+        payload = self._payload_buffer(receive.slot, header.payload_nbytes)
         if header.payload_nbytes:
             start_s = time.monotonic()
-            work = self._post(dist.irecv, payload, expect.source, each.tag + 1)
+            work = self._post(dist.irecv, payload, expect.source, receive.tag + 1)
             if not self._wait(work, f"payload of {expect}"):
                 return None
-            each.payload_s = time.monotonic() - start_s
-            self._links.observe(expect.source, expect.target, header.payload_nbytes, each.payload_s)
-            each.num_bytes += header.payload_nbytes
-            each.raw_bytes = raw_nbytes(header.numel, header.dtype)
-        if refused is not None:
-            raise refused
+            receive.payload_s = time.monotonic() - start_s
+            self._links.observe(expect.source, expect.target, header.payload_nbytes, receive.payload_s)
+            receive.num_bytes += header.payload_nbytes
+            receive.raw_bytes = raw_nbytes(header.numel, header.dtype)
+        if rejection is not None:
+            raise rejection
         packet = Packet.from_parts(header, payload, expect=(expect.codec, expect.shape, expect.dtype))
         return Message(source=expect.source, target=expect.target, kind=expect.kind, packet=packet)
 
@@ -308,20 +312,24 @@ class ProcessGroupExchange:
             self._buffers[slot] = (header, payload)
         return payload[:num_bytes]
 
-    def _tag(self, source: int, target: int) -> int:
+    def _next_tag(self, source: int, target: int) -> int:
         """Returns the tag of the next header of this pair, which both ends count; its payload has tag + 1."""
         number = self._sequence.get((source, target), 0)
         self._sequence[source, target] = number + 1
         return _FIRST_TAG + 2 * number % _TAGS
 
-    def _post(self, operation: Callable[..., Any], buffer: torch.Tensor, peer: int, tag: int) -> Any:
+    def _post(
+        self, operation: Callable[..., dist.Work | None], buffer: torch.Tensor, peer: int, tag: int
+    ) -> dist.Work:
         try:
-            return operation(buffer, self._ranks[peer], group=self._group, tag=tag)
+            work = operation(buffer, self._ranks[peer], group=self._group, tag=tag)
         except RuntimeError as error:
-            self._break(f"node {peer}", error)
-            raise self._failure() from error
+            self._mark_broken(f"node {peer}", error)
+            raise self._make_error() from error
+        assert work is not None  # this process is a member of the group
+        return work
 
-    def _wait(self, work: Any, what: str) -> bool:
+    def _wait(self, work: dist.Work, subject: str) -> bool:
         """Waits for ``work``. On a timeout or lost peer, marks the exchange as broken; returns False."""
         group = self._group
         try:
@@ -329,38 +337,54 @@ class ProcessGroupExchange:
             work.wait(timedelta(seconds=max(0.001, self._deadline_s - time.monotonic())))
         except RuntimeError as error:
             if self._group is group:
-                self._break(what, error)
+                self._mark_broken(subject, error)
             return False
         return self._group is group  # else this thread was left behind
 
-    def _break(self, what: str, error: Exception) -> None:
+    def _mark_broken(self, subject: str, error: Exception) -> None:
         if self._broken is None:
-            self._broken = lost(f"exchange: {what}", error)
+            self._broken = lost(f"exchange: {subject}", error)
 
-    def _begin(self) -> None:
+    def _begin_phase(self) -> None:
         self._check_usable()
         self._deadline_s = time.monotonic() + self._timeout_s
 
     def _check_usable(self) -> None:
         if self._broken is not None:
-            raise self._failure()
+            raise self._make_error()
 
-    def _failure(self) -> PeerError:
+    def _make_error(self) -> PeerError:
         error = PeerError(self._broken)
         return error if self._members is None else self._members.explain(error)
 
 
-def _canonical_order(items: Sequence[Message] | Sequence[Expected]) -> list[int]:
+def _prepare_sends(outbox: Sequence[Message]) -> list[_Outgoing]:
+    """Returns the messages with their bytes on the host, from where gloo sends, in the canonical order."""
+    sends = []
+    for message in outbox:
+        message.packet.sender = message.source
+        header_bytes, payload = message.packet._on_host()
+        header = torch.frombuffer(bytearray(header_bytes), dtype=torch.uint8)
+        if not payload.flags.writeable:  # torch does not accept read-only memory
+            payload = payload.copy()
+        sends.append(_Outgoing(message=message, header=header, payload=torch.from_numpy(payload)))
+    return [sends[index] for index in _canonical_order(outbox)]
+
+
+def _canonical_order(messages: Sequence[Message] | Sequence[Expected]) -> list[int]:
     """Returns the order in which both ends number messages: by pair, by kind, then as given."""
-    return sorted(range(len(items)), key=lambda k: (items[k].source, items[k].target, items[k].kind))
+    keys = [(message.source, message.target, message.kind) for message in messages]
+    return sorted(range(len(keys)), key=lambda index: keys[index])
 
 
 def _gloo_twin(group: dist.ProcessGroup | None) -> dist.ProcessGroup:
     """Returns a gloo group of the same ranks. Unlike with `new_group`, other processes take no part."""
     group = group or default_group()
     if group not in _TWINS:
-        store, name = store_of(group), f"{name_of(group)}/gloo"
-        ranks, timeout = dist.get_process_group_ranks(group), dist.default_pg_timeout
+        store = store_of(group)
+        name = f"{name_of(group)}/gloo"
+        ranks = dist.get_process_group_ranks(group)
+        timeout = dist.default_pg_timeout
         _TWINS[group] = lifetime.make(
             store, name, ranks, dist.get_rank(), connect_s=timeout.total_seconds(), timeout=timeout
         )

@@ -8,20 +8,35 @@ complete.
 
 from __future__ import annotations
 
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
-from typing import Any
+from typing import NamedTuple
 
 from dance.bandwidth import Links
 from dance.codecs import HEADER_NBYTES
-from dance.codecs.header import parse_header
+from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.errors import FrameError, PeerError
 
 _BACKLOG = 64  # deliveries that a meter keeps until it is read; it fits the last 24
+
+
+class _Flow(NamedTuple):
+    source: int
+    target: int
+    num_bytes: int
+
+
+class _Arrival(NamedTuple):
+    """When a flow reaches the link of its target. Ties are sorted by its ``position`` in the phase."""
+
+    first_byte_s: float
+    position: int
+    last_byte_s: float
+    delay_s: float
 
 
 class SimulatedExchange:
@@ -58,113 +73,148 @@ class SimulatedExchange:
     def deliver(self, outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
         """See `Exchange.deliver`. Raises ValueError if ``outbox`` and ``expected`` do not match."""
         check_boxes(outbox, expected, self.nodes, self.num_nodes)
-        sent: dict[tuple[int, int, str], deque[Message]] = {}
         for message in outbox:
             message.packet.sender = message.source
-            sent.setdefault((message.source, message.target, message.kind), deque()).append(message)
-        # Raises for packets that cannot be sent. Checksums of a packet for several nodes are computed once.
-        packets = {id(message.packet): message.packet for message in outbox}
-        headers = {key: parse_header(packet.header()) for key, packet in packets.items()}
-        pairs = []
-        for expect in expected:
-            queue = sent.get((expect.source, expect.target, expect.kind))
-            if not queue:
-                raise ValueError(
-                    f"exchange: no node sends the {expect}; a process group would wait until its timeout"
-                )
-            pairs.append((queue.popleft(), expect))
-        left = next((message for queue in sent.values() for message in queue), None)
-        if left is not None:
-            raise ValueError(
-                f"exchange: no node expects the {left.kind} from node {left.source} to node {left.target}; "
-                "a process group would wait until its timeout"
-            )
+        headers = _make_headers(outbox)
+        matched = _match_messages(outbox, expected)
+        flows = []
         for message in outbox:
             raw_bytes = raw_nbytes(message.packet.numel, message.packet.dtype)
             self.counts.sent(message.source, message.kind, message.packet.nbytes, raw_bytes)
-        self._move([(message.source, message.target, message.packet.nbytes) for message in outbox])
-        received, error = [], None
-        for message, expect in pairs:
-            packet = message.packet
-            num_bytes, raw_bytes = packet.nbytes, raw_nbytes(packet.numel, packet.dtype)
+            flows.append(_Flow(message.source, message.target, message.packet.nbytes))
+        self._advance_clocks(flows)
+        inbox = []
+        errors = []
+        for message, expect in zip(matched, expected, strict=True):
+            header = headers[message.packet]
             try:
-                header = headers[id(packet)]
-                expect.check(header)
-                if packet.shape != tuple(expect.shape):
-                    as_expected = expect.codec, expect.shape, expect.dtype
-                    packet = Packet.from_parts(header, packet.payload, expect=as_expected)
-            except (FrameError, PeerError) as refused:
-                error = error or refused
-                if not expect.drains(num_bytes - HEADER_NBYTES):
-                    num_bytes = raw_bytes = HEADER_NBYTES
+                packet = self._receive(message.packet, header, expect)
+            except (FrameError, PeerError) as error:
+                errors.append(error)
+            else:
+                inbox.append(replace(message, packet=packet))
+        if errors:
+            raise errors[0]
+        return inbox
+
+    def _receive(self, packet: Packet, header: Header, expect: Expected) -> Packet:
+        """Checks and counts a packet, as a process group would, and returns it in the expected shape."""
+        num_bytes = packet.nbytes
+        raw_bytes = raw_nbytes(packet.numel, packet.dtype)
+        try:
+            expect.check(header)
+            if packet.shape != tuple(expect.shape):
+                packet = Packet.from_parts(
+                    header, packet.payload, expect=(expect.codec, expect.shape, expect.dtype)
+                )
+        except (FrameError, PeerError):
+            if not expect.drains(num_bytes - HEADER_NBYTES):
+                num_bytes = raw_bytes = HEADER_NBYTES
+            raise
+        finally:
             self.counts.received(expect.target, expect.kind, num_bytes, raw_bytes)
-            received.append(replace(message, packet=packet))
-        if error is not None:
-            raise error
-        return received
+        return packet
 
     def any(self, flag: bool) -> bool:
         """See `Exchange.any`. One call stands for all nodes; bytes are counted as over a process group."""
-        others = [node for node in range(1, self.num_nodes) if node not in self.lost]
-        for flows in ([(node, 0, 1) for node in others], [(0, node, 1) for node in others]):
-            for source, target, _ in flows:
-                self.counts.sent(source, CONTROL, 1, 1)
-                self.counts.received(target, CONTROL, 1, 1)
-            self._move(flows, metered=False)
+        peers = [node for node in range(1, self.num_nodes) if node not in self.lost]
+        flags = [_Flow(peer, 0, num_bytes=1) for peer in peers]
+        answers = [_Flow(0, peer, num_bytes=1) for peer in peers]
+        for flows in (flags, answers):
+            for flow in flows:
+                self.counts.sent(flow.source, CONTROL, 1, 1)
+                self.counts.received(flow.target, CONTROL, 1, 1)
+            self._advance_clocks(flows)
         return flag
 
     def elapsed_s(self, node: int) -> float:
         return self._clock_s[node]
 
     def compute(self, node: int, seconds: float, share: float = 0.0) -> None:
-        for what, value in (("seconds", seconds), ("a share", share)):
-            if not value >= 0.0:
-                raise ValueError(f"exchange: expected {what} of at least 0, got {value}")
+        if not seconds >= 0.0:
+            raise ValueError(f"exchange: expected seconds of at least 0, got {seconds}")
+        if not share >= 0.0:
+            raise ValueError(f"exchange: expected a share of at least 0, got {share}")
         if self._computing is not None:
             seconds = share * self._computing(node, self.round) if share else 0.0
         self._clock_s[node] += seconds
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self) -> dict[str, list[float]]:
         """Returns the clocks; counts and meters have their own `state_dict`."""
         clocks = {"clock_s": self._clock_s, "up_free_s": self._up_free_s, "down_free_s": self._down_free_s}
         return {name: list(seconds) for name, seconds in clocks.items()}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: Mapping[str, Sequence[float]]) -> None:
         if len(state["clock_s"]) != self.num_nodes:
             raise ValueError(
                 f"exchange: expected clocks of {self.num_nodes} nodes, got {len(state['clock_s'])}"
             )
-        self._clock_s, self._up_free_s, self._down_free_s = (
-            [float(seconds) for seconds in state[name]] for name in ("clock_s", "up_free_s", "down_free_s")
-        )
+        self._clock_s = [float(seconds) for seconds in state["clock_s"]]
+        self._up_free_s = [float(seconds) for seconds in state["up_free_s"]]
+        self._down_free_s = [float(seconds) for seconds in state["down_free_s"]]
 
-    def _move(self, flows: Sequence[tuple[int, int, int]], *, metered: bool = True) -> None:
-        """Advances the clocks for messages (source, target, bytes) that are posted together."""
-        up_start = list(self._up_free_s)
+    def _advance_clocks(self, flows: Sequence[_Flow]) -> None:
+        """Advances the clocks of senders and receivers to the end of ``flows``, which are posted together."""
+        for arrival in sorted(self._cross_uplinks(flows)):
+            flow = flows[arrival.position]
+            end_s = self._cross_downlink(flow, arrival)
+            self._clock_s[flow.target] = max(self._clock_s[flow.target], end_s)
+            self._clock_s[flow.source] = max(self._clock_s[flow.source], self._up_free_s[flow.source])
+
+    def _cross_uplinks(self, flows: Sequence[_Flow]) -> list[_Arrival]:
+        """Sends flows in the order in which both ends are ready, so that a late target delays no other."""
+        ready_s = [max(self._clock_s[flow.source], self._clock_s[flow.target]) for flow in flows]
         arrivals = []
-        ready_s = [max(self._clock_s[source], self._clock_s[target]) for source, target, _ in flows]
-        # A message to a late target does not delay messages to others.
-        for ready, order in sorted(zip(ready_s, range(len(flows)), strict=True)):
-            source, target, num_bytes = flows[order]
-            start = max(ready, up_start[source])
-            up_start[source] = self._access.of(source).sent_s(start, num_bytes)
-            delay = self._access.of(source).delay_s + self._access.of(target).delay_s
-            arrivals.append((start + delay, order, up_start[source] + delay, delay))
-        ends = list(self._clock_s)
-        # Receiving links serve messages in the order in which they begin to arrive. Time spent waiting for a
-        # slow sender does not occupy them.
-        for first, order, last, delay in sorted(arrivals):
-            source, target, num_bytes = flows[order]
-            begun = max(first, self._down_free_s[target])
-            served = self._access.of(target).received_s(begun, num_bytes)
-            self._down_free_s[target] = served
-            end = max(served, last)
-            ends[target] = max(ends[target], end)
-            ends[source] = max(ends[source], up_start[source])
-            if metered and num_bytes > HEADER_NBYTES:
-                # Only the payload's own time, as over a process group: without header and queue.
-                up_s = last - delay - self._access.of(source).sent_s(first - delay, HEADER_NBYTES)
-                down_s = served - self._access.of(target).received_s(begun, HEADER_NBYTES)
-                self._links.observe(source, target, num_bytes - HEADER_NBYTES, delay + max(up_s, down_s, 0.0))
-        self._up_free_s = up_start
-        self._clock_s = ends
+        for position in sorted(range(len(flows)), key=lambda position: ready_s[position]):
+            flow = flows[position]
+            uplink = self._access.of(flow.source)
+            start_s = max(ready_s[position], self._up_free_s[flow.source])
+            end_s = uplink.sent_s(start_s, flow.num_bytes)
+            self._up_free_s[flow.source] = end_s
+            delay_s = uplink.delay_s + self._access.of(flow.target).delay_s
+            arrivals.append(_Arrival(start_s + delay_s, position, end_s + delay_s, delay_s))
+        return arrivals
+
+    def _cross_downlink(self, flow: _Flow, arrival: _Arrival) -> float:
+        """Meters a flow, and returns when it is complete. Waiting for a slow sender leaves the link free."""
+        downlink = self._access.of(flow.target)
+        start_s = max(arrival.first_byte_s, self._down_free_s[flow.target])
+        end_s = downlink.received_s(start_s, flow.num_bytes)
+        self._down_free_s[flow.target] = end_s
+        if flow.num_bytes > HEADER_NBYTES:
+            # Only the payload's own time, as over a process group: without header and queue.
+            uplink = self._access.of(flow.source)
+            header_sent_s = uplink.sent_s(arrival.first_byte_s - arrival.delay_s, HEADER_NBYTES)
+            up_s = arrival.last_byte_s - arrival.delay_s - header_sent_s
+            down_s = end_s - downlink.received_s(start_s, HEADER_NBYTES)
+            payload_s = arrival.delay_s + max(up_s, down_s, 0.0)
+            self._links.observe(flow.source, flow.target, flow.num_bytes - HEADER_NBYTES, payload_s)
+        return max(end_s, arrival.last_byte_s)
+
+
+def _make_headers(outbox: Sequence[Message]) -> dict[Packet, Header]:
+    """Returns the header of each distinct packet. Raises for packets that cannot be sent."""
+    packets = dict.fromkeys(message.packet for message in outbox)
+    return {packet: parse_header(packet.header()) for packet in packets}
+
+
+def _match_messages(outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:
+    """Returns ``outbox`` in the order of ``expected``. Raises ValueError if either has one too many."""
+    queues: dict[tuple[int, int, str], deque[Message]] = defaultdict(deque)
+    for message in outbox:
+        queues[message.source, message.target, message.kind].append(message)
+    matched = []
+    for expect in expected:
+        queue = queues[expect.source, expect.target, expect.kind]
+        if not queue:
+            raise ValueError(
+                f"exchange: no node sends the {expect}; a process group would wait until its timeout"
+            )
+        matched.append(queue.popleft())
+    for (source, target, kind), queue in queues.items():
+        if queue:
+            raise ValueError(
+                f"exchange: no node expects the {kind} from node {source} to node {target}; "
+                "a process group would wait until its timeout"
+            )
+    return matched

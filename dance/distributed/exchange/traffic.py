@@ -84,7 +84,8 @@ class Traffic:
         self._counts.clear()
         for row in state["rows"]:
             entry = dict(zip(state["columns"], row, strict=True))
-            node, kind = int(entry.pop("node")), str(entry.pop("kind"))
+            node = int(entry.pop("node"))
+            kind = str(entry.pop("kind"))
             self._counts[node, kind] = Count(**{name: int(value) for name, value in entry.items()})
 
 
@@ -115,5 +116,6 @@ class Meters(dict[tuple[int, int], LinkMeter]):
     def load_state_dict(self, state: Iterable[Mapping[str, Any]]) -> None:
         """Loads the meters in ``state``; those of other links do not change."""
         for entry in state:
-            meter = self[int(entry["source"]), int(entry["target"])] = LinkMeter(backlog=self._backlog)
+            meter = LinkMeter(backlog=self._backlog)
             meter.load_state_dict(entry["meter"])
+            self[int(entry["source"]), int(entry["target"])] = meter
