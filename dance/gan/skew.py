@@ -18,16 +18,18 @@ SIZE = 1024
 
 
 class Sketcher:
-    """Sketches of vectors of `numel` elements, with buckets and signs that follow from `seed`."""
+    """Sketches of vectors of `numel` elements on `device`, with buckets and signs that follow from `seed`."""
 
-    def __init__(self, numel: int, seed: int) -> None:
+    def __init__(self, numel: int, seed: int, device: torch.device | str = "cpu") -> None:
         generator = torch.Generator().manual_seed(seed >> 1)
-        self._order = torch.randperm(numel, generator=generator)
-        self._signs = torch.randint(0, 2, (numel,), generator=generator, dtype=torch.int8)
+        order = torch.randperm(numel, generator=generator, device="cpu")
+        signs = torch.randint(0, 2, (numel,), generator=generator, dtype=torch.int8, device="cpu")
+        self._order = order.to(device, torch.int32 if numel < 1 << 31 else torch.int64)
+        self._signs = signs.bool().to(device)
 
     def __call__(self, vector: Tensor) -> Tensor:
         """Returns the sketch, (SIZE,) float32, of a float32 vector (numel,)."""
-        signed = torch.where(self._signs.bool(), vector, -vector)[self._order]
+        signed = torch.where(self._signs, vector, -vector).index_select(0, self._order)
         return functional.pad(signed, (0, -len(signed) % SIZE)).view(-1, SIZE).sum(0)
 
 

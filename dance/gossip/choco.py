@@ -14,6 +14,7 @@ import torch.distributed as dist
 from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
+from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange import ProcessGroupExchange
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
@@ -28,7 +29,7 @@ class ChocoGossip(HasRankState):
     """Averages parameters with the neighbours in a graph, in one compressed packet to each per `step`.
 
     The constructor copies a module's frozen parameters and buffers from rank 0; they are not averaged later.
-    Parameters on a GPU are staged through the host, where the gossip state lives and packets are encoded.
+    For parameters on one CUDA device the gossip state lives there, and only packets cross to the host.
     To copy or pickle this object, do so together with the module.
 
     Without ``members``, three or more processes with a TCP rendezvous survive the loss of a minority, but a
@@ -90,7 +91,7 @@ class ChocoGossip(HasRankState):
             finalizer.atexit = False  # members leave at exit anyway
         with self._model.inference_mode():
             numel = sum(parameter.numel() for parameter in self._parameters.values())
-            theta = torch.empty(numel, dtype=torch.float32, device="cpu")
+            theta = torch.empty(numel, dtype=torch.float32, device=self._choose_device())
             self._views = self._split(theta)
             self._read_parameters(options, first=True)
             if self._replica is None:
@@ -100,6 +101,13 @@ class ChocoGossip(HasRankState):
             else:
                 self._start_replica(self._replica, theta, topology, options, settings)
                 self._follow(self._replica)
+
+    def _choose_device(self) -> torch.device:
+        """Returns the device of the gossip state. That of a model on several GPUs might not fit on one."""
+        devices = {parameter.device for parameter in self._parameters.values()}
+        if len(devices) > 1:
+            return torch.device("cpu")
+        return coding_device(self._model.device)
 
     def _start_replica(
         self,
@@ -128,12 +136,13 @@ class ChocoGossip(HasRankState):
                 f"gossip: {topology} needs as many ranks, the group has {self.exchange.num_nodes}"
             )
         group = self.exchange.group
-        on_host = replace(self._model, trained=self._views)
+        host_theta = theta.cpu()
+        on_host = replace(self._model, trained=self._split(host_theta))
         check_same("gossip", settings, group)
         on_host.synchronize(on_host.frozen, on_host.buffers, group=group)
         # The public copies start from the weights if all nodes have the same ones, as usual, else from zero.
-        digest = {"theta": blake2b(theta.numpy().data, digest_size=16).hexdigest()}
-        equal = gather_settings(digest, gather_over(group, theta.device)) is None
+        digest = {"theta": blake2b(host_theta.numpy().data, digest_size=16).hexdigest()}
+        equal = gather_settings(digest, gather_over(group, host_theta.device)) is None
         reference = theta if equal else torch.zeros_like(theta)
         return GossipNode(theta, topology, self.exchange.nodes[0], options, reference=reference)
 
@@ -216,12 +225,15 @@ class ChocoGossip(HasRankState):
             self._follow(self._replica)
 
     def state_dict(self) -> dict[str, Any]:
-        """Returns a snapshot without the parameters, which the module saves; vectors by parameter name."""
+        """Returns a snapshot on the CPU, by parameter name. The module saves the parameters themselves."""
         state = self._node.state_dict()
         for key, vector in self._select_vectors(state).items():
             del state[key]
             for name, view in self._split(vector).items():
-                state[f"{key}/{name}"] = view.clone()
+                state[f"{key}/{name}"] = view.to("cpu", copy=True)
+        for key, value in state.items():
+            if isinstance(value, torch.Tensor):  # the guards' samples
+                state[key] = value.cpu()
         return with_whole(state)
 
     def _state_group(self) -> dist.ProcessGroup | None:

@@ -18,20 +18,19 @@ import torch
 
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
-from dance.codecs.coding import decode, mix
+from dance.codecs.coding import mix
 from dance.codecs.packet import Packet
+from dance.distributed.buffers import divide_exactly
 from dance.gossip.node import NodeBase
 from dance.gossip.step_size import GossipOptions, default_step_size
-from dance.gossip.vectors import Copies, encode_change, load_vectors, start_copy
-
-_CHUNK = 1 << 16  # elements averaged at a time, so that they stay in cache
+from dance.gossip.vectors import Copies, add_packet, encode_change, list_chunks, load_vectors, start_copy
 
 
 class HubNode(NodeBase):
     """One node of gossip through a `HubRelay`. Per round call `encode`, exchange the packets, call `receive`.
 
     Args:
-        theta: The weights, a flat float32 CPU tensor that is changed in place.
+        theta: The weights, a flat float32 CPU or CUDA tensor that is changed in place.
         node: This node's id.
         options: ``order`` must be "fresh"; ``memory`` and ``rebuild_every`` have no effect.
         reference: As for `GossipNode`; the relay starts from it too.
@@ -71,7 +70,7 @@ class HubNode(NodeBase):
     def receive(self, packet: Packet) -> None:
         """Decodes the relay's packet and moves theta, in place. Ends the round."""
         self._check_sent()
-        decode(packet, out=self.relayed, add=True)
+        add_packet(self.relayed, packet)
         with self._guarded((self.node,)):
             mix(self.theta, self.relayed, self.reference, self.step_size)
         self._sent = None
@@ -93,7 +92,7 @@ class HubRelay:
         options: Codec and seeds of the relay's packets.
 
     Raises:
-        ValueError: ``reference`` is not a flat float32 CPU tensor, or ``num_nodes`` is below 1.
+        ValueError: ``reference`` is not a flat float32 CPU or CUDA tensor, or ``num_nodes`` is below 1.
 
     Example:
         >>> relay = dance.gossip.HubRelay(torch.zeros(1000), 0, num_nodes=4)
@@ -131,14 +130,14 @@ class HubRelay:
         if len(packets) != self.num_nodes:
             raise ValueError(f"gossip: expected packets of {self.num_nodes} nodes, got {len(packets)}")
         self.copies.add(dict(enumerate(packets)))
-        for start in range(0, self.mean.numel(), _CHUNK):
-            chunk = slice(start, start + _CHUNK)
+        for chunk in list_chunks(self.mean):
             # In float64, so that the mean of equal copies is that copy: nodes that agree must not move.
             first, *others = self.copies.vectors.values()
             total = first[chunk].double()
             for copy in others:
                 total.add_(copy[chunk])
-            self.mean[chunk] = total.div_(self.num_nodes)
+            divide_exactly(total, self.num_nodes)
+            self.mean[chunk] = total
         self._received = True
 
     def encode(self) -> Packet:

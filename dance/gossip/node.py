@@ -200,10 +200,11 @@ class GossipNode(NodeBase):
     """One node of gossip on a graph, for use with your own transport.
 
     Per round call `encode`, exchange the packets and call `receive`; with an `Exchange`, deliver `messages`
-    and `expected`.
+    and `expected`. Public copies and encoded packets are on the device of ``theta``; `receive` takes packets
+    of any device.
 
     Args:
-        theta: The weights, a flat float32 CPU tensor that is changed in place.
+        theta: The weights, a flat float32 CPU or CUDA tensor that is changed in place.
         topology: An undirected graph.
         position: This node's position in it.
         options: Codec, step size and further options.
@@ -356,7 +357,15 @@ class GossipNode(NodeBase):
         shape = tuple(self.theta.shape)
         codec = Uncompressed() if self._is_rebuild_round() else None
         return [
-            Expected(source=peer, target=self.node, kind=kind, shape=shape, codec=codec, round=self.round)
+            Expected(
+                source=peer,
+                target=self.node,
+                kind=kind,
+                shape=shape,
+                codec=codec,
+                round=self.round,
+                device=self.theta.device,
+            )
             for peer in self.peers
         ]
 

@@ -147,7 +147,12 @@ class Repair:
             codec = None if resend.missed_packets else Uncompressed()
             expected.append(
                 Expected(
-                    source=resend.source, target=self._id, kind=_KIND, shape=tuple(theta.shape), codec=codec
+                    source=resend.source,
+                    target=self._id,
+                    kind=_KIND,
+                    shape=tuple(theta.shape),
+                    codec=codec,
+                    device=theta.device,
                 )
             )
         return expected

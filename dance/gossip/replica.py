@@ -17,6 +17,7 @@ import torch.distributed as dist
 
 from dance.codecs.packet import Packet
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
+from dance.distributed.exchange.pcie import are_finite
 from dance.distributed.members import Members, OutlierError, SpareStores, outliers, size_of
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
@@ -132,7 +133,7 @@ class GossipReplica:
         This keeps theta finite, as a fallback for this node and a model for joining ones. Leaves the run and
         raises NonFiniteError if the fallback does not help, or if these are the ``first`` weights.
         """
-        if not self.is_explicit or all(math.isfinite(parameter.detach().sum()) for parameter in parameters):
+        if not self.is_explicit or are_finite(parameters):
             self._resets = 0
             return True
         self._resets += 1

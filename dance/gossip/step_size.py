@@ -14,6 +14,7 @@ import torch
 
 from dance.codecs import Like
 from dance.codecs import codec as to_codec
+from dance.distributed.exchange.pcie import read_scalars
 from dance.topology import Topology
 
 AGREE_EVERY = 8  # rounds between two exchanges of divergence alarms: one byte each way
@@ -176,7 +177,7 @@ class DivergenceGuard:
     def __init__(self) -> None:
         # Per round: distance to the public copy, move by gossip, move by the node's own updates.
         self._rows: deque[tuple[float, float, float]] = deque(maxlen=_HISTORY)
-        self._distance: float | None = None  # of this round
+        self._distance: torch.Tensor | float | None = None  # of this round; `mixed` reads it from a GPU
         self._last: torch.Tensor | None = None  # the sample after the last mix
 
     @staticmethod
@@ -194,15 +195,22 @@ class DivergenceGuard:
         The node's own update is the change of theta between the last mix and ``before``, also with order
         "overlap".
         """
-        update = 0.0 if self._last is None else _norm(before - self._last)
+        previous = self._last
         self._last = self.sample(theta)
         if self._distance is None:
             return False
-        row = (self._distance, _norm(self._last - before), update)
+        own_update = torch.zeros_like(before) if previous is None else before - previous.to(before.device)
+        norms = [
+            torch.as_tensor(self._distance, dtype=torch.float64, device=theta.device),
+            _norm(self._last - before),
+            _norm(own_update),
+            _norm(self._last),
+        ]
+        distance, move, update, magnitude = read_scalars(norms)
         self._distance = None
-        if all(map(math.isfinite, row)):
-            self._rows.append(row)
-        if not self._diverges(floor=_FLOOR * float(torch.linalg.vector_norm(self._last))):
+        if math.isfinite(distance + move + update):
+            self._rows.append((distance, move, update))
+        if not self._diverges(floor=_FLOOR * magnitude):
             return False
         self.reset()
         return True
@@ -226,7 +234,8 @@ class DivergenceGuard:
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the history, the distance of this round and, if there is one, the last sample."""
-        state: dict[str, Any] = {"rows": [list(row) for row in self._rows], "distance": self._distance}
+        distance = None if self._distance is None else float(self._distance)
+        state: dict[str, Any] = {"rows": [list(row) for row in self._rows], "distance": distance}
         if self._last is not None:
             state["last"] = self._last.clone()
         return state
@@ -248,5 +257,6 @@ def _view_sample(theta: torch.Tensor) -> torch.Tensor:
     return theta[: _STRETCHES * stride].view(_STRETCHES, stride)[:, :_STRETCH]
 
 
-def _norm(difference: torch.Tensor) -> float:
-    return float(torch.linalg.vector_norm(difference, dtype=torch.float64))
+def _norm(vector: torch.Tensor) -> torch.Tensor:
+    norm: torch.Tensor = torch.linalg.vector_norm(vector.detach(), dtype=torch.float64)
+    return norm

@@ -12,11 +12,29 @@ import torch
 from dance.codecs import Codec
 from dance.codecs.coding import decode, encode_difference, mix
 from dance.codecs.packet import Packet, derive_seed
+from dance.distributed.device_packets import find_kernel_problem
+from dance.distributed.exchange.pcie import move_packet, read_scalars
 from dance.errors import NonFiniteError
 from dance.gossip.step_size import GossipOptions
 from dance.topology import Matrix
 
-_CHUNK = 1 << 16  # elements mixed at a time, so that they stay in cache
+_CPU_CHUNK = 1 << 16  # elements mixed at a time, so that they stay in cache
+_GPU_CHUNK = 1 << 23  # enough to hide the cost of a launch
+
+
+def _chunk_size(vector: torch.Tensor) -> int:
+    return _GPU_CHUNK if vector.is_cuda else _CPU_CHUNK
+
+
+def list_chunks(vector: torch.Tensor) -> list[slice]:
+    """Returns the pieces in which to work through ``vector`` on its device."""
+    size = _chunk_size(vector)
+    return [slice(start, start + size) for start in range(0, len(vector), size)]
+
+
+def add_packet(vector: torch.Tensor, packet: Packet, weight: float = 1.0) -> None:
+    """Adds a packet of any device to ``vector``, decoding it where ``vector`` is."""
+    decode(move_packet(packet, vector.device), out=vector, add=True, weight=weight)
 
 
 class Copies:
@@ -27,11 +45,10 @@ class Copies:
 
     def __init__(self, start: torch.Tensor, positions: Iterable[int]) -> None:
         self.vectors = {position: start.clone() for position in positions}
-        self._force, self._zero = start.new_zeros(2, min(_CHUNK, start.numel())).unbind()
 
     def add(self, packets: Mapping[int, Packet]) -> None:
         for position, packet in packets.items():
-            decode(packet, out=self.vectors[position], add=True)
+            add_packet(self.vectors[position], packet)
 
     def mix(
         self, theta: torch.Tensor, sent_copies: Mapping[int, torch.Tensor], row: Matrix, step_size: float
@@ -41,13 +58,13 @@ class Copies:
         ``sent_copies`` holds this node's copy at each neighbour j, and ``row`` the weights w_ij. The sum
         comes first: theta is rounded once per round.
         """
-        for start in range(0, theta.numel(), _CHUNK):
-            chunk = slice(start, start + _CHUNK)
+        force_buffer, zeros = theta.new_zeros(2, min(len(theta), _chunk_size(theta)))
+        for chunk in list_chunks(theta):
             weights = theta[chunk]
-            force = self._force[: len(weights)].zero_()
+            force = force_buffer[: len(weights)].zero_()
             for neighbor, sent_copy in sent_copies.items():
                 mix(force, self.vectors[neighbor][chunk], sent_copy[chunk], float(row[neighbor]))
-            mix(weights, force, self._zero[: len(weights)], step_size)
+            mix(weights, force, zeros[: len(weights)], step_size)
 
 
 class Sums:
@@ -67,7 +84,7 @@ class Sums:
         if rebuild:
             self._sum.zero_()
         for position, packet in packets.items():
-            decode(packet, out=self._sum, add=True, weight=float(self._row[position]))
+            add_packet(self._sum, packet, weight=float(self._row[position]))
 
     def mix(self, theta: torch.Tensor, reference: torch.Tensor, step_size: float) -> None:
         mix(theta, self._sum, reference, step_size)
@@ -121,15 +138,17 @@ def start_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> to
         if vector.dtype != torch.float32 or vector.dim() != 1 or not vector.is_contiguous():
             got = f"{vector.dtype} of shape {tuple(vector.shape)}"
             raise ValueError(f"gossip: expected one flat contiguous float32 tensor, got {got}")
-        if vector.device.type != "cpu":
+        if vector.device.type not in ("cpu", "cuda"):
             raise ValueError(
-                f"gossip: expected a tensor on the CPU, got one on {vector.device}; move it first"
+                f"gossip: expected a tensor on CUDA or on the CPU, got one on {vector.device}; move it first"
             )
+    if theta.is_cuda and (problem := find_kernel_problem(theta.device)):
+        raise ValueError(f"gossip: cannot encode on {theta.device} ({problem}); move theta to the CPU")
     if reference.shape != theta.shape:
         raise ValueError(
             f"gossip: expected a reference like theta {tuple(theta.shape)}, got {tuple(reference.shape)}"
         )
-    return reference.detach()
+    return reference.detach().to(theta.device)
 
 
 def check_finite(theta: torch.Tensor, node: int, nonfinite: str) -> None:
@@ -140,7 +159,7 @@ def check_finite(theta: torch.Tensor, node: int, nonfinite: str) -> None:
     theta = theta.detach()
     if nonfinite != "raise" or theta.numel() == 0:
         return
-    low, high = torch.aminmax(theta)  # NaN if any is
+    low, high = read_scalars(torch.aminmax(theta))  # NaN if any is
     if math.isfinite(low) and math.isfinite(high):
         return
     index = int(torch.isfinite(theta).logical_not().nonzero()[0])

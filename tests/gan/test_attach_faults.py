@@ -8,6 +8,7 @@ from functools import partial
 
 import faults
 import pytest
+import simulated_gpu
 import torch
 import torch.distributed as dist
 from own_gans import BATCH, adams, d_loss, descend, mlp
@@ -20,9 +21,12 @@ pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS, EPOCHS = 6, 5
 
 
-def script(layout, uses_sectors, port, node, say, hear, ends_early=None):
+def script(layout, uses_sectors, port, node, say, hear, ends_early=None, gpu_nodes=()):
     """Each site stops in the middle of every epoch until the test lets it go on."""
     os.environ["WORLD_SIZE"] = "4"
+    if node in gpu_nodes:
+        simulated_gpu.start(simulated_gpu.build())
+        torch.set_default_device("cuda:1")
     members = Members(dist.TCPStore("127.0.0.1", port), node, range(4), timeout_s=30.0)
     torch.manual_seed(node + os.getpid())
     g, d = mlp(4, 8, 3), mlp(3, 8, 1)
@@ -48,6 +52,7 @@ def script(layout, uses_sectors, port, node, say, hear, ends_early=None):
         weights = torch.cat([each.detach().flatten() for each in (d if node else g).parameters()])
         result = {**gan.stats(), "trained": trained, "weights": weights.tolist()}
         gan.close()
+        assert node not in gpu_nodes or simulated_gpu.faults() == []
     except PeerError as error:
         result = str(error)
     say(result)
@@ -62,9 +67,11 @@ def go_on(running, epoch, action=lambda: None, word="go on"):
 
 
 @pytest.mark.parametrize("layout", ["model-parallel", "data-parallel"])
-@pytest.mark.parametrize("uses_sectors", [False, True])
-def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout, uses_sectors):
-    with faults.nodes(partial(script, layout, uses_sectors), 0, 1, 2, 3) as running:
+@pytest.mark.parametrize(("uses_sectors", "gpu_nodes"), [(False, ()), (True, ()), (False, (0, 2, 3))])
+def test_a_killed_site_is_dropped_and_returns_in_the_epoch_of_the_others(layout, uses_sectors, gpu_nodes):
+    if gpu_nodes:
+        simulated_gpu.require()
+    with faults.nodes(partial(script, layout, uses_sectors, gpu_nodes=gpu_nodes), 0, 1, 2, 3) as running:
         go_on(running, 0, lambda: running.signal(signal.SIGKILL, 2))
         go_on(running, 1)
         go_on(running, 2, lambda: running.start(2), "wait for a site")

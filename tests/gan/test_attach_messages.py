@@ -21,8 +21,9 @@ from dance.gan.attached.role import Progress
 
 
 def through(tensor, kind, codec):
-    about, data = tensors.to_bytes(tensor, kind, dance.codec(codec), 0)
-    return tensors.from_bytes(json.loads(json.dumps(about)), memoryview(data), lambda _: None), len(data)
+    [(header, data)] = tensors.to_bytes([tensors.Outgoing(tensor, kind, dance.codec(codec), 0)])
+    header = json.loads(json.dumps(header))
+    return tensors.from_bytes(header, memoryview(data), lambda _: None, tensor.device), len(data)
 
 
 def noise(*shape):

@@ -40,13 +40,16 @@ def _path() -> dance.topology.Topology:
 
 
 def _digest(vector: torch.Tensor) -> str:
-    return blake2b(vector.numpy().tobytes(), digest_size=8).hexdigest()
+    return blake2b(vector.cpu().numpy().tobytes(), digest_size=8).hexdigest()
 
 
-def _gossips(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
+def _gossips(device: str, port: int, node: int, say: Callable[[Any], None], hear: Callable[[], Any]) -> None:
     """Adds ``node`` / 100 to all elements in each step; tells what it holds in every 20th round."""
     store = dist.TCPStore("127.0.0.1", port, is_master=False, wait_for_workers=False)
     theta = torch.full((NUMEL,), float(node))
+    if device != "cpu" and node != 1:
+        simulated_gpu.start(simulated_gpu.build())
+        theta = theta.to(device)
     members = Members(store, node, range(4))
     gossip = dance.ChocoGossip({"w": theta}, _path(), "sign", members=members)
     steps = 0
@@ -55,6 +58,7 @@ def _gossips(port: int, node: int, say: Callable[[Any], None], hear: Callable[[]
         gossip.step()
         steps += 1
         inner = gossip._node
+        assert theta.is_cpu or simulated_gpu.faults() == []
         if gossip.round % 20 == 0:
             held = {peer: _digest(inner.received_from(peer)) for peer in inner.peers}
             copy = _digest(inner.reference)
@@ -80,8 +84,11 @@ def _checked(run: Nodes, *present: int) -> dict[int, Any]:
     return answers
 
 
-def test_the_others_go_on_with_equal_copies_and_an_unmoved_mean() -> None:
-    with nodes(_gossips, 0, 1, 2, 3) as run:
+@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda:1", marks=pytest.mark.slow)])
+def test_the_others_go_on_with_equal_copies_and_an_unmoved_mean(device: str) -> None:
+    if device != "cpu":
+        simulated_gpu.require()
+    with nodes(partial(_gossips, device), 0, 1, 2, 3) as run:
         for _ in range(2):
             _checked(run, 0, 1, 2, 3)
         assert run.next(2) == ["stops"]

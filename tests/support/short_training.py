@@ -32,6 +32,7 @@ RUNS = {
         augment=("colour", "shift", "cutout"),
     ),
     "sectors": replace(SHORT["hub"], acgan=AcganConfig(sectors=True)),
+    "weighted by shares": replace(SHORT["hub"], acgan=AcganConfig(feedback_weights="ua")),
     "gradient penalty": replace(SHORT["md-gan"], loss="wgan-gp"),
     "several generators": replace(SHORT["md-gan"], mixture=3),
     "two discriminators": replace(SHORT["md-gan"], loss="d2gan"),

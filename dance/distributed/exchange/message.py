@@ -7,9 +7,13 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+import torch
+
 from dance.codecs import Codec
 from dance.codecs.header import Header
 from dance.codecs.packet import Packet
+from dance.distributed.device_packets import coding_device
+from dance.distributed.exchange.pcie import move_packet
 from dance.distributed.exchange.traffic import Meters, Traffic
 from dance.distributed.timeouts import drains
 from dance.errors import FrameError, PeerError
@@ -29,7 +33,10 @@ class Message:
 
 @dataclass(frozen=True, kw_only=True)
 class Expected:
-    """A message that ``target`` expects from ``source``; ``codec`` and ``round`` None accept any."""
+    """A message that ``target`` expects from ``source``; ``codec`` and ``round`` None accept any.
+
+    With a CUDA ``device`` the packet arrives on that GPU, to be decoded there, if this build has the kernels.
+    """
 
     source: int
     target: int
@@ -38,6 +45,7 @@ class Expected:
     dtype: str = "float32"
     codec: Codec | None = None
     round: int | None = None
+    device: torch.device | str | None = None
 
     def drains(self, payload_nbytes: int) -> bool:
         """Returns whether to receive and drop a rejected payload, so that its sender is not blocked."""
@@ -104,6 +112,16 @@ class Exchange(Protocol):
 
         A clock that models computing uses ``share`` instead: the part of the node's training in this round.
         """
+
+
+def make_received(expect: Expected, packet: Packet) -> Message:
+    """Returns the message that answers ``expect``, with its checked ``packet`` on the expected device."""
+    if expect.device is not None:
+        device = torch.device(expect.device)
+        if device.type == "cuda" and device.index is None:
+            device = torch.device("cuda", torch.cuda.current_device())
+        packet = move_packet(packet, coding_device(device))
+    return Message(source=expect.source, target=expect.target, kind=expect.kind, packet=packet)
 
 
 def check_boxes(

@@ -28,7 +28,8 @@ from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
 from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
-from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes
+from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
+from dance.distributed.exchange.pcie import Downloads
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.distributed.members import Members
 from dance.distributed.threads import Waiters
@@ -67,7 +68,7 @@ class _Incoming:
     num_bytes: int = 0  # received, whether accepted or not
     raw_bytes: int = 0
     payload_s: float = 0.0  # from its header to its end
-    message: Message | None = None
+    packet: Packet | None = None
     error: Exception | None = None
 
 
@@ -166,7 +167,7 @@ class ProcessGroupExchange:
                 raise FrameError(f"{receive.expect}: {receive.error}") from receive.error
             if receive.error is not None:
                 raise receive.error
-        return [receive.message for receive in receives if receive.message is not None]
+        return [make_received(receive.expect, receive.packet) for receive in receives if receive.packet]
 
     def any(self, flag: bool) -> bool:
         """See `Exchange.any`. Sends one byte from every node to node 0, and one back."""
@@ -266,7 +267,7 @@ class ProcessGroupExchange:
             if self._group is not group:
                 return
             try:
-                receive.message = self._receive_message(receive)
+                receive.packet = self._receive_message(receive)
             except Exception as error:  # raised later: the other threads must finish with their buffers first
                 receive.error = error
         for send in sends:
@@ -276,7 +277,7 @@ class ProcessGroupExchange:
                     return
                 self._wait(work, f"{message.kind} from node {message.source} to node {message.target}")
 
-    def _receive_message(self, receive: _Incoming) -> Message | None:
+    def _receive_message(self, receive: _Incoming) -> Packet | None:
         """Waits for the header, checks it, and fetches the payload. Returns None if the exchange broke."""
         expect = receive.expect
         if not self._wait(receive.work, f"header of {expect}"):
@@ -302,8 +303,7 @@ class ProcessGroupExchange:
             receive.raw_bytes = raw_nbytes(header.numel, header.dtype)
         if rejection is not None:
             raise rejection
-        packet = Packet.from_parts(header, payload, expect=(expect.codec, expect.shape, expect.dtype))
-        return Message(source=expect.source, target=expect.target, kind=expect.kind, packet=packet)
+        return Packet.from_parts(header, payload, expect=(expect.codec, expect.shape, expect.dtype))
 
     def _payload_buffer(self, slot: tuple[int, str, int], num_bytes: int) -> torch.Tensor:
         header, payload = self._buffers[slot]
@@ -360,10 +360,12 @@ class ProcessGroupExchange:
 
 def _prepare_sends(outbox: Sequence[Message]) -> list[_Outgoing]:
     """Returns the messages with their bytes on the host, from where gloo sends, in the canonical order."""
-    sends = []
     for message in outbox:
         message.packet.sender = message.source
-        header_bytes, payload = message.packet._on_host()
+    downloads = Downloads(message.packet for message in outbox)
+    sends = []
+    for message in outbox:
+        header_bytes, payload = downloads.get_packet(message.packet)._on_host()
         header = torch.frombuffer(bytearray(header_bytes), dtype=torch.uint8)
         if not payload.flags.writeable:  # torch does not accept read-only memory
             payload = payload.copy()

@@ -10,14 +10,14 @@ from __future__ import annotations
 
 from collections import defaultdict, deque
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import replace
 from typing import NamedTuple
 
 from dance.bandwidth import Links
 from dance.codecs import HEADER_NBYTES
 from dance.codecs.header import Header, parse_header
 from dance.codecs.packet import Packet
-from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes
+from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
+from dance.distributed.exchange.pcie import Downloads
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.errors import FrameError, PeerError
 
@@ -92,7 +92,7 @@ class SimulatedExchange:
             except (FrameError, PeerError) as error:
                 errors.append(error)
             else:
-                inbox.append(replace(message, packet=packet))
+                inbox.append(make_received(expect, packet))
         if errors:
             raise errors[0]
         return inbox
@@ -195,7 +195,8 @@ class SimulatedExchange:
 def _make_headers(outbox: Sequence[Message]) -> dict[Packet, Header]:
     """Returns the header of each distinct packet. Raises for packets that cannot be sent."""
     packets = dict.fromkeys(message.packet for message in outbox)
-    return {packet: parse_header(packet.header()) for packet in packets}
+    downloads = Downloads(packets)  # for the checksums
+    return {packet: parse_header(downloads.get_packet(packet).header()) for packet in packets}
 
 
 def _match_messages(outbox: Sequence[Message], expected: Sequence[Expected]) -> list[Message]:

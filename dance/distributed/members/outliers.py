@@ -9,7 +9,7 @@ from statistics import median
 import torch
 
 from dance.codecs.coding import decode
-from dance.codecs.packet import Packet
+from dance.codecs.packet import Packet, is_on_gpu
 from dance.errors import PeerError
 
 
@@ -23,7 +23,8 @@ class OutlierError(PeerError):
 
 def size_of(packet: Packet) -> float:
     """Returns the L2 norm of the decoded ``packet``."""
-    change = decode(packet, out=torch.empty(packet.numel, dtype=torch.float32, device="cpu"))
+    device = packet.payload.device if is_on_gpu(packet) else "cpu"
+    change = decode(packet, out=torch.empty(packet.numel, dtype=torch.float32, device=device))
     return float(torch.linalg.vector_norm(change, dtype=torch.float64))
 
 

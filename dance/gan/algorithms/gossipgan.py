@@ -79,7 +79,8 @@ class Gossipgan(Algorithm):
         for message in self.network.deliver(outbox, expected):
             with self.network.computing(message.target):
                 nets = self._nets(message.target, message.kind)
-                arrived = torch.split(content(message.packet), [len(net.theta) for net in nets])
+                model = content(message.packet, self.network.device)
+                arrived = torch.split(model, [len(net.theta) for net in nets])
                 for net, theta in zip(nets, arrived, strict=True):
                     net.theta.lerp_(theta.to(net.theta.device), 0.5)
 

@@ -67,16 +67,19 @@ class Mdgan(Algorithm):
                 for node in self.network.d_ids:
                     both = batches[self._batch(node)], batches[self._batch(node + 1)]
                     outgoing[node] = torch.stack(both)
-        return self.network.from_hub("image", outgoing, (2, self.config.batch_size, *self.shape), round_index)
+        shape = (2, self.config.batch_size, *self.shape)
+        return self.network.from_hub("image", outgoing, shape, round_index, device=self.network.device)
 
     def _feedback(self, round_index: int, images: Mapping[int, Sequence[Tensor]]) -> None:
         """Sends gradients at the first batch to the server, which sums those of one batch and steps."""
         outgoing = {node: found[0] for node, found in self.workers.feedback(images).items()}
         shape = (self.config.batch_size, *self.shape)
-        arrived = self.network.to_hub("feedback", outgoing, shape, round_index)
+        arrived = self.network.to_hub("feedback", outgoing, shape, round_index, device=self.network.device)
         if HUB in self.generators:
             with self.network.computing(HUB, share=ABSORB):
-                total = {batch: torch.zeros(shape) for batch in range(self.num_batches)}
+                total = {
+                    batch: torch.zeros(shape, device=self.network.device) for batch in range(self.num_batches)
+                }
                 for node, gradient in arrived.items():
                     total[self._batch(node)] += gradient
                 self.generators[HUB].step_from_feedback(total, len(arrived) * self.config.batch_size)
@@ -90,7 +93,14 @@ class Mdgan(Algorithm):
         shape = next(iter(thetas.values())).shape if thetas else ()
         # `transfer` decodes all models before any is overwritten: a simulated packet may alias one.
         arrived = self.network.transfer(
-            "model", outgoing, edges, shape, round_index, every=self.swap_every, reports=False
+            "model",
+            outgoing,
+            edges,
+            shape,
+            round_index,
+            every=self.swap_every,
+            reports=False,
+            device=self.network.device,
         )
         for (_, node), theta in arrived.items():
             thetas[node].copy_(theta)

@@ -99,23 +99,29 @@ class SkewMeter:
     """Measures in some early rounds whether each site keeps pulling the networks in a direction of its own.
 
     ``table`` has a row of `WIDTH` numbers for each rank, and is averaged between `note` and `measure`.
+    The changes that it notes have the size and the device of ``weights``.
     """
 
     WIDTH = 1 + skew.SIZE
     ROUNDS = range(5, 11)  # the first ones barely depend on the data
 
-    def __init__(self, table: Tensor, node: int) -> None:
+    def __init__(self, table: Tensor, node: int, weights: Tensor) -> None:
         self.rounds = 0
         self.value: float | None = None
         self._table = table
         self._node = node
         self._sketches: list[Tensor] = []
+        self._sketcher: skew.Sketcher | None = skew.Sketcher(len(weights), 0, weights.device)
 
     def note(self, change: Tensor) -> None:
-        if self.rounds in self.ROUNDS:
-            with torch.device("cpu"):
-                sketch = skew.Sketcher(len(change), 0)(change)
-            self._table.zero_()[self._node] = torch.cat([sketch.new_ones(1), sketch])
+        if self.rounds >= self.ROUNDS.stop:
+            self._sketcher = None  # it is larger than the weights
+        elif self.rounds in self.ROUNDS:
+            if self._sketcher is None:  # an earlier checkpoint was loaded
+                self._sketcher = skew.Sketcher(len(change), 0, change.device)
+            self._table.zero_()
+            self._table[self._node, 0] = 1.0
+            self._table[self._node, 1:].copy_(self._sketcher(change))
 
     def measure(self, sites: Sequence[int]) -> float | None:
         """Reads the sketches of a round. Returns the skew once, when the measurement is complete."""

@@ -15,6 +15,7 @@ import time
 import warnings
 from collections.abc import Callable, Mapping
 from concurrent.futures import Future
+from contextlib import nullcontext
 from dataclasses import dataclass
 from functools import partial
 from typing import Any, NamedTuple
@@ -25,7 +26,9 @@ from torch import Tensor, nn
 from torch.optim import Optimizer
 
 import dance.distributed as dd
+from dance.distributed.bypass import bypass
 from dance.distributed.members import Members
+from dance.distributed.streams import use_stream
 from dance.gan.attached import weights
 from dance.gan.attached.advice import (
     RemoteBytes,
@@ -70,7 +73,7 @@ class RoundInFlight:
 
 
 class SharedState(nn.Module):
-    """The stand-in that `LocalSGD` averages."""
+    """The stand-in that `LocalSGD` averages. Weights and statistics stay on a GPU; the tables do not."""
 
     statistics: Tensor
     rows: Tensor
@@ -83,10 +86,12 @@ class SharedState(nn.Module):
         self, parameters: list[Tensor], statistics: list[Tensor], constants: list[Tensor], world_size: int
     ) -> None:
         super().__init__()
-        self.weights = nn.Parameter(weights.flattened(parameters))
-        self.register_buffer("statistics", weights.flattened(statistics))
-        self.register_buffer("rows", self.weights.new_zeros(world_size, 1 + len(Row._fields), 2))
-        self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH))
+        self.weights = nn.Parameter(weights.flatten(parameters))
+        self.register_buffer("statistics", weights.flatten(statistics, self.weights.device))
+        self.register_buffer(
+            "rows", self.weights.new_zeros(world_size, 1 + len(Row._fields), 2, device="cpu")
+        )
+        self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
         for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
             self.register_buffer(f"constant_{index}", constant.detach().cpu(), persistent=False)
 
@@ -142,7 +147,7 @@ class Worker(Role):
         world_size = dist.get_world_size() if members is None else _world_size()
         self._shared = SharedState(self.side.trained(), self._statistics(), constants, world_size)
         if extra_steps:
-            self._shared.register_buffer("paces", self._shared.weights.new_zeros(world_size))
+            self._shared.register_buffer("paces", self._shared.rows.new_zeros(world_size))
         self._group = new_gloo_group() if members is None else None
         self._make_local = partial(
             LocalSGD,
@@ -169,7 +174,7 @@ class Worker(Role):
         self._was_done = False
         self._has_warned = False
         self._lone_site: int | None = None  # the only rank with data, whose weights are then copied exactly
-        self._skew = SkewMeter(self._shared.sketches, self._node)
+        self._skew = SkewMeter(self._shared.sketches, self._node, self._shared.weights)
         self._remote: RemoteBytes | None = RemoteBytes(g, d, codecs)  # until the layouts are compared
         if self._local.round:
             self._join()
@@ -202,7 +207,10 @@ class Worker(Role):
         self._steps_since_round = -1  # `is_over` is called once before the first batch
         if self._until > progress.step:  # it has joined a running epoch
             return self._until
-        if not self._local.round and weights.learned(self.side.trained(), self._shared.weights.data).any():
+        if (
+            not self._local.round
+            and weights.compute_change(self.side.trained(), self._shared.weights.data).any()
+        ):
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
         if self._group is not None and not self._has_begun:
             self._take_newest_networks()
@@ -231,8 +239,8 @@ class Worker(Role):
         dist.all_reduce(steps, group=self._group)
         if steps.min() < steps.max():
             self._copy_networks(int(steps.argmax()))
-            self._shared.weights.data.copy_(weights.flattened(self.side.trained()))
-            self._shared.statistics.copy_(weights.flattened(self._statistics()))
+            self._shared.weights.data.copy_(weights.flatten(self.side.trained()))
+            self._shared.statistics.copy_(weights.flatten(self._statistics()))
             self._local = self._make_local()
 
     def _exchange_rows(self, length: int) -> dict[int, Row]:
@@ -302,10 +310,11 @@ class Worker(Role):
         """Starts a round in a thread. It cannot end the epoch, because this rank is not done in it."""
         bytes_before = self._local.bytes_sent
         self._prepare_round(done=False)
-        trained = weights.flattened(self.side.trained())
-        statistics = weights.flattened(self._statistics())
+        device = self._shared.weights.device
+        trained = weights.flatten(self.side.trained(), device)
+        statistics = weights.flatten(self._statistics(), device)
         warnings.filterwarnings("ignore", _UNSENT, module=__name__)  # a thread cannot catch warnings
-        return RoundInFlight(_run_in_thread(self._local.sync), trained, statistics, bytes_before)
+        return RoundInFlight(_run_in_thread(self._local.sync, device), trained, statistics, bytes_before)
 
     def _begin_extra_step(self, flight: RoundInFlight) -> None:
         self.is_late = True
@@ -318,8 +327,8 @@ class Worker(Role):
         self._in_flight = None
         self.is_late = False
         self._wait_for(flight.future.result)
-        weight_change = weights.learned(self.side.trained(), flight.trained)
-        statistics_change = weights.learned(self._statistics(), flight.statistics)
+        weight_change = weights.compute_change(self.side.trained(), flight.trained)
+        statistics_change = weights.compute_change(self._statistics(), flight.statistics)
         self._end_round(flight.bytes_before)
         if weights.is_sound(self.side, self._node, weight_change, statistics_change):
             # Running statistics start from the mean: with their change added, a variance could be negative.
@@ -362,7 +371,8 @@ class Worker(Role):
     def _copy_networks(self, source: int) -> None:
         for tensor in self.side.tensors():
             host_tensor = tensor.detach().cpu().contiguous()
-            dist.broadcast(host_tensor, source, self._group)
+            with bypass():
+                dist.broadcast(host_tensor, source, self._group)
             tensor.data.copy_(host_tensor)
 
     def _run_step_hooks(self, steps: int) -> None:
@@ -371,8 +381,8 @@ class Worker(Role):
                 optimizer.step()  # without gradients only its hooks run, such as a moving average
 
     def _add_progress(self) -> None:
-        weight_change = weights.learned(self.side.trained(), self._shared.weights.data)
-        statistics_change = weights.learned(self._statistics(), self._shared.statistics)
+        weight_change = weights.compute_change(self.side.trained(), self._shared.weights.data)
+        statistics_change = weights.compute_change(self._statistics(), self._shared.statistics)
         if not weights.is_sound(self.side, self._node, weight_change, statistics_change):
             weight_change.zero_()
             statistics_change.zero_()
@@ -470,13 +480,18 @@ def _find_statistics(side: Side) -> list[tuple[nn.Module, str]]:
     return statistics
 
 
-def _run_in_thread(action: Callable[[], None]) -> Future[None]:
-    """Unlike the thread of an executor, this one does not keep a failed script from ending."""
+def _run_in_thread(action: Callable[[], None], device: torch.device) -> Future[None]:
+    """Runs ``action`` in the caller's stream of ``device``.
+
+    Unlike the thread of an executor, this one does not keep a failed script from ending.
+    """
     future: Future[None] = Future()
+    in_stream = use_stream(torch.cuda.current_stream(device)) if device.type == "cuda" else nullcontext()
 
     def run() -> None:
         try:
-            action()
+            with in_stream:
+                action()
         except BaseException as error:
             future.set_exception(error)
         else:

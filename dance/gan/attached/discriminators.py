@@ -8,6 +8,7 @@ from typing import Any
 import torch
 
 from dance.codecs.packet import Packet
+from dance.distributed.exchange.pcie import Downloads
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.errors import FrameError, PeerError
 from dance.gan.attached import weights
@@ -45,7 +46,7 @@ class Discriminators:
     def restart(self, roster: Roster, sites: Sequence[int], first: int) -> Sequence[int]:
         """Begins anew at step ``first``, after sites that joined took a peer's weights; returns the peers."""
         self._transfer_weights(roster, sites)
-        theta = weights.flattened(self._side.trained())
+        theta = weights.flatten(self._side.trained())
         if self._node is not None and not theta.isfinite().all():
             theta = self._node.theta
         self._node = None
@@ -60,7 +61,7 @@ class Discriminators:
         """Forgets the neighbours' weights. All sites call it together, between two epochs."""
         if self._node is not None:
             self._knows_copies = False
-            self._make_node(weights.flattened(self._side.trained()), self._node.ids)
+            self._make_node(weights.flatten(self._side.trained()), self._node.ids)
 
     def _make_node(self, theta: torch.Tensor, sites: Sequence[int]) -> Sequence[int]:
         graph = ring(len(sites))
@@ -101,7 +102,8 @@ class Discriminators:
     def _send_packet(self, node: GossipNode) -> None:
         node.codec = self._links.choose(_KIND, len(node.theta), node.peers) if self._knows_copies else "none"
         packet = next(iter(node.encode().values()))
-        data = torch.frombuffer(bytearray(packet.to_bytes()), dtype=torch.uint8)
+        host_packet = Downloads([packet]).get_packet(packet)
+        data = torch.frombuffer(bytearray(host_packet.to_bytes()), dtype=torch.uint8)
         self._knows_copies = True
         messages = {peer: [Part(data)] for peer in node.peers}
         self._links.send(messages, raw_nbytes=node.theta.nbytes - len(data), is_gossip=True)
@@ -112,13 +114,13 @@ class Discriminators:
         if node is None:
             return
         parameters = self._side.trained()
-        change = weights.learned(parameters, node.theta)
+        change = weights.compute_change(parameters, node.theta)
         packets = self._receive_packets(len(change))
         if packets and not self._has_stopped:
             node.receive(packets)
         if weights.is_sound(self._side, self._links.node, change):
             if self._has_stopped:
-                node.theta.copy_(weights.flattened(parameters))  # to return to after a NaN
+                node.theta.copy_(weights.flatten(parameters))  # to return to after a NaN
                 return
             node.theta.add_(change, alpha=self.factor)
         weights.assign(parameters, node.theta)
@@ -167,5 +169,5 @@ class Discriminators:
             node.load_state_dict(state["node"])
             self._knows_copies = state["knows_copies"]
         else:  # other neighbours: the first packets are then uncompressed
-            node.theta.copy_(weights.flattened(self._side.trained()))
+            node.theta.copy_(weights.flatten(self._side.trained()))
             self._knows_copies = False

@@ -226,11 +226,13 @@ class Links:
         if numels.total() > MOST_NUMEL:
             raise ValueError(f"attach: a message has {numels.total():,} elements, the limit is 2^28")
         codecs = {kind: self.choose(kind, numel, [peer]) for kind, numel in numels.items() if kind}
-        entries: list[_Entry] = []
-        payloads = []
+        outgoing = []
         for index, (tensor, kind) in enumerate(leaves):
             seed = derive_seed(0, self._progress.step, self.node, f"{peer} {index}", kind)
-            header, payload = tensors.to_bytes(tensor, kind, codecs.get(kind), seed)
+            outgoing.append(tensors.Outgoing(tensor, kind, codecs.get(kind), seed))
+        entries: list[_Entry] = []
+        payloads = []
+        for header, payload in tensors.to_bytes(outgoing):
             if self._device.type == "cpu" and not is_gossip:
                 header["on_cpu"] = False
             entries.append({**header, "nbytes": len(payload)})
@@ -270,9 +272,7 @@ class Links:
             self._estimates[peer] = estimate
 
 
-def _decode_tensors(
-    entries: Iterable[_Entry], payloads: memoryview, device: torch.device | str
-) -> list[Tensor]:
+def _decode_tensors(entries: Iterable[_Entry], payloads: memoryview, device: torch.device) -> list[Tensor]:
     total_numel = 0
 
     def admit(numel: int) -> None:
@@ -285,9 +285,7 @@ def _decode_tensors(
     start = 0
     for entry in entries:
         end = start + entry["nbytes"]
-        tensor = tensors.from_bytes(entry, payloads[start:end], admit)
-        if not entry["on_cpu"]:
-            tensor = tensor.to(device)
-        leaves.append(tensor)
+        target = torch.device("cpu") if entry["on_cpu"] else device
+        leaves.append(tensors.from_bytes(entry, payloads[start:end], admit, target))
         start = end
     return leaves

@@ -6,7 +6,6 @@ them, and leave together with the step and the next call. A step therefore costs
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -19,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
+from dance.distributed.exchange.pcie import are_finite
 from dance.gan.attached import stand_ins, trees
 from dance.gan.attached.modes import CallModes, Modes, read_hyperparameters
 from dance.gan.attached.protocol import Call, CallResult, Change, Gradients, Inputs, Norms, Request, Step
@@ -278,7 +278,7 @@ class RemoteGenerator:
                 )
             outputs.append([(graph.call_number, index) for graph, index in backward_pass])
             feedback.append(list(backward_pass.values()))
-        self._is_finite = all(math.isfinite(grad.float().sum()) for grads in feedback for grad in grads)
+        self._is_finite = are_finite(grad for grads in feedback for grad in grads)
         if not self._is_finite:
             outputs = []
             feedback = []

@@ -18,6 +18,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
+from dance.distributed.exchange.pcie import upload_tensor
 
 _MIN_QUANTILE = 1e-15  # the quantiles 0 and 1 are infinite
 
@@ -56,7 +57,7 @@ class Sectors:
         generator = self._make_generator(options.get("generator"))
         rows = torch.randn(noise.numel(), generator=generator, dtype=torch.float64, device="cpu")
         self._move_into_sector(rows.view(batch_size, -1))
-        noise.detach().copy_(rows.view(noise.shape))
+        noise.detach().copy_(upload_tensor(rows.view(noise.shape).to(noise.dtype), noise.device))
         return noise
 
     def _make_generator(self, source: torch.Generator | None) -> torch.Generator:

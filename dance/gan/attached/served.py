@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
@@ -13,6 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
+from dance.distributed.exchange.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.modes import Modes
@@ -244,5 +244,4 @@ def _list_tensors(tree: object) -> list[Tensor]:
 
 
 def _are_finite(tensors: list[Tensor]) -> bool:
-    sums = [tensor.detach().sum(dtype=torch.float32) for tensor in tensors if tensor.is_floating_point()]
-    return all(map(math.isfinite, sums))
+    return are_finite(tensor for tensor in tensors if tensor.is_floating_point())

@@ -1,21 +1,23 @@
-"""Tensors of the user's networks as one float32 vector on the host, which sites average or gossip."""
+"""Tensors of the user's networks as one float32 vector, which sites average or gossip."""
 
 from __future__ import annotations
 
-import math
 from collections.abc import Iterator, Sequence
 
 import torch
 from torch import Tensor
 
+from dance.distributed.device_packets import coding_device
+from dance.distributed.exchange.pcie import are_finite
 from dance.gan.attached.role import LOG, Side
 
 
-def flattened(tensors: Sequence[Tensor]) -> Tensor:
-    """Returns a copy of ``tensors`` as one vector."""
+def flatten(tensors: Sequence[Tensor], device: torch.device | None = None) -> Tensor:
+    """Returns a copy of ``tensors`` as one vector on ``device``; by default where the first is encoded."""
     if not tensors:
-        return torch.zeros(0, dtype=torch.float32, device="cpu")
-    parts = [tensor.detach().flatten().to("cpu", torch.float32) for tensor in tensors]
+        return torch.zeros(0, dtype=torch.float32, device=device or "cpu")
+    device = device or coding_device(tensors[0].device)
+    parts = [tensor.detach().flatten().to(device, torch.float32) for tensor in tensors]
     return torch.cat(parts)
 
 
@@ -25,7 +27,7 @@ def assign(tensors: Sequence[Tensor], vector: Tensor) -> None:
         tensor.data.copy_(part.view(tensor.shape))
 
 
-def learned(tensors: Sequence[Tensor], vector: Tensor) -> Tensor:
+def compute_change(tensors: Sequence[Tensor], vector: Tensor) -> Tensor:
     """Returns how ``tensors`` have changed since ``vector`` was assigned to them, and rounded if need be."""
     if sum(tensor.numel() for tensor in tensors) != len(vector):
         raise ValueError(
@@ -33,12 +35,12 @@ def learned(tensors: Sequence[Tensor], vector: Tensor) -> Tensor:
             "attach, and freeze those that start later"
         )
     start = [part.to(tensor.dtype) for tensor, part in _pair_with_parts(tensors, vector)]
-    return flattened(tensors) - flattened(start)
+    return flatten(tensors, vector.device) - flatten(start, vector.device)
 
 
 def is_sound(side: Side, node: int, *changes: Tensor) -> bool:
     """Returns whether ``changes`` are finite. If not, it warns and clears what the NaN may have spoiled."""
-    if all(math.isfinite(change.sum()) for change in changes):
+    if are_finite(changes):
         return True
     LOG.warning("dance.gan: site %d has NaN or infinity in its weights; it returns to the shared ones", node)
     for optimizer in side.optimizers:

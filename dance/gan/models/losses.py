@@ -184,7 +184,7 @@ class Weighting:
             values = torch.stack([self.loss(row) for row in logits]) / logits.shape[1]
             return logits.shape[1] * (torch.softmax(self.sharpness * values, 0) * values).sum()
         if self.scheme == "ua":
-            prior = torch.tensor(self.shares, dtype=logits.dtype).log()
+            prior = torch.tensor(self.shares, dtype=logits.dtype, device=logits.device).log()
             return self.loss(torch.logsumexp(prior[:, None] + logits, 0))
         raise ValueError(f"feedback weights: unknown {self.scheme!r}; choose from {', '.join(SCHEMES)}")
 

@@ -20,15 +20,19 @@ import dance
 from dance.bandwidth import LinkEstimate, LinkInfo, LinkMeter
 from dance.codecs import Codec, Lossless
 from dance.codecs.packet import Packet, derive_seed
+from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange import Exchange, Expected, Message
+from dance.distributed.exchange.pcie import move_packet
 from dance.distributed.members import OutlierError, outliers, size_of
 from dance.gan.config import POINT, RunConfig, codec_text
+from dance.gan.config.process import node_device
 from dance.policy import Auto, Send
 
 Edge = tuple[int, int]  # (source, target)
 
 HUB = 0
 NONE, FP16 = dance.codec("none"), dance.codec("fp16")
+_CPU = torch.device("cpu")
 LINK = "link"
 REPORT_EVERY = 5
 _LINK_NUMEL = len(fields(LinkEstimate))
@@ -59,6 +63,8 @@ class Network:
 
     def __init__(self, config: RunConfig, exchange: Exchange, image_numel: int) -> None:
         self.exchange = exchange
+        self.device = coding_device(node_device(config))
+        """Where images, gradients and weights are encoded and decoded, and their residuals are kept."""
         self.local_nodes = frozenset(exchange.nodes) - exchange.lost
         self.seed = config.seed
         self.g_ids = list(range(config.num_nodes - config.d_nodes))
@@ -97,8 +103,9 @@ class Network:
         every: int = 1,
         codec: Codec | None = None,
         reports: bool | None = None,
+        device: torch.device = _CPU,
     ) -> dict[Edge, Tensor]:
-        """Sends a tensor along each edge and returns those that arrived here, as new tensors.
+        """Sends a tensor along each edge and returns those that arrived here, as new tensors on `device`.
 
         edges: those of the whole run, identical at every node. outgoing: the tensors that local nodes send.
         every, codec: as in `packet`. reports: as in `deliver`.
@@ -111,7 +118,7 @@ class Network:
         expected = self.expected(kind, edges, shape, round_index)
         if codec is not None:
             expected = [replace(each, codec=codec) for each in expected]
-        return self.decoded(self.deliver(outbox, expected, round_index, edges, reports=reports))
+        return self.decoded(self.deliver(outbox, expected, round_index, edges, reports=reports), device)
 
     def to_hub(
         self,
@@ -141,12 +148,12 @@ class Network:
         arrived = self.transfer(kind, outgoing, edges, shape, round_index, **options)
         return {node: tensor for (_, node), tensor in arrived.items()}
 
-    def decoded(self, inbox: Sequence[Message]) -> dict[Edge, Tensor]:
+    def decoded(self, inbox: Sequence[Message], device: torch.device = _CPU) -> dict[Edge, Tensor]:
         """Decodes messages of one kind, by edge, and charges the time to the targets' clocks."""
         arrived = {}
         for message in inbox:
             with self.computing(message.target):
-                arrived[message.source, message.target] = content(message.packet)
+                arrived[message.source, message.target] = content(message.packet, device)
         return arrived
 
     # ---- the steps of `transfer`, for messages of several kinds that travel together -----------------------
@@ -326,19 +333,21 @@ def encoded(
     """Encodes a tensor of any device, with a seed derived from run, step, sender and key."""
     seed = derive_seed(run_seed, step, source, key, "packet")
     if residual is None:
+        tensor = tensor.to(coding_device(tensor.device))
         if isinstance(codec, Lossless):  # it keeps NaN, for which other codecs raise
-            dance.encode(tensor.cpu(), NONE)
-        packet = dance.encode(tensor.cpu(), codec, seed=seed)
+            dance.encode(tensor, NONE).check_finite()
+        packet = dance.encode(tensor, codec, seed=seed)
     else:
-        packet = dance.encode_feedback(tensor.cpu(), residual, codec, seed=seed)
-    packet.sender, packet.round = source, step
+        packet = dance.encode_feedback(tensor.to(residual.device), residual, codec, seed=seed)
+    packet.sender = source
+    packet.round = step
     return packet
 
 
-def content(packet: Packet) -> Tensor:
-    """Decodes a packet into a new CPU tensor."""
-    out = torch.empty(packet.shape)
-    dance.decode(packet, out=out)
+def content(packet: Packet, device: torch.device = _CPU) -> Tensor:
+    """Decodes a packet of any device into a new tensor on `device`."""
+    out = torch.empty(packet.shape, device=device)
+    dance.decode(move_packet(packet, device), out=out)
     if isinstance(packet.codec, Lossless) and not out.isfinite().all():
         raise dance.FrameError(f"node {packet.sender} sent values that are not finite")
     return out

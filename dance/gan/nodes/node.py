@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
+from dance.distributed.exchange.pcie import upload_tensor
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of, model_of
 from dance.gan.config.process import node_device
@@ -236,7 +237,7 @@ class GNode(_Node):
     def _noise(self, round_index: int, key: int, size: int) -> Tensor:
         random = rng(self.config.seed, round_index, self.node, f"noise.{key}", "image")
         randn = self.noise_sources.get(key, torch.randn)
-        return randn(size, self.config.latent, generator=random).to(self.device)
+        return upload_tensor(randn(size, self.config.latent, generator=random), self.device)
 
 
 class DNode(_Node):

@@ -20,7 +20,9 @@ from torch import Tensor
 
 import dance
 from dance.codecs.packet import Packet, derive_seed
+from dance.distributed.buffers import divide_exactly
 from dance.distributed.exchange import Message
+from dance.distributed.exchange.pcie import move_packet
 from dance.gan.algorithms.acgan.gossip import MOMENT
 from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
 from dance.gan.nodes.node import DNode, GNode
@@ -57,10 +59,11 @@ class FeedbackAverage:
         self.kind, self.down, self.keys = kind, down or kind, keys or (kind, kind)
         self.followers = list(followers)
         members = {HUB, *network.d_ids} & network.local_nodes if feedback else ()
-        self.residuals = {node: torch.zeros(numel) for node in members}
+        self.residuals = {node: torch.zeros(numel, device=network.device) for node in members}
         self.sent: dict[int, Packet] = {}
         self.moment: Tensor | None = None
         self.measures = False
+        self._sketcher: Sketcher | None = None
         self.skew: float | None = None
         self.sketches: Tensor | None = None  # at the hub: those of the last average
 
@@ -80,20 +83,23 @@ class FeedbackAverage:
         send one, and all count equally. receivers: the workers that get the mean; None: all.
         Returns None if this process has neither the hub nor a node that gets the mean.
         """
-        network, vectors = self.network, {node: vector.cpu() for node, vector in vectors.items()}
+        network = self.network
+        vectors = {node: vector.to(network.device) for node, vector in vectors.items()}
         senders = network.d_ids if weights is None else list(weights)
         receivers = network.d_ids if receivers is None else receivers
-        sketcher = None
-        if self.measures and vectors:  # equal at all nodes and for all averages
-            sketcher = Sketcher(self.numel, derive_seed(network.seed, 0, HUB, SKETCH, "draw"))
+        if not self.measures:
+            self._sketcher = None
+        elif vectors and self._sketcher is None:  # equal at all nodes and for all averages
+            seed = derive_seed(network.seed, 0, HUB, SKETCH, "draw")
+            self._sketcher = Sketcher(self.numel, seed, network.device)
         outbox: list[Message] = []
         for node, vector in vectors.items():
             packets = {self.kind: self._packet(self.kind, vector, node, [HUB], turn)}
             if moments is not None and self.num_moments:
                 packets[MOMENT] = network.packet(MOMENT, moments[node], node, [HUB], turn)
-            if sketcher is not None:
+            if self._sketcher is not None:
                 with network.computing(node):
-                    sketch = sketcher(vector)
+                    sketch = self._sketcher(vector)
                 packets[SKETCH] = network.packet(SKETCH, sketch, node, [HUB], turn)
             outbox += addressed(node, [HUB], packets)
         inbox = self._deliver(self.kind, outbox, [(node, HUB) for node in senders], turn)
@@ -107,8 +113,8 @@ class FeedbackAverage:
         known = known or {message.kind: message.packet for message in inbox}
         if not known:
             return None
-        self.moment = content(known[MOMENT]) if self.num_moments else None
-        return content(known[self.down])
+        self.moment = content(known[MOMENT], network.device) if self.num_moments else None
+        return content(known[self.down], network.device)
 
     def state(self, node: int) -> tuple[dict[str, Tensor], dict[str, Any]]:
         tensors = {"residual": self.residuals[node]} if node in self.residuals else {}
@@ -150,12 +156,12 @@ class FeedbackAverage:
         """Returns the hub's packets for all: the mean, and that of the second moments. Updates the skew."""
         by_kind = {kind: [m for m in inbox if m.kind == kind] for kind in (self.kind, MOMENT, SKETCH)}
         with self.network.computing(HUB):
-            total = torch.zeros(self.numel)
+            total = torch.zeros(self.numel, device=self.network.device)
             for message in by_kind[self.kind]:
                 weight = 1.0 if weights is None else weights[message.source]
-                dance.decode(message.packet, out=total, add=True, weight=weight)
+                dance.decode(move_packet(message.packet, total.device), out=total, add=True, weight=weight)
             if weights is None:
-                total.div_(len(by_kind[self.kind]))
+                divide_exactly(total, len(by_kind[self.kind]))
         packets = {self.down: self._packet(self.down, total, HUB, receivers, turn)}
         if by_kind[MOMENT]:
             mean = torch.stack([content(message.packet) for message in by_kind[MOMENT]]).mean(0)
@@ -200,7 +206,7 @@ class ModelAverage:
         self.whole = whole
         if whole:  # models and their average are rounded independently
             options |= {"feedback": False, "keys": (f"{kind}.{HUB}", options["down"])}
-        self.reference = torch.cat([w.cpu(), theta.cpu()])
+        self.reference = torch.cat([w.to(network.device), theta.to(network.device)])
         self.w, self.theta = torch.split(self.reference, [len(w), len(theta)])
         self.average = FeedbackAverage(network, len(self.reference), kind, **options)
 
@@ -212,7 +218,7 @@ class ModelAverage:
         if self.whole:
             self.reference.zero_()
         vectors = {
-            node: torch.cat([generators[node].net.theta, d.net.theta]).cpu().sub_(self.reference)
+            node: torch.cat([generators[node].net.theta, d.net.theta]).to(self.reference).sub_(self.reference)
             for node, d in discriminators.items()
             if weights is None or node in weights
         }

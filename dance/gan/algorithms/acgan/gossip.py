@@ -28,7 +28,7 @@ COPY = "copy"
 class Gossip:
     """A gossip of all D-Nodes every `period` rounds; in a round that is `due`: `begin`, deliver, `end`.
 
-    `thetas` are the vectors of this process's nodes, all equal to `start` now; on a GPU a copy gossips.
+    `thetas` are the vectors of this process's nodes, all equal to `start` now.
     optimizers: those of the same nodes, where they share their `num_moments` second moments.
     """
 
@@ -62,15 +62,15 @@ class Gossip:
         options = GossipOptions(codec=codec, step_size=step_size, run_seed=config.seed, key=kind)
         self.thetas = dict(thetas)
         self.nodes: dict[int, HubNode | GossipNode] = {
-            node: HubNode(theta.cpu(), node, options)
+            node: HubNode(theta.to(network.device), node, options)
             if self.graph is None
-            else GossipNode(theta.cpu(), self.graph, ids.index(node), options, ids=ids)
+            else GossipNode(theta.to(network.device), self.graph, ids.index(node), options, ids=ids)
             for node, theta in thetas.items()
         }
         self.relay: HubRelay | None = None
         if self.graph is None and HUB in network.local_nodes:
             options = GossipOptions(codec=codec, run_seed=config.seed, key=kind)
-            self.relay = HubRelay(start.cpu(), HUB, len(ids), options)
+            self.relay = HubRelay(start.to(network.device), HUB, len(ids), options)
 
     def due(self, round_index: int) -> bool:
         return (round_index + 1) % self.period == 0
@@ -181,7 +181,9 @@ class Gossip:
             for node, peer in edges
             if node in states
         }
-        arrived = self.network.transfer(COPY, outgoing, edges, (self.numel,), self.index)
+        arrived = self.network.transfer(
+            COPY, outgoing, edges, (self.numel,), self.index, device=self.network.device
+        )
         for node, gossip in self.nodes.items():
             copies = {f"received.{source}": copy for (source, to), copy in arrived.items() if to == node}
             if f"received.{node}" in states[node]:  # a weighted sum in place of copies
@@ -211,7 +213,7 @@ class Gossip:
         for message in network.deliver(outbox, expected):
             with network.computing(message.target):
                 if message.kind == MOMENT:
-                    self.optimizers[message.target].set_second_moment(content(message.packet))
+                    self.optimizers[message.target].set_second_moment(content(message.packet, network.device))
                 else:
                     gossip = self.nodes[message.target]
                     assert isinstance(gossip, HubNode)
@@ -227,11 +229,12 @@ class Gossip:
                 gossip.receive({m.source: m.packet for m in arrived if m.kind != MOMENT})
                 if self.optimizers:
                     optimizer = self.optimizers[node]
-                    mixed = optimizer.local_second_moment().cpu() * float(weights[gossip.position])
+                    moment = optimizer.local_second_moment().to(self.network.device)
+                    mixed = moment * float(weights[gossip.position])
                     for message in arrived:
                         if message.kind == MOMENT:
                             weight = weights[self.network.d_ids.index(message.source)]
-                            mixed += content(message.packet) * float(weight)
+                            mixed += content(message.packet, mixed.device) * float(weight)
                     optimizer.set_second_moment(mixed)
 
     def _agree(self) -> None:

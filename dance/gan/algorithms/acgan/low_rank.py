@@ -45,12 +45,16 @@ class LowRankAverage:
         ]
         self.sizes = start.sizes
         self.residuals = {
-            node: torch.zeros(sum(start.sizes)) for node in network.d_ids if node in network.local_nodes
+            node: torch.zeros(sum(start.sizes), device=network.device)
+            for node in network.d_ids
+            if node in network.local_nodes
         }
         seed = derive_seed(network.seed, 0, 0, "directions", "init")
         generator = torch.Generator().manual_seed(seed >> 1)
         # Uniform, because `torch.rand` gives the same bits on every CPU.
-        self._noise = [torch.rand(r, m, generator=generator) - 0.5 for _, m, r in self.shapes]
+        self._noise = [
+            torch.rand(r, m, generator=generator).to(network.device) - 0.5 for _, m, r in self.shapes
+        ]
         self.directions = [noise.clone() for noise in self._noise]
         # Elements of a message of either kind.
         self.numels = (
@@ -65,7 +69,7 @@ class LowRankAverage:
         values: dict[int, list[Tensor]] = {}
         for node, vector in vectors.items():
             with self.network.computing(node):
-                parts = torch.split(vector.cpu() + self.residuals[node], self.sizes)
+                parts = torch.split(vector.to(self.network.device) + self.residuals[node], self.sizes)
                 values[node] = [part.view(n, m) for part, (n, m, _) in zip(parts, self.shapes, strict=True)]
         left = self._bases(values, turn)
         if left is None:
@@ -80,7 +84,8 @@ class LowRankAverage:
         right = self._split(reduced, whole=True)
         for node, matrices in values.items():
             with self.network.computing(node):
-                sent = self._product(left, self._split(content(self._right.sent[node]), whole=True))
+                sent_right = content(self._right.sent[node], self.network.device)
+                sent = self._product(left, self._split(sent_right, whole=True))
                 torch.sub(_flat(matrices), sent, out=self.residuals[node])
         for r, (q, noise, kept) in enumerate(zip(right, self._noise, self.directions, strict=True)):
             if len(kept):  # a direction of zeros would always stay zero
@@ -116,7 +121,7 @@ class LowRankAverage:
             return
         for k, q in enumerate(self.directions):
             if len(q):
-                self.directions[k] = tensors[f"direction.{k}"].clone()
+                self.directions[k] = tensors[f"direction.{k}"].to(self.network.device, copy=True)
         if node in self.residuals:
             self.residuals[node].copy_(tensors["residual"])
 

@@ -151,7 +151,7 @@ class ModelParallel(Algorithm):
                 packet = network.packet("image", batches[_ALL], g_id, serving, round_index)
                 outbox += addressed(g_id, serving, {"image": packet})
         expected = network.expected("image", edges, self.batch_shape, round_index)
-        return network.decoded(network.deliver(outbox, expected, round_index, edges))
+        return network.decoded(network.deliver(outbox, expected, round_index, edges), network.device)
 
     def _answers(
         self, round_index: int, images: Mapping[Edge, Tensor], edges: Sequence[Edge]
@@ -186,7 +186,11 @@ class ModelParallel(Algorithm):
         """Steps each G-Node along the answers of its D-Nodes."""
         for g_id, g in self.generators.items():
             with self.network.computing(g_id, share=ABSORB):
-                answers = {(m.kind, m.source): content(m.packet) for m in inbox if m.target == g_id}
+                answers = {
+                    (m.kind, m.source): content(m.packet, self.network.device)
+                    for m in inbox
+                    if m.target == g_id
+                }
                 feedback = {source: answer for (kind, source), answer in answers.items() if kind != _LOGIT}
                 if not feedback:
                     continue

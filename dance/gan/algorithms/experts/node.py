@@ -91,7 +91,7 @@ class Expert:
             if config.experts.spread > 1:
                 wanted = variance(self.data.images, batches.weights)
                 spread_out(net, config.latent, wanted, config.experts.spread, seed)
-            return rounded(net, first, codec, config.latent, seed, paint).cpu()
+            return rounded(net, first, codec, config.latent, seed, paint)
 
 
 def variance(images: Tensor, weights: Tensor | None = None) -> float:
