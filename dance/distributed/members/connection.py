@@ -43,7 +43,7 @@ class Meeting:
         Raises RuntimeError if the store does not answer in time, or was restarted.
         """
         with without_store_logging():
-            store = PrefixStore(self._prefix, self._client(again))
+            store = PrefixStore(self._prefix, self._open_client(again))
             keep_alive()
             if again and not store.check([_OPEN]):
                 self.is_gone = True
@@ -52,9 +52,9 @@ class Meeting:
 
     def renewed(self) -> Meeting:
         """Returns the meeting at the restarted store."""
-        return Meeting(self._client(again=True), self._timeout_s)
+        return Meeting(self._open_client(again=True), self._timeout_s)
 
-    def _client(self, again: bool) -> Store:
+    def _open_client(self, again: bool) -> Store:
         root = self.root
         if not isinstance(root, TCPStore):
             return root
@@ -80,26 +80,36 @@ class Notes:
         self._has_connected = False
 
     def set(self, key: str, text: str) -> None:
-        self._ask(lambda store: store.set(key, text))
+        self._call_store(lambda store: store.set(key, text))
 
     def get(self, key: str) -> str | None:
         """Returns the text of a key, None if nobody has set it."""
-        found = self.get_all([key])
-        return None if found is None else found[0]
+        texts = self.get_all([key])
+        return None if texts is None else texts[0]
 
     def get_all(self, keys: Sequence[str]) -> list[str] | None:
         """Returns the texts of ``keys``, None unless all of them are set."""
-        found = self._ask(lambda store: store.multi_get([*keys]) if store.check([*keys]) else None)
-        return None if found is None else [each.decode() for each in found]
 
-    def _ask(self, question: Callable[[Store], _T]) -> _T:
+        def read_values(store: Store) -> list[str] | None:
+            if not store.check(list(keys)):  # a missing key would block
+                return None
+            return [value.decode() for value in store.multi_get(list(keys))]
+
+        return self._call_store(read_values)
+
+    def _call_store(self, request: Callable[[Store], _T]) -> _T:
+        """Returns the result of ``request``, which is tried on a new connection if the old one fails."""
         with without_store_logging():
-            if (store := self._store) is not None:
+            store = self._store
+            if store is not None:
                 with suppress(RuntimeError):
-                    return question(store)
-            again, self._has_connected, self._store = self._has_connected, True, None
-            store = self._store = PrefixStore("notes", self._meeting.connect(again=again))
-            return question(store)
+                    return request(store)
+            is_retry = self._has_connected
+            self._has_connected = True
+            self._store = None
+            store = PrefixStore("notes", self._meeting.connect(again=is_retry))
+            self._store = store
+            return request(store)
 
 
 def listens(host: str, port: int, timeout_s: float) -> bool:

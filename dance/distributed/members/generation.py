@@ -29,7 +29,7 @@ class Generation:
     def nodes(self) -> tuple[int, ...]:
         return tuple(sorted(self.starts))
 
-    def text(self) -> str:
+    def to_json(self) -> str:
         return json.dumps(asdict(self), sort_keys=True)
 
 
@@ -39,14 +39,14 @@ def parse(text: bytes) -> Generation:
         number=int(values["number"]),
         starts={int(node): int(start) for node, start in values["starts"].items()},
         joined=tuple(map(int, values["joined"])),
-        left_out={int(node): str(why) for node, why in values["left_out"].items()},
+        left_out={int(node): str(reason) for node, reason in values["left_out"].items()},
         expected=tuple(map(int, values["expected"])),
     )
 
 
-def found(store: Store) -> None:
+def initialize(store: Store) -> None:
     """Writes the empty generation 0, unless there is one already, so that reading never waits."""
-    store.compare_set(KEY, "", Generation().text())
+    store.compare_set(KEY, "", Generation().to_json())
 
 
 def read(store: Store) -> Generation:
@@ -55,4 +55,4 @@ def read(store: Store) -> Generation:
 
 def decide(store: Store, before: Generation, proposal: Generation) -> None:
     """Makes ``proposal`` the generation after ``before``, unless another proposal came first."""
-    store.compare_set(KEY, before.text(), proposal.text())
+    store.compare_set(KEY, before.to_json(), proposal.to_json())

@@ -1,4 +1,15 @@
-"""Heartbeats of all processes of a run, exchanged through the store by a background thread."""
+"""Heartbeats of all processes of a run, exchanged through the store by a background thread.
+
+Each process has a number N, drawn from the counter "starts". The other keys in the store are:
+
+    node/N      "NODE ADDRESS"
+    sign/N      "COUNT PATIENCE_S SLOW_S", then "M:SECONDS" for each silent process M whose data still
+                arrives there; or "left"
+    ready/N     "GENERATION JOINS": the generation that it waits for, and 1 if it lacks the model
+    last/N      its final heartbeat, written by a peer that has seen it end
+    called      "GENERATION REASON": the latest generation that a member has requested
+    expelled    the nodes that the next generation must leave out, as JSON
+"""
 
 from __future__ import annotations
 
@@ -20,14 +31,15 @@ from dance.distributed.torch_internals import Store
 
 _PER_TIMEOUT = 10  # heartbeats per timeout
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have dropped a node that is cut off
-_TRIES = 5  # connection attempts per timeout while the store does not answer
-_WAITS = 2  # intervals without an answer, after which heartbeats use the spare connection
+_CONNECTS_PER_TIMEOUT = 5  # while the store does not answer
+_SPARE_AFTER = 2  # intervals without an answer, after which heartbeats use the spare connection
 _UNHEARD = 3  # missed heartbeats, after which received data counts instead
 _LONG_CUT_OFF = 12.0  # replaces _CUT_OFF while packets still arrive from other machines
 # A closed connection means that a process has ended, unless two more heartbeats arrive: then it was reset.
 # Both ends then send them every _HURRIED_S, and wait _DOUBT_S for them.
-_DOUBT_S, _HURRIED_S = 0.4, 0.02
-_ALIVE = 2
+_DOUBT_S = 0.4
+_HURRIED_S = 0.02
+_PROOF_OF_LIFE = 2
 
 
 @dataclass
@@ -44,7 +56,7 @@ class Process:
     joins: bool = False
     has_left: bool = False
     closed_s: float = math.inf  # when the connection to it closed; inf once it has proved to be alive
-    heartbeats_since: int = 0
+    heartbeats_since_close: int = 0
     was_reset: bool = False
     last_heartbeat: bytes = b""  # recorded in the store as its final one, once it has ended
 
@@ -52,15 +64,26 @@ class Process:
     def has_ended(self) -> bool:
         return time.monotonic() > self.closed_s + _DOUBT_S
 
-    def hear_heartbeat(self, asked_s: float) -> None:
+    def record_heartbeat(self, heartbeat: bytes, asked_s: float) -> None:
         """Records a new heartbeat, read by a store request that was sent at ``asked_s``."""
-        self.heartbeats_since += asked_s > self.closed_s
-        if self.heartbeats_since >= _ALIVE:
-            self.closed_s, self.heartbeats_since, self.was_reset = math.inf, 0, True
+        self.silent_s = 0.0
+        if asked_s > self.closed_s:
+            self.heartbeats_since_close += 1
+        if self.heartbeats_since_close >= _PROOF_OF_LIFE:
+            self.closed_s = math.inf
+            self.heartbeats_since_close = 0
+            self.was_reset = True
+        self.heartbeat = heartbeat
+        self.has_left = heartbeat == b"left"
+        if not self.has_left:
+            _, patience_s, slow_s, *_ = heartbeat.split()
+            self.patience_s = float(patience_s)
+            self.slow_s = float(slow_s)
 
-    def hear_ready(self, text: bytes) -> None:
+    def record_ready(self, text: bytes) -> None:
         number, joins = text.split()
-        self.ready, self.joins = int(number), joins == b"1"
+        self.joins = joins == b"1"
+        self.ready = int(number)
 
 
 class Heartbeats:
@@ -76,7 +99,7 @@ class Heartbeats:
         self._meeting = meeting
         self._interval_s = timeout_s / _PER_TIMEOUT
         self._timeout_s = timeout_s
-        self._changed = changed
+        self._on_change = changed
         self._count = 0
         self._closed = False
         self._wake = threading.Event()
@@ -87,14 +110,15 @@ class Heartbeats:
         self.slow_s = 0.0  # see `Process`
         self._arrivals = Arrivals(meeting.root)
         # Processes with missing heartbeats, and the seconds since data last arrived from each.
-        self._heard: dict[int, float] = {}
-        self._known: set[int] = set()  # numbers of all processes that have registered their node
+        self._data_silences_s: dict[int, float] = {}
+        self._registered: set[int] = set()  # numbers of all processes that have registered their node
         self.replaced: frozenset[int] = frozenset()  # those whose node has a later process
         self.processes: dict[int, Process] = {}  # the last one of each node, by number; replaced as a whole
         self.generation = Generation()
-        self.called, self.reason = 0, ""  # the latest generation that a member has requested, and why
+        self.called = 0  # the latest generation that a member has requested
+        self.reason = ""  # of that request
         store = meeting.connect()
-        generation.found(store)
+        generation.initialize(store)
         store.compare_set("called", "", "0 ")
         store.compare_set("expelled", "", "{}")
         store.add("starts", 0)
@@ -105,21 +129,25 @@ class Heartbeats:
         store.set(f"node/{self.number}", f"{node} {own_address(meeting.root)}")
         self._read(store)
         self._spare: Store | None = meeting.connect()
-        self._talker = self._start(partial(self._talk, store))
-        self._start(self._guard)
+        self._heartbeat_thread = self._start_thread(partial(self._exchange_heartbeats, store))
+        self._start_thread(self._watch_store)
 
     def _wait_until_free(self, store: Store, node: int) -> None:
         """Waits until an earlier process of ``node`` is known to be lost. ValueError if it is still alive."""
         self._read(store)
         heartbeats = set()
-        while (earlier := next((n for n, p in self.processes.items() if p.node == node), None)) is not None:
-            process, key = self.processes[earlier], f"last/{earlier}"
+        while True:
+            numbers = {process.node: number for number, process in self.processes.items()}
+            if node not in numbers:
+                return
+            process = self.processes[numbers[node]]
+            key = f"last/{numbers[node]}"
             if process.has_left or process.silent_s >= self._timeout_s:
                 return
             if store.check([key]) and store.get(key) == process.heartbeat:
                 return
             heartbeats.add(process.heartbeat)
-            if len(heartbeats) > _ALIVE:
+            if len(heartbeats) > _PROOF_OF_LIFE:
                 raise ValueError(
                     f"members: node {node} is running already, at {process.address or 'this machine'}; give "
                     "this process another RANK, or stop that one first"
@@ -127,18 +155,20 @@ class Heartbeats:
             time.sleep(self._interval_s / 4.0)
             self._read(store)
 
-    def hear_closed(self, number: int) -> None:
+    def record_closed(self, number: int) -> None:
         """Notes that the connection to a process has closed: it has ended, or the connection was reset."""
         if (process := self.processes.get(number)) is not None:
-            process.closed_s, process.heartbeats_since = time.monotonic(), 0
+            process.closed_s = time.monotonic()
+            process.heartbeats_since_close = 0
             self._hurried_s = process.closed_s + 2.0 * _DOUBT_S
             self.hurry()
 
-    def unanswered(self) -> str | None:
+    def describe_outage(self) -> str | None:
         """Returns a message that says how long the store has been silent; None while it answers."""
         if self._meeting.is_gone:
             return f"{self._meeting} was started again"
-        silent_s, limit_s = self._silent_s, max(self._timeout_s, self.patience_s)
+        silent_s = self._silent_s
+        limit_s = max(self._timeout_s, self.patience_s)
         if silent_s < _CUT_OFF * limit_s:
             return None
         if silent_s < _LONG_CUT_OFF * limit_s and self._arrivals.without_packet_s() < self._timeout_s:
@@ -152,77 +182,79 @@ class Heartbeats:
     def close(self) -> None:
         self._closed = True
         self._wake.set()
-        self._talker.join(self._timeout_s)  # bounded: it may wait for a store whose host is gone
+        self._heartbeat_thread.join(self._timeout_s)  # bounded: it may wait for a store whose host is gone
 
-    def _start(self, run: Callable[[], None]) -> threading.Thread:
+    def _start_thread(self, run: Callable[[], None]) -> threading.Thread:
         thread = threading.Thread(target=run, name="dance-members", daemon=True)
         thread.start()
         return thread
 
-    def _talk(self, store: Store | None = None) -> None:
+    def _exchange_heartbeats(self, store: Store | None = None) -> None:
         """Sends and reads heartbeats until `close`, or until another thread has taken over."""
         answer_s = 0.0
         while True:
             # On a slow link heartbeats leave room for messages.
             interval_s = _HURRIED_S if time.monotonic() < self._hurried_s else self._interval_s
-            self._wake.wait(max(interval_s, min(2.0 * answer_s, self._timeout_s / 4.0)))
+            backoff_s = min(2.0 * answer_s, self._timeout_s / 4.0)
+            self._wake.wait(max(interval_s, backoff_s))
             self._wake.clear()
             if self._closed:
                 break
             try:
                 with without_store_logging():
                     store = store or self._meeting.connect(again=True)
-                    self._count += 1
-                    store.set(f"sign/{self.number}", self._heartbeat())
-                    if threading.current_thread() is not self._talker:
+                    self._send_heartbeat(store)
+                    if threading.current_thread() is not self._heartbeat_thread:
                         return
                     asked_s = time.monotonic()
                     self._read(store)
                 answer_s = time.monotonic() - asked_s
             except RuntimeError:
-                if threading.current_thread() is not self._talker:
+                if threading.current_thread() is not self._heartbeat_thread:
                     return
                 if store is not None:  # it may only have been reset
                     self.hurry()
                 store = None
                 continue
-            self._changed()
+            self._on_change()
         if store is not None:
             with suppress(RuntimeError), without_store_logging():
                 store.set(f"sign/{self.number}", "left")
 
-    def _heartbeat(self) -> str:
-        heard = " ".join(f"{number}:{silent_s:.1f}" for number, silent_s in self._heard.items())
-        return f"{self._count} {self.patience_s:.1f} {self.slow_s:.1f} {heard}".rstrip()
+    def _send_heartbeat(self, store: Store) -> None:
+        self._count += 1
+        words = [str(self._count), f"{self.patience_s:.1f}", f"{self.slow_s:.1f}"]
+        words += [f"{number}:{silent_s:.1f}" for number, silent_s in self._data_silences_s.items()]
+        store.set(f"sign/{self.number}", " ".join(words))
 
-    def _guard(self) -> None:
+    def _watch_store(self) -> None:
         """Notices that the store does not answer, and opens another connection.
 
         After an outage TCP backs off exponentially, and a connection may never recover. Tunnelled connections
         all fail together, so more of them would only slow down a busy hub.
         """
-        next_s = self._timeout_s / _TRIES
+        min_retry_s = self._timeout_s / _CONNECTS_PER_TIMEOUT
+        reconnect_after_s = min_retry_s
         while not self._closed:
             time.sleep(self._interval_s)
             # Counted, not measured: time in which this process was suspended must not count.
             self._silent_s += self._interval_s
-            if self._silent_s > _WAITS * self._interval_s:
-                self._heartbeat_meanwhile()
+            if self._silent_s > _SPARE_AFTER * self._interval_s:
+                self._send_on_spare()
             if self._silent_s <= self._interval_s:
-                next_s = self._timeout_s / _TRIES
-            elif self._silent_s >= next_s and not NETWORK.is_star:
-                next_s += min(max(self._timeout_s / _TRIES, self._silent_s / 2.0), self._timeout_s)
-                self._talker = self._start(self._talk)
-            if self.unanswered():
-                self._changed()
+                reconnect_after_s = min_retry_s
+            elif self._silent_s >= reconnect_after_s and not NETWORK.is_star:
+                reconnect_after_s += min(max(min_retry_s, self._silent_s / 2.0), self._timeout_s)
+                self._heartbeat_thread = self._start_thread(self._exchange_heartbeats)
+            if self.describe_outage():
+                self._on_change()
 
-    def _heartbeat_meanwhile(self) -> None:
+    def _send_on_spare(self) -> None:
         """Sends a heartbeat while the store's answer is late: a write does not wait for an answer."""
         try:
             if self._spare is not None and not self._closed:
-                self._count += 1
                 with without_store_logging():
-                    self._spare.set(f"sign/{self.number}", self._heartbeat())
+                    self._send_heartbeat(self._spare)
         except RuntimeError:
             self._spare = None
 
@@ -233,30 +265,33 @@ class Heartbeats:
         must not conclude that all others were silent.
         """
         while True:
-            known, asked_s = dict(self.processes), time.monotonic()
+            processes = dict(self.processes)
+            asked_s = time.monotonic()
+            keys = ["starts", generation.KEY, "called"]
+            for number in processes:
+                keys += [f"sign/{number}", f"ready/{number}"]
             # A single request, because each round trip takes long on a slow link.
-            keys = ["starts", generation.KEY, "called", *(f"sign/{each}" for each in known)]
-            starts, now, called, *values = store.multi_get([*keys, *(f"ready/{each}" for each in known)])
-            if not self._add_started(store, int(starts)):
+            values = dict(zip(keys, store.multi_get(keys), strict=True))
+            if not self._add_started(store, int(values["starts"])):
                 break
-        self.generation = generation.parse(now)
-        text, _, self.reason = called.decode().partition(" ")
-        self.called = int(text)
+        self.generation = generation.parse(values[generation.KEY])
+        called, _, self.reason = values["called"].decode().partition(" ")
+        self.called = int(called)
         now_s = time.monotonic()
-        passed_s = min(now_s - self._read_s, 2.0 * self._interval_s)
-        self._read_s, self._silent_s = now_s, 0.0
-        fresh = []  # heartbeats that are new
-        for process, heartbeat, ready in zip(known.values(), values, values[len(known) :], strict=False):
-            process.silent_s = 0.0 if heartbeat != process.heartbeat else process.silent_s + passed_s
-            if heartbeat != process.heartbeat:
-                fresh.append(heartbeat)
-                process.hear_heartbeat(asked_s)
-            process.heartbeat, process.has_left = heartbeat, heartbeat == b"left"
-            if not process.has_left:
-                process.patience_s, process.slow_s = map(float, heartbeat.split()[1:3])
-            process.hear_ready(ready)
-        self._hear_data(known, fresh)
-        for number, process in known.items():
+        elapsed_s = min(now_s - self._read_s, 2.0 * self._interval_s)
+        self._read_s = now_s
+        self._silent_s = 0.0
+        new_heartbeats = []
+        for number, process in processes.items():
+            heartbeat = values[f"sign/{number}"]
+            if heartbeat == process.heartbeat:
+                process.silent_s += elapsed_s
+            else:
+                new_heartbeats.append(heartbeat)
+                process.record_heartbeat(heartbeat, asked_s)
+            process.record_ready(values[f"ready/{number}"])
+        self._credit_data(processes, new_heartbeats)
+        for number, process in processes.items():
             # So that its successor need not wait.
             if process.has_ended and process.last_heartbeat != process.heartbeat:
                 store.set(f"last/{number}", process.heartbeat.decode())
@@ -264,43 +299,62 @@ class Heartbeats:
 
     def _add_started(self, store: Store, starts: int) -> bool:
         """Adds processes that have started since; returns whether there are any."""
-        keys = {number: f"node/{number}" for number in sorted({*range(1, starts + 1)} - self._known)}
-        if keys and not store.check([*keys.values()]):  # one is about to write it, or was killed before
+        keys = {number: f"node/{number}" for number in range(1, starts + 1) if number not in self._registered}
+        if keys and not store.check(list(keys.values())):  # one is about to write it, or was killed before
             keys = {number: key for number, key in keys.items() if store.check([key])}
-        for number, text in zip(keys, store.multi_get([*keys.values()]) if keys else (), strict=True):
+        if not keys:
+            return False
+        for number, text in zip(keys, store.multi_get(list(keys.values())), strict=True):
             node, _, address = text.decode().partition(" ")
-            known = {**self.processes, number: Process(node=int(node), address=address)}
-            *earlier, _ = sorted(each for each, process in known.items() if process.node == int(node))
-            known = {each: process for each, process in known.items() if each not in earlier}
-            self.replaced |= {*earlier}
-            self.processes = known
-            self._known.add(number)
-        return bool(keys)
+            self._add_process(number, Process(node=int(node), address=address))
+        return True
 
-    def _hear_data(self, processes: dict[int, Process], heartbeats: list[bytes]) -> None:
-        """Counts data from a silent node, received here or by other nodes, as a heartbeat.
+    def _add_process(self, new_number: int, new_process: Process) -> None:
+        """Registers a process. Of several processes of one node, only the latest stays."""
+        processes = {**self.processes, new_number: new_process}
+        numbers = sorted(number for number, process in processes.items() if process.node == new_process.node)
+        for number in numbers[:-1]:
+            del processes[number]
+            self.replaced |= {number}
+        self.processes = processes
+        self._registered.add(new_number)
 
-        Not for nodes that share a machine, because the sender of the data is then unknown.
-        """
-        heard: dict[int, float] = {}
-        late_s = _UNHEARD * self._interval_s
-        if silent := {n: each for n, each in processes.items() if each.silent_s >= late_s}:
-            addresses = [each.address for each in processes.values()]
-            data = self._arrivals.without_data_s()
-            heard = {n: data[p.address] for n, p in silent.items() if p.address in data}
-            heard = {n: s for n, s in heard.items() if addresses.count(processes[n].address) == 1}
-        self._heard = heard
-        told = [each.split(b":") for heartbeat in heartbeats for each in heartbeat.split()[3:]]
-        for number, silent_s in [*heard.items(), *((int(number), float(text)) for number, text in told)]:
+    def _credit_data(self, processes: dict[int, Process], heartbeats: list[bytes]) -> None:
+        """Counts data from a silent node, received here or reported in ``heartbeats``, as a heartbeat."""
+        self._data_silences_s = self._measure_data_silences(processes)
+        silences = list(self._data_silences_s.items())
+        for heartbeat in heartbeats:
+            for report in heartbeat.split()[3:]:
+                number_text, seconds_text = report.split(b":")
+                silences.append((int(number_text), float(seconds_text)))
+        for number, silent_s in silences:
             if number in processes:
                 processes[number].silent_s = min(processes[number].silent_s, silent_s)
+
+    def _measure_data_silences(self, processes: dict[int, Process]) -> dict[int, float]:
+        """Returns the seconds since data last arrived from each process whose heartbeats are late.
+
+        Not for processes that share a machine, because the sender of the data is then unknown.
+        """
+        late_s = _UNHEARD * self._interval_s
+        late_numbers = [number for number, process in processes.items() if process.silent_s >= late_s]
+        if not late_numbers:
+            return {}
+        addresses = [process.address for process in processes.values()]
+        silence_by_address = self._arrivals.without_data_s()
+        silences_s = {}
+        for number in late_numbers:
+            address = processes[number].address
+            if address in silence_by_address and addresses.count(address) == 1:
+                silences_s[number] = silence_by_address[address]
+        return silences_s
 
 
 def read_ready(store: Store, processes: dict[int, Process]) -> None:
     """Reads the generations that ``processes`` wait for."""
     texts = store.multi_get([f"ready/{number}" for number in processes])
     for process, text in zip(processes.values(), texts, strict=True):
-        process.hear_ready(text)
+        process.record_ready(text)
 
 
 def write_ready(store: Store, number: int, for_generation: int, joins: bool) -> None:

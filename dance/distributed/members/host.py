@@ -18,21 +18,22 @@ from dance.base.launch import SHORT_LOOKUPS
 from dance.distributed.members.connection import Meeting
 from dance.distributed.torch_internals import Store, TCPStore
 
-_CONNECT = timedelta(minutes=5)  # machines may start one after the other
-_LOOK_S = 5.0
+_CONNECT_TIMEOUT = timedelta(minutes=5)  # machines may start one after the other
+_POLL_S = 5.0
 _ENDED_S = 15.0  # without a heartbeat after a member has left
 _IDLE_S = 600.0  # if none has left: all may have lost power
 
 
 def join(rank: int) -> Store:
     """Returns a connection to the store at MASTER_ADDR:MASTER_PORT; rank 0 starts it unless torchrun has."""
-    address, port = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
+    address = os.environ["MASTER_ADDR"]
+    port = int(os.environ["MASTER_PORT"])
     if rank == 0 and os.environ.get("TORCHELASTIC_USE_AGENT_STORE") != str(True):
         command = [sys.executable, "-m", __name__, str(port)]
         # In a new session, so that Ctrl-C reaches the members only.
         environment = {**os.environ, **SHORT_LOOKUPS}
         subprocess.Popen(command, stdin=subprocess.DEVNULL, start_new_session=True, env=environment)
-    return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT)
+    return TCPStore(address, port, is_master=False, wait_for_workers=False, timeout=_CONNECT_TIMEOUT)
 
 
 def serve(port: int) -> None:
@@ -43,15 +44,19 @@ def serve(port: int) -> None:
         if "EADDRINUSE" in str(error):
             return
         raise
-    store = Meeting(server, _LOOK_S).connect()
+    store = Meeting(server, _POLL_S).connect()
     heartbeats: list[bytes] = []
     idle_s = 0.0
     while idle_s < (_ENDED_S if b"left" in heartbeats else _IDLE_S):
-        time.sleep(_LOOK_S)
+        time.sleep(_POLL_S)
         keys = [f"sign/{number}" for number in range(1, store.add("starts", 0) + 1)]
         keys = [key for key in keys if store.check([key])]  # a process may be killed before it writes one
-        before, heartbeats = heartbeats, store.multi_get(keys) if keys else []
-        idle_s = idle_s + _LOOK_S if heartbeats == before else 0.0
+        previous_heartbeats = heartbeats
+        heartbeats = store.multi_get(keys) if keys else []
+        if heartbeats == previous_heartbeats:
+            idle_s += _POLL_S
+        else:
+            idle_s = 0.0
 
 
 if __name__ == "__main__":

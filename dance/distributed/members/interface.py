@@ -29,19 +29,28 @@ def choose_interface(addresses: Iterable[str]) -> None:
     the address of the host name, which Debian and Ubuntu resolve to 127.0.1.1.
     """
     global _chosen
-    known = sorted({address for address in addresses if address})
-    if not known or os.environ.get(_VARIABLE) not in (None, _chosen):
+    member_addresses = sorted({address for address in addresses if address})
+    if not member_addresses or os.environ.get(_VARIABLE) not in (None, _chosen):
         return
-    routes = {address: address_towards(address, 1) for address in known if not is_loopback(address)}
-    own = next((source for address, source in routes.items() if source != address), None)
-    # A member at a loopback address is on the machine of the store, which need not be this one.
-    if own is None and routes and len(routes) < len(known):
-        own = next(iter(routes))
-    _chosen = loopback_interface() if own is None else _interface_of(own)
+    local_address = _find_local_address(member_addresses)
+    _chosen = loopback_interface() if local_address is None else _interface_of(local_address)
     if _chosen is None:
         os.environ.pop(_VARIABLE, None)
     else:
         os.environ[_VARIABLE] = _chosen
+
+
+def _find_local_address(member_addresses: list[str]) -> str | None:
+    """Returns the address from which this machine reaches the members; None if all are on it."""
+    routed_addresses = [address for address in member_addresses if not is_loopback(address)]
+    for address in routed_addresses:
+        source = address_towards(address, 1)
+        if source != address:  # that member is on another machine
+            return source
+    # A member at a loopback address is on the machine of the store, which need not be this one.
+    if 0 < len(routed_addresses) < len(member_addresses):
+        return routed_addresses[0]
+    return None
 
 
 def agree_on_interface(store: Store, rank: int, world_size: int) -> None:
@@ -64,18 +73,18 @@ def _interface_of(address: str) -> str | None:
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as probe:
         for _, name in socket.if_nameindex():
             with suppress(OSError):  # it has no IPv4 address
-                about = fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("256s", name.encode()))
-                if socket.inet_ntoa(about[20:24]) == address:
+                ifreq = fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("256s", name.encode()))
+                if socket.inet_ntoa(ifreq[20:24]) == address:
                     return name
     return None
 
 
 def address_towards(host: str, port: int) -> str:
     """Returns the address of this machine from which it reaches ``host``; ``host`` without a route to it."""
-    family, kind, _, _, place = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
+    family, kind, _, _, endpoint = socket.getaddrinfo(host, port, type=socket.SOCK_DGRAM)[0]
     with socket.socket(family, kind) as probe:
         try:
-            probe.connect(place)  # sends nothing: the system only chooses a route
+            probe.connect(endpoint)  # sends nothing: the system only chooses a route
         except OSError:
-            return str(place[0])
+            return str(endpoint[0])
         return str(probe.getsockname()[0]).removeprefix("::ffff:")

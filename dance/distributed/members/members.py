@@ -10,9 +10,8 @@ import os
 import threading
 import time
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 from datetime import timedelta
-from typing import Any
 
 import torch.distributed as dist
 
@@ -30,9 +29,9 @@ from dance.distributed.torch_internals import PrefixStore, Store
 from dance.errors import DanceError, PeerError
 
 _LOG = logging.getLogger("dance.members")
-_ASKED_S = 1.0  # between calls of `unless`, and at most between polls of the store
+_MAX_POLL_S = 1.0  # between calls of `unless`, and at most between polls of the store
 _POLL_S = 0.01
-_FAILED_S = 0.5  # between tries to reach the store
+_RETRY_S = 0.5  # between tries to reach the store
 _GRACE_S = 1.0  # after a process has ended, in which others may finish with the data that it has sent
 _WAITING_S = 1.0  # how long members wait for a node that has asked to join but is not ready yet
 _EXPECTED = 2.0  # timeouts for which nodes wait for each other at a restarted store
@@ -61,10 +60,18 @@ class _Attempt:
     min_nodes: int
     late_s: float
     start_s: float = field(default_factory=time.monotonic)
-    missing: str = ""
+    obstacle: str = ""  # why there is no group yet
     group: Group | None = None
     error: Exception | None = None
-    over: bool = False
+    is_abandoned: bool = False
+
+
+@dataclass(frozen=True)
+class _Expulsion:
+    """The nodes to leave out ``after`` the generation of that number, with the ``reasons``."""
+
+    after: int
+    reasons: dict[int, str]
 
 
 class Members:
@@ -110,17 +117,18 @@ class Members:
         self._meeting = Meeting(store, timeout_s)
         self._lock = threading.Lock()
         # The thread of `regroup` may outlive it, and must neither renew twice nor continue after `close`.
-        self._renewal, self._closed = threading.Lock(), False
+        self._renewal_lock = threading.Lock()
+        self._closed = False
         self._renewed = False  # this node has moved here from a lost store, and still has its model
-        self._came_s = time.monotonic()  # when this node arrived at the current store
-        self._present = Generation()
+        self._arrived_s = time.monotonic()  # when this node arrived at the current store
+        self._generation = Generation()
         self._group: dist.ProcessGroup | None = None
         self._is_over = False  # the group's operations were interrupted
-        self._cut_off = ""  # why, if the store was silent
+        self._outage = ""  # why, if the store was silent
         self._watch: Watch | None = None
         self._store: Store | None = None  # the connection on which nodes regroup
-        self._expelled: dict[str, Any] = {}
-        self._heartbeats = Heartbeats(self._meeting, node, timeout_s, self._changed)
+        self._expulsion = _Expulsion(after=-1, reasons={})
+        self._heartbeats = Heartbeats(self._meeting, node, timeout_s, self._check_group)
         atexit.register(self.close)  # threads must not wake up in an interpreter that is gone
         self.joins = joins or self._heartbeats.generation.number > 0
         """Whether this node lacks the model. Set it to False once the node has received it from a peer."""
@@ -135,22 +143,24 @@ class Members:
         """
         from dance.distributed.members import host  # which runs as a program, too
 
-        rank, world = int(os.environ["RANK"]), int(os.environ["WORLD_SIZE"])
-        nodes = {*range(max(world, rank + 1))} - withdrawn() | {rank}
+        rank = int(os.environ["RANK"])
+        world_size = max(int(os.environ["WORLD_SIZE"]), rank + 1)
+        nodes = set(range(world_size)) - withdrawn()
+        nodes.add(rank)
         return cls(host.join(rank), rank, nodes, timeout_s=timeout_s, joins=joins)
 
     def alive(self) -> tuple[int, ...]:
         """Returns the live nodes, including this one and those that wait to join."""
-        return tuple(sorted(each.node for n, each in self._heartbeats.processes.items() if not self._why(n)))
+        return tuple(sorted(process.node for process in self._find_live_processes().values()))
 
     def lost(self) -> dict[int, str]:
         """Returns the nodes that the current group has lost, and the reasons."""
-        reasons = {node: self._why(number) for node, number in self._present.starts.items()}
-        return {node: why for node, why in reasons.items() if why}
+        reasons = {node: self._loss_reason(number) for node, number in self._generation.starts.items()}
+        return {node: reason for node, reason in reasons.items() if reason}
 
     def is_cut_off(self) -> bool:
         """Returns whether the store has long been silent: its host is lost, or this node is cut off."""
-        return self._heartbeats.unanswered() is not None
+        return self._heartbeats.describe_outage() is not None
 
     def is_called(self) -> bool:
         """Returns whether the current group has ended, or another node has left it for a new one."""
@@ -162,7 +172,15 @@ class Members:
 
     def waiting(self) -> tuple[int, ...]:
         """Returns the nodes that ask to join or to return; the next `regroup` admits them."""
-        return tuple(sorted(self._heartbeats.processes[number].node for number in self._asking()))
+        latest = self._heartbeats.generation
+        if latest.number < self._generation.number:  # the heartbeats have not read it yet
+            latest = self._generation
+        nodes = []
+        for number, process in self._find_live_processes().items():
+            is_member = latest.starts.get(process.node) == number
+            if process.ready > latest.number and not is_member:
+                nodes.append(process.node)
+        return tuple(sorted(nodes))
 
     def regroup(
         self,
@@ -185,21 +203,21 @@ class Members:
         attempt = _Attempt(min_nodes=least if min_nodes is None else min_nodes, late_s=late_s)
         thread = threading.Thread(target=self._agree, args=(attempt,), name="dance-members", daemon=True)
         thread.start()
-        until_s = time.monotonic() + timeout_s  # the store may never answer
+        deadline_s = time.monotonic() + timeout_s  # the store may never answer
         try:
-            while thread.is_alive() and (left_s := until_s - time.monotonic()) > 0.0:
+            while thread.is_alive() and (left_s := deadline_s - time.monotonic()) > 0.0:
                 if unless is not None and unless():
                     break
-                thread.join(min(left_s, _ASKED_S) if unless else left_s)
+                thread.join(min(left_s, _MAX_POLL_S) if unless else left_s)
         finally:
-            attempt.over = True
+            attempt.is_abandoned = True
         if thread.is_alive():
             self._store = None  # its connection has yet to answer
         if attempt.error is not None:
             raise attempt.error
         if attempt.group is None:
-            missing = self._heartbeats.unanswered() or attempt.missing
-            raise PeerError(f"members: no new group within {timeout_s:g} s: {missing}")
+            obstacle = self._heartbeats.describe_outage() or attempt.obstacle
+            raise PeerError(f"members: no new group within {timeout_s:g} s: {obstacle}")
         return attempt.group
 
     def expel(self, reasons: Mapping[int, str]) -> None:
@@ -207,7 +225,7 @@ class Members:
 
         Each is told its entry in ``reasons``, and rejoins as a node that lacks the model.
         """
-        self._expelled = {"after": self._present.number, "reasons": dict(reasons)}
+        self._expulsion = _Expulsion(after=self._generation.number, reasons=dict(reasons))
 
     def explain(self, error: BaseException) -> PeerError:
         """Converts the ``error`` of an operation of the current group into one that names the lost node.
@@ -215,27 +233,13 @@ class Members:
         gloo blames the peer that closed a connection, often a healthy neighbour. Waits up to 1.5 timeouts for
         the lost node to be identified.
         """
-        until_s = time.monotonic() + 1.5 * self._timeout_s
-        while True:
-            if lost := self._losses():
-                return PeerError(lost)
-            now = self._heartbeats.generation
-            if why := now.left_out.get(self.node):
-                return PeerError(f"the others went on without node {self.node}: {why}; regroup to return")
-            if self._heartbeats.called > self._present.number and not self._doubted():
-                return PeerError(
-                    self._heartbeats.reason
-                    or self._resets()
-                    or "other nodes have left the group to form a new one"
-                )
-            if why := self._resets():
-                return PeerError(why)
-            if why := self._heartbeats.unanswered() or self._cut_off:
-                return PeerError(f"node {self.node} is cut off, or the store's host is gone: {why}")
-            if time.monotonic() > until_s:
+        deadline_s = time.monotonic() + 1.5 * self._timeout_s
+        while not (cause := self._find_cause()):
+            if time.monotonic() > deadline_s:
                 reason = (str(error) or type(error).__name__).splitlines()[0]
                 return PeerError(f"all nodes are alive, but an operation has failed: {reason}")
             time.sleep(_POLL_S)
+        return PeerError(cause)
 
     def allow(self, seconds: float) -> None:
         """Lets the others wait ``seconds`` for this node's heartbeat, if that exceeds the timeout.
@@ -251,19 +255,21 @@ class Members:
 
     def slowest_s(self) -> float:
         """Returns the longest duration that a node of the current group has reported with `tell_slow`."""
-        return max([self._heartbeats.slow_s, *(each.slow_s for each in self._peers())])
+        durations_s = [process.slow_s for process in self._list_group_processes()]
+        return max([self._heartbeats.slow_s, *durations_s])
 
     def end_group(self) -> None:
         """Aborts all operations of the current group, at all of its nodes."""
         with self._lock:
-            group, self._group = self._group, None
+            group = self._group
+            self._group = None
         if group is not None:
             lifetime.destroy(group)
 
     def close(self) -> None:
         """Leaves the run: others learn that this node has left."""
         atexit.unregister(self.close)
-        with self._renewal:
+        with self._renewal_lock:
             self._closed = True
         self.end_group()
         self._heartbeats.close()
@@ -273,25 +279,51 @@ class Members:
 
     # ---------------------------------------------------------------------------------------------- liveness
 
-    def _losses(self) -> str:
+    def _find_cause(self) -> str:
+        """Returns why the current group has failed, or "" if that is not known yet."""
+        heartbeats = self._heartbeats
+        if losses := self._describe_losses():
+            return losses
+        if reason := heartbeats.generation.left_out.get(self.node):
+            return f"the others went on without node {self.node}: {reason}; regroup to return"
+        if heartbeats.called > self._generation.number and not self._has_suspect():
+            return (
+                heartbeats.reason
+                or self._describe_resets()
+                or "other nodes have left the group to form a new one"
+            )
+        if resets := self._describe_resets():
+            return resets
+        if outage := heartbeats.describe_outage() or self._outage:
+            return f"node {self.node} is cut off, or the store's host is gone: {outage}"
+        return ""
+
+    def _find_live_processes(self) -> dict[int, Process]:
+        processes = self._heartbeats.processes
+        return {number: process for number, process in processes.items() if not self._loss_reason(number)}
+
+    def _describe_losses(self) -> str:
         reasons = self.lost()
-        if self._expelled.get("after") == self._present.number:
-            reasons |= self._expelled["reasons"]
-        return "; ".join(f"node {node} is lost: {why}" for node, why in reasons.items())
+        if self._expulsion.after == self._generation.number:
+            reasons |= self._expulsion.reasons
+        return "; ".join(f"node {node} is lost: {reason}" for node, reason in reasons.items())
 
-    def _peers(self) -> list[Process]:
-        found = (self._heartbeats.processes.get(number) for number in self._present.starts.values())
-        return [process for process in found if process is not None]
+    def _list_group_processes(self) -> list[Process]:
+        """Returns the processes of the current group, except those that a restart has replaced."""
+        processes = self._heartbeats.processes
+        return [processes[number] for number in self._generation.starts.values() if number in processes]
 
-    def _doubted(self) -> bool:
+    def _has_suspect(self) -> bool:
         """Returns whether a connection has closed, and it is not yet known if its process is alive."""
-        return any(each.closed_s < math.inf and not each.has_ended for each in self._peers())
+        return any(
+            process.closed_s < math.inf and not process.has_ended for process in self._list_group_processes()
+        )
 
-    def _resets(self) -> str:
-        nodes = (each.node for each in self._peers() if each.was_reset)
+    def _describe_resets(self) -> str:
+        nodes = (process.node for process in self._list_group_processes() if process.was_reset)
         return "; ".join(f"the connection between nodes {self.node} and {node} was reset" for node in nodes)
 
-    def _why(self, number: int) -> str:
+    def _loss_reason(self, number: int) -> str:
         """Returns why the process ``number`` is lost, "" if it is not."""
         process = self._heartbeats.processes.get(number)
         if number in self._heartbeats.replaced or (process is not None and process.has_ended):
@@ -303,179 +335,191 @@ class Members:
         limit_s = max(self._timeout_s, process.patience_s)
         return f"no heartbeat for {process.silent_s:.1f} s" if process.silent_s >= limit_s else ""
 
-    def _asking(self) -> list[int]:
-        """Returns the numbers of the processes that wait for a generation that would include them."""
-        now = max(self._heartbeats.generation, self._present, key=lambda each: each.number)
-        return [
-            number
-            for number, process in self._heartbeats.processes.items()
-            if process.ready > now.number and now.starts.get(process.node) != number and not self._why(number)
-        ]
-
-    def _changed(self) -> None:
+    def _check_group(self) -> None:
         """Interrupts the current group if it has become unusable. Called on background threads."""
-        heartbeats, number = self._heartbeats, self._present.number
         with self._lock:
             if self._group is None or self._is_over:
                 return
-            newer = max(heartbeats.called, heartbeats.generation.number) > number
-            silent = heartbeats.unanswered()
-            if newer or silent or self._resets() or any(map(self._blocks, self._present.starts.values())):
+            heartbeats = self._heartbeats
+            is_outdated = max(heartbeats.called, heartbeats.generation.number) > self._generation.number
+            is_blocked = any(self._may_block(number) for number in self._generation.starts.values())
+            outage = heartbeats.describe_outage()
+            if is_outdated or is_blocked or outage or self._describe_resets():
                 self._is_over = True
-                self._cut_off = silent or ""
+                self._outage = outage or ""
                 lifetime.interrupt(self._group)
 
-    def _blocks(self, number: int) -> bool:
+    def _may_block(self, number: int) -> bool:
         """Returns whether others could wait forever for the lost process ``number``.
 
         At the end of a run, processes exit while others still use the data that they have sent. A node that
         needs more from them gets an error from gloo.
         """
         process = self._heartbeats.processes.get(number)
-        if process is not None and process.has_left:
-            return False
-        closed_s = math.inf if process is None else process.closed_s
-        return bool(self._why(number)) and not 0.0 <= time.monotonic() - closed_s <= _GRACE_S
+        if process is not None:
+            has_just_closed = 0.0 <= time.monotonic() - process.closed_s <= _GRACE_S
+            if process.has_left or has_just_closed:
+                return False
+        return bool(self._loss_reason(number))
 
     # -------------------------------------------------------------------------------------------- regrouping
 
     @without_store_logging()
     def _agree(self, attempt: _Attempt) -> None:
         """Takes part in the decision on the next generation until there is a group."""
-        tried, failed = self._present.number, bool(self._present.number)
+        last_tried = self._generation.number  # the latest generation that this node has tried to connect
+        is_reconnect = self._generation.number > 0
         connect_s = self._timeout_s * max(1.0, len(self._nodes) / 8)  # all pairs of nodes connect
-        while not attempt.over:
+        while not attempt.is_abandoned:
             asked_s = time.monotonic()
             try:
-                with self._renewal:
+                with self._renewal_lock:
                     if self._closed:
                         return
                     if self._meeting.is_gone:
                         self._renew()
-                        tried = 0
+                        last_tried = 0
                 if self._heartbeats.number in self._heartbeats.replaced:
                     raise DanceError(f"members: another process has taken over node {self.node}; end one")
                 # Reused across groups: torch looks up the host name of each client, which can be slow.
-                store = self._store = self._store or self._meeting.connect(again=failed)
-                now = generation.read(store)
-                included = now.starts.get(self.node) == self._heartbeats.number
-                if included and now.number > tried:
-                    tried = now.number
-                    attempt.group = self._connected(store, now, connect_s)
+                store = self._store or self._meeting.connect(again=is_reconnect)
+                self._store = store
+                latest = generation.read(store)
+                is_member = latest.starts.get(self.node) == self._heartbeats.number
+                if is_member and latest.number > last_tried:
+                    last_tried = latest.number
+                    attempt.group = self._connect_group(store, latest, connect_s)
                     if attempt.group is not None:
                         return
                     connect_s *= 2.0  # the link may be slow
                     continue
-                self._call(store, now, included)
-                attempt.missing = self._propose(store, now, attempt)
+                self._request_generation(store, latest, is_member)
+                attempt.obstacle = self._propose(store, latest, attempt)
             except RuntimeError as error:
-                attempt.missing = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
+                attempt.obstacle = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
                 if self._store is None:  # else its connection may only have been reset
-                    time.sleep(_FAILED_S)
-                self._store, failed = None, True
+                    time.sleep(_RETRY_S)
+                self._store = None
+                is_reconnect = True
             except Exception as error:
                 attempt.error = error
                 return
             self._heartbeats.hurry()
-            now_s = time.monotonic()  # polling must not overload a slow link or a hub with many sites
-            waited_s = min((now_s - attempt.start_s) / 10.0, _ASKED_S)
-            time.sleep(max(_POLL_S, min(now_s - asked_s, _FAILED_S), waited_s))
+            _pause_polling(attempt.start_s, asked_s)
 
     def _renew(self) -> None:
         """Moves to the restarted store, and records there which nodes to expect."""
         if not self._meeting.can_renew:
             raise PeerError(f"members: {self._meeting} was started again; start node {self.node} again, too")
-        meeting, former = self._meeting.renewed(), self._heartbeats
+        meeting = self._meeting.renewed()
+        old_heartbeats = self._heartbeats
         store = meeting.connect()
-        generation.found(store)
+        generation.initialize(store)
         expected = Generation(
-            number=max(1, self._present.number), expected=self._present.nodes or self._nodes
+            number=max(1, self._generation.number), expected=self._generation.nodes or self._nodes
         )
         generation.decide(store, Generation(), expected)
-        heartbeats = Heartbeats(meeting, self.node, self._timeout_s, self._changed)
-        self._present = Generation()
-        self._meeting, self._heartbeats, self._store = meeting, heartbeats, store
-        self._renewed, self._came_s = True, time.monotonic()
-        former.close()
+        heartbeats = Heartbeats(meeting, self.node, self._timeout_s, self._check_group)
+        self._generation = Generation()
+        self._meeting = meeting
+        self._heartbeats = heartbeats
+        self._store = store
+        self._renewed = True
+        self._arrived_s = time.monotonic()
+        old_heartbeats.close()
 
-    def _call(self, store: Store, now: Generation, included: bool) -> None:
-        """Tells others that this node waits for the generation after ``now``."""
-        if included:
-            if self._expelled.get("after") == now.number:
-                store.set("expelled", json.dumps(self._expelled))
-            store.set("called", f"{now.number + 1} {self._losses() or self._resets()}")
-        elif now.number > 0 and not (self._renewed and now.expected):
+    def _request_generation(self, store: Store, latest: Generation, is_member: bool) -> None:
+        """Tells others that this node waits for the generation after ``latest``."""
+        if is_member:
+            if self._expulsion.after == latest.number:
+                store.set("expelled", json.dumps(asdict(self._expulsion)))
+            store.set("called", f"{latest.number + 1} {self._describe_losses() or self._describe_resets()}")
+        elif latest.number > 0 and not (self._renewed and latest.expected):
             self.joins = True  # the others have continued without it
-        write_ready(store, self._heartbeats.number, now.number + 1, self.joins)
+        write_ready(store, self._heartbeats.number, latest.number + 1, self.joins)
 
-    def _propose(self, store: Store, now: Generation, attempt: _Attempt) -> str:
-        """Proposes the generation after ``now`` if all its nodes are ready; returns the reason to wait."""
-        if now.number == 0 and self.joins:
+    def _propose(self, store: Store, latest: Generation, attempt: _Attempt) -> str:
+        """Proposes the generation after ``latest`` if all its nodes are ready; returns the reason to wait."""
+        if latest.number == 0 and self.joins:
             return "there is no run to join yet"
-        alive = {n: each for n, each in self._heartbeats.processes.items() if not self._why(n)}
-        read_ready(store, alive)
-        sure = {n: each for n, each in alive.items() if each.closed_s == math.inf}
-        ready = {each.node: n for n, each in sure.items() if each.ready == now.number + 1}
-        needed = {node for node, number in now.starts.items() if not self._why(number)}
-        if now.number == 0:
-            needed = set(self._nodes) - {
-                each.node for n, each in self._heartbeats.processes.items() if self._why(n)
-            }
-        elif now.expected and time.monotonic() - self._came_s < _EXPECTED * self._timeout_s:
-            needed = set(now.expected)
-        elif time.monotonic() - attempt.start_s < _WAITING_S:
-            needed |= set(self.waiting())
+        live_processes = self._find_live_processes()
+        read_ready(store, live_processes)
+        starts = {}
+        for number, process in live_processes.items():
+            if process.closed_s == math.inf and process.ready == latest.number + 1:
+                starts[process.node] = number
+        awaited_nodes = self._find_awaited_nodes(latest, attempt)
         # Read after all were ready, so that it includes the expulsions that any of them wrote.
-        expelled = json.loads(store.get("expelled"))
-        reasons = expelled["reasons"] if expelled.get("after") == now.number else {}
-        refused = {int(node): f"{why}" for node, why in reasons.items()}
-        ready = {node: number for node, number in ready.items() if node not in refused}
-        if absent := sorted(needed - ready.keys() - refused.keys()):
-            if time.monotonic() - attempt.start_s < attempt.late_s or self.joins or not now.starts:
-                return f"nodes {absent} have not come"
-            refused |= dict.fromkeys(absent, f"it is alive, but has been busy for {attempt.late_s:g} s")
-        if len(ready) < attempt.min_nodes:
-            return f"only nodes {sorted(ready)} are left, and at least {attempt.min_nodes} must be"
-        former = now.starts or dict.fromkeys(self._nodes, 0)
+        exclusions = _read_expulsions(store, latest.number)
+        for node in exclusions:
+            starts.pop(node, None)
+        absent_nodes = sorted(awaited_nodes - starts.keys() - exclusions.keys())
+        is_late = time.monotonic() - attempt.start_s >= attempt.late_s
+        may_leave_out = is_late and bool(latest.starts) and not self.joins
+        if absent_nodes and not may_leave_out:
+            return f"nodes {absent_nodes} have not come"
+        for node in absent_nodes:
+            exclusions[node] = f"it is alive, but has been busy for {attempt.late_s:g} s"
+        if len(starts) < attempt.min_nodes:
+            return f"only nodes {sorted(starts)} are left, and at least {attempt.min_nodes} must be"
+        left_out = {}
+        for node in latest.starts or self._nodes:
+            if node not in starts:
+                left_out[node] = exclusions.get(node) or self._loss_reason(latest.starts.get(node, 0))
+        joined = sorted(node for node, number in starts.items() if live_processes[number].joins)
         proposal = Generation(
-            number=now.number + 1,
-            starts=ready,
-            joined=tuple(sorted(node for node, number in ready.items() if alive[number].joins)),
-            left_out={
-                node: refused.get(node) or self._why(number)
-                for node, number in former.items()
-                if node not in ready
-            },
+            number=latest.number + 1, starts=starts, joined=tuple(joined), left_out=left_out
         )
-        generation.decide(store, now, proposal)
+        generation.decide(store, latest, proposal)
         return "another generation was decided"
 
-    def _connected(self, store: Store, now: Generation, connect_s: float) -> Group | None:
-        """Returns the group of generation ``now``, or None if one of its nodes did not come."""
-        watch, heartbeats = None, self._heartbeats
-        until_s = time.monotonic() + self._timeout_s
-        while {*now.starts.values()} - {
-            *heartbeats.processes
-        } - heartbeats.replaced and time.monotonic() < until_s:
-            heartbeats.hurry()  # for their addresses
+    def _find_awaited_nodes(self, latest: Generation, attempt: _Attempt) -> set[int]:
+        """Returns the nodes that must be ready before the generation after ``latest`` is proposed."""
+        if latest.number == 0:
+            processes = self._heartbeats.processes
+            lost_nodes = {process.node for number, process in processes.items() if self._loss_reason(number)}
+            return set(self._nodes) - lost_nodes
+        if latest.expected and time.monotonic() - self._arrived_s < _EXPECTED * self._timeout_s:
+            return set(latest.expected)
+        nodes = {node for node, number in latest.starts.items() if not self._loss_reason(number)}
+        if time.monotonic() - attempt.start_s < _WAITING_S:
+            nodes.update(self.waiting())
+        return nodes
+
+    def _await_addresses(self, latest: Generation) -> list[str]:
+        """Returns the addresses of the nodes of ``latest``, once the heartbeats have read them."""
+        heartbeats = self._heartbeats
+        deadline_s = time.monotonic() + self._timeout_s
+        while time.monotonic() < deadline_s:
+            registered = heartbeats.replaced.union(heartbeats.processes)
+            if registered.issuperset(latest.starts.values()):
+                break
+            heartbeats.hurry()
             time.sleep(_POLL_S)
-        for number in now.starts.values():
+        return [process.address for process in heartbeats.processes.values() if process.node in latest.starts]
+
+    def _connect_group(self, store: Store, latest: Generation, connect_s: float) -> Group | None:
+        """Returns the group of generation ``latest``, or None if one of its nodes did not come."""
+        heartbeats = self._heartbeats
+        addresses = self._await_addresses(latest)
+        for number in latest.starts.values():
             if (process := heartbeats.processes.get(number)) is not None:
                 process.closed_s = math.inf  # the new connection will show whether it is alive
-        choose_interface(each.address for each in heartbeats.processes.values() if each.node in now.starts)
-        FORMING.set(now.nodes)
+        choose_interface(addresses)
+        FORMING.set(latest.nodes)
+        watch = None
         try:
             watch = Watch(
-                PrefixStore(f"watch/{now.number}", store),
-                now.nodes,
+                PrefixStore(f"watch/{latest.number}", store),
+                latest.nodes,
                 self.node,
-                lambda node: heartbeats.hear_closed(now.starts[node]),
+                lambda node: heartbeats.record_closed(latest.starts[node]),
                 connect_s=connect_s,
             )
             group = lifetime.make(
                 PrefixStore("group", store),
-                f"dance/members/{now.number}",
-                now.nodes,
+                f"dance/members/{latest.number}",
+                latest.nodes,
                 self.node,
                 connect_s=connect_s,
                 timeout=self._group_timeout,
@@ -484,7 +528,7 @@ class Members:
             _LOG.warning(
                 "node %d did not connect to all of nodes %s (%s); one was lost meanwhile%s",
                 self.node,
-                ", ".join(str(node) for node in now.nodes if node != self.node),
+                ", ".join(str(node) for node in latest.nodes if node != self.node),
                 str(error).partition("\n")[0].partition(", keys: ")[0],
                 "" if NETWORK.is_star else NO_ROUTE,
             )
@@ -492,22 +536,46 @@ class Members:
                 watch.close()
             return None
         keep_alive()
-        former, self._watch = self._watch, watch
-        if former is not None:
-            former.close()
-        with self._lock:
-            self._present, self._group, self._is_over, self._cut_off = now, group, False, ""
-            self._renewed = False
-            for each in self._peers():
-                each.was_reset = False
+        self._adopt_group(latest, group, watch)
         if self._closed:
             self.close()
             return None
-        self._changed()  # handles failures that were detected while connecting
+        self._check_group()  # handles failures that were detected while connecting
         return Group(
-            generation=now.number,
-            nodes=now.nodes,
+            generation=latest.number,
+            nodes=latest.nodes,
             process_group=group,
-            joined=now.joined,
-            left_out=now.left_out,
+            joined=latest.joined,
+            left_out=latest.left_out,
         )
+
+    def _adopt_group(self, latest: Generation, group: dist.ProcessGroup, watch: Watch) -> None:
+        """Makes ``group`` the current one, and forgets the failures of the last."""
+        old_watch = self._watch
+        self._watch = watch
+        if old_watch is not None:
+            old_watch.close()
+        with self._lock:
+            self._generation = latest
+            self._group = group
+            self._is_over = False
+            self._outage = ""
+            self._renewed = False
+            for process in self._list_group_processes():
+                process.was_reset = False
+
+
+def _read_expulsions(store: Store, after: int) -> dict[int, str]:
+    """Returns the reasons of the stored `_Expulsion`, if it is of the generation ``after``."""
+    expulsion = json.loads(store.get("expelled"))
+    if expulsion.get("after") != after:
+        return {}
+    return {int(node): str(reason) for node, reason in expulsion["reasons"].items()}
+
+
+def _pause_polling(first_poll_s: float, last_poll_s: float) -> None:
+    """Sleeps longer if the store answers slowly or the wait is long, to spare slow links and busy hubs."""
+    now_s = time.monotonic()
+    answer_s = min(now_s - last_poll_s, _RETRY_S)
+    backoff_s = min((now_s - first_poll_s) / 10.0, _MAX_POLL_S)
+    time.sleep(max(_POLL_S, answer_s, backoff_s))

@@ -17,7 +17,7 @@ class OutlierError(PeerError):
     """The updates of some nodes were rejected; ``reasons`` says why, by node."""
 
     def __init__(self, reasons: Mapping[int, str]) -> None:
-        super().__init__("; ".join(f"node {node} is refused: {why}" for node, why in reasons.items()))
+        super().__init__("; ".join(f"node {node} is refused: {reason}" for node, reason in reasons.items()))
         self.reasons = reasons
 
 
@@ -33,12 +33,13 @@ def outliers(sizes: Mapping[int, float], most: float) -> dict[int, str]:
 
     ``sizes`` are the norms of the updates, by node. If the median is 0, only finiteness is checked.
     """
-    found = {}
+    finite_sizes = {node: size for node, size in sizes.items() if math.isfinite(size)}
+    reasons = {}
     for node, size in sizes.items():
-        others = [each for other, each in sizes.items() if other != node and math.isfinite(each)]
-        usual = median(others) if others else 0.0
+        peer_sizes = [peer_size for peer, peer_size in finite_sizes.items() if peer != node]
+        median_size = median(peer_sizes) if peer_sizes else 0.0
         if not math.isfinite(size):
-            found[node] = "its values are not finite"
-        elif usual > 0.0 and size > most * usual:
-            found[node] = f"its change is {size / usual:.3g} times the median of the others"
-    return found
+            reasons[node] = "its values are not finite"
+        elif median_size > 0.0 and size > most * median_size:
+            reasons[node] = f"its change is {size / median_size:.3g} times the median of the others"
+    return reasons

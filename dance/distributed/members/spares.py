@@ -23,18 +23,23 @@ class SpareStores:
         root = store
         while isinstance(root, PrefixStore):
             root = root.underlying_store
-        own = own_address(root) or "127.0.0.1"
-        server = socket.create_server((own, 0), family=socket.AF_INET6 if ":" in own else socket.AF_INET)
-        port = server.getsockname()[1]
-        self._own = TCPStore(own, port, None, True, wait_for_workers=False, master_listen_fd=server.detach())
-        store.set(f"spare/{node}", f"{own} {port}")
-        places = {each: store.get(f"spare/{each}").decode().split() for each in sorted(nodes) if each != host}
-        self._places = {each: (address, int(port)) for each, (address, port) in places.items()}
+        address = own_address(root) or "127.0.0.1"
+        family = socket.AF_INET6 if ":" in address else socket.AF_INET
+        listener = socket.create_server((address, 0), family=family)
+        port = listener.getsockname()[1]
+        self._server = TCPStore(
+            address, port, is_master=True, wait_for_workers=False, master_listen_fd=listener.detach()
+        )
+        store.set(f"spare/{node}", f"{address} {port}")
+        self._endpoints: dict[int, tuple[str, int]] = {}
+        for peer in sorted(set(nodes) - {host}):
+            peer_address, peer_port = store.get(f"spare/{peer}").decode().split()
+            self._endpoints[peer] = (peer_address, int(peer_port))
 
     def next(self, lost: Collection[int], timeout_s: float) -> Store:
         """Returns the store of the first node that answers and is not ``lost``. Raises PeerError if none."""
-        for node in list(self._places):
-            address, port = self._places.pop(node)
+        for node in list(self._endpoints):
+            address, port = self._endpoints.pop(node)
             if node in lost:
                 continue
             try:

@@ -29,23 +29,23 @@ def _log_level() -> ctypes.c_int:
 
 
 _LEVEL = _log_level()
-_USUAL = _LEVEL.value
+_NORMAL_LEVEL = _LEVEL.value
 _LOCK = threading.Lock()
-_blocks = 0
+_open_blocks = 0
 
 
 @contextmanager
 def without_store_logging() -> Iterator[None]:
     """Silences torch's C++ log, in all threads, while any thread is within this block."""
-    _count(1)
+    _count_blocks(1)
     try:
         yield
     finally:
-        _count(-1)
+        _count_blocks(-1)
 
 
-def _count(change: int) -> None:
-    global _blocks
+def _count_blocks(change: int) -> None:
+    global _open_blocks
     with _LOCK:
-        _blocks += change
-        _LEVEL.value = _FATAL if _blocks else _USUAL
+        _open_blocks += change
+        _LEVEL.value = _FATAL if _open_blocks else _NORMAL_LEVEL

@@ -7,7 +7,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import partial
-from typing import Any
 
 import torch.distributed as dist
 
@@ -33,16 +32,17 @@ class Watch:
         *,
         connect_s: float,
     ) -> None:
-        self._store, self._node = store, node
-        self._ended = ended
+        self._store = store
+        self._node = node
+        self._on_ended = ended
         self._closed = False
-        self._group: Any = dist.ProcessGroupGloo(
+        self._group = dist.ProcessGroupGloo(
             store, nodes.index(node), len(nodes), timedelta(seconds=connect_s)
         )
         self._threads = [
-            threading.Thread(target=partial(self._wait, rank, other), name="dance-members-watch", daemon=True)
-            for rank, other in enumerate(nodes)
-            if other != node
+            threading.Thread(target=partial(self._wait, rank, peer), name="dance-members-watch", daemon=True)
+            for rank, peer in enumerate(nodes)
+            if peer != node
         ]
         for thread in self._threads:
             thread.start()
@@ -59,10 +59,10 @@ class Watch:
         try:
             wait_for_nothing(self._group, rank, timedelta(days=365))
         except RuntimeError:
-            if not self._closed and not self._announced(node):
-                self._ended(node)
+            if not self._closed and not self._has_announced_close(node):
+                self._on_ended(node)
 
-    def _announced(self, node: int) -> bool:
+    def _has_announced_close(self, node: int) -> bool:
         try:
             with without_store_logging():
                 return bool(self._store.check([f"closed/{node}"]))

@@ -6,7 +6,7 @@ import logging
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol, TypedDict, TypeVar, cast
 
 import torch
 
@@ -16,8 +16,8 @@ from dance.distributed.settings_check import gather_over, gather_settings
 from dance.errors import PeerError
 
 _LOG = logging.getLogger("dance.recovery")
-_ANSWERS_S = 5.0  # timeout for connecting to a backup store
-_LATE = 0.75  # of the wait for a new group; the rest is for connecting without the late nodes
+_SPARE_TIMEOUT_S = 5.0  # timeout for connecting to a backup store
+_LATE_SHARE = 0.75  # of the wait for a new group; the rest is for connecting without the late nodes
 _T = TypeVar("_T")
 
 
@@ -44,6 +44,14 @@ class Roster:
     def current(self) -> tuple[int, ...]:
         """The nodes whose models are up to date."""
         return tuple(node for node in self.nodes if node not in self.joined)
+
+
+class _Greeting(TypedDict):
+    """What each node of a new group tells the others."""
+
+    status: Mapping[str, object] | None
+    joins: bool
+    settings: Mapping[str, object]
 
 
 class Replica(Protocol):
@@ -100,12 +108,16 @@ class Recovery:
         self.check = check
         self.failures = 0
         """Failures in a row without progress, although no node was lost."""
-        self._name, self._settings = name, dict(settings)
-        self._least, self._wait_s, self._tries = least, wait_s, tries
-        self._spares, self._report = spares, report
+        self._name = name
+        self._settings = dict(settings)
+        self._min_nodes = least
+        self._wait_s = wait_s
+        self._tries = tries
+        self._spares = spares
+        self._report = report
         self._replica: Replica | None = None
         self._roster: Roster | None = None
-        self._reported: Roster | None = None  # the last one that this node has trained in
+        self._trained_roster: Roster | None = None  # the last one that this node has trained in
         self._lost: dict[int, str] = {}  # since then, with the reasons
         self._cause = ""
 
@@ -120,15 +132,15 @@ class Recovery:
 
         Raises ValueError if a run with other settings is in progress.
         """
-        return self._meet(None, least or self._least)
+        return self._meet(None, least or self._min_nodes)
 
     def attach(self, replica: Replica, *, begun: bool = False) -> None:
         """Begins to train ``replica``, which is rebuilt unless all nodes have ``begun`` from equal states."""
         self._replica = replica
         self.members.joins = not begun
         if begun:
-            self._settle()
-        elif (error := self._repaired()) is not None:
+            self._finish_recovery()
+        elif (error := self._try_rebuild()) is not None:
             self.recover(error)
 
     def changed(self) -> bool:
@@ -152,28 +164,28 @@ class Recovery:
         Raises PeerError if there is no such group in time, or if failures repeat without progress.
         """
         while True:
-            self._meet(error, self._least)
-            if (error := self._repaired()) is None:
+            self._meet(error, self._min_nodes)
+            if (error := self._try_rebuild()) is None:
                 return
 
-    def _meet(self, error: Exception | None, least: int) -> Roster:
+    def _meet(self, error: Exception | None, min_nodes: int) -> Roster:
         """Regroups until all nodes of a group have exchanged their statuses."""
         while True:
-            self._note(error)
-            group = self._regroup(least)
+            self._diagnose(error)
+            group = self._regroup(min_nodes)
             try:
-                roster = self._introduced(group)
+                roster = self._gather_roster(group)
                 if roster.statuses:
-                    self._compare(roster)
+                    self._compare_settings(roster)
             except (PeerError, RuntimeError) as failure:
                 error = failure
                 continue
-            if self._roster is None or _progress(roster) > _progress(self._roster):
+            if self._roster is None or _sum_rounds(roster) > _sum_rounds(self._roster):
                 self.failures = 0
             self._roster = roster
             return roster
 
-    def _note(self, error: Exception | None) -> None:
+    def _diagnose(self, error: Exception | None) -> None:
         """Finds the cause of a failure. Raises it if another try is unlikely to help."""
         self.check()
         members = self.members
@@ -187,83 +199,108 @@ class Recovery:
                 raise AbortError(f"{self._name}: {self.failures} failures in a row: {explained}") from error
         self._lost = members.lost() | self._lost
 
-    def _regroup(self, least: int) -> Group:
-        former = self.members
+    def _regroup(self, min_nodes: int) -> Group:
+        """Returns a new group of the live nodes, which meet at a spare store if theirs is lost."""
+        old_members = self.members
         if self._spares is not None and self._roster is not None:
-            least = len(self.roster.nodes) // 2 + 1
-            if self._spares.host in former.lost() or former.is_cut_off():
-                gone = {*former.lost(), self._spares.host}
-                former.end_group()
-                left = [node for node in self.roster.nodes if node not in gone]
-                self.members = Members(self._spares.next(gone, _ANSWERS_S), former.node, left)
+            min_nodes = len(self.roster.nodes) // 2 + 1
+            if self._spares.host in old_members.lost() or old_members.is_cut_off():
+                self._move_to_spare(self._spares)
+
+        def run_check() -> bool:
+            self.check()
+            return False  # only its exceptions end the wait
+
         group = self.members.regroup(
-            min_nodes=least, timeout_s=self._wait_s, unless=self._checked, late_s=_LATE * self._wait_s
+            min_nodes=min_nodes, timeout_s=self._wait_s, unless=run_check, late_s=_LATE_SHARE * self._wait_s
         )
-        if self.members is not former:  # a store that is gone takes long to time out
-            threading.Thread(target=former.close, daemon=True).start()
-        self._lost |= {node: why for node, why in group.left_out.items() if why}
+        if self.members is not old_members:  # a store that is gone takes long to time out
+            threading.Thread(target=old_members.close, daemon=True).start()
+        self._lost |= {node: reason for node, reason in group.left_out.items() if reason}
         return group
 
-    def _checked(self) -> bool:
-        self.check()
-        return False
+    def _move_to_spare(self, spares: SpareStores) -> None:
+        lost_nodes = {*self.members.lost(), spares.host}
+        self.members.end_group()
+        survivors = [node for node in self.roster.nodes if node not in lost_nodes]
+        store = spares.next(lost_nodes, _SPARE_TIMEOUT_S)
+        self.members = Members(store, self.members.node, survivors)
 
-    def _introduced(self, group: Group) -> Roster:
+    def _gather_roster(self, group: Group) -> Roster:
+        """Exchanges statuses and settings with all nodes of ``group``."""
         status = None if self._replica is None else self._replica.status()
-        own = {"status": status, "joins": status is None or self.members.joins, "settings": self._settings}
-        given = gather_settings(own, gather_over(group.process_group, torch.device("cpu")))
-        told: dict[int, Any] = dict(zip(group.nodes, given or [own] * len(group.nodes), strict=True))
-        return Roster(
-            group=group,
-            statuses={node: each["status"] for node, each in told.items() if each["status"] is not None},
-            joined=tuple(node for node, each in told.items() if each["joins"]),
-            settings={node: each["settings"] for node, each in told.items()},
+        greeting = _Greeting(
+            status=status, joins=status is None or self.members.joins, settings=self._settings
         )
+        gathered = gather_settings(greeting, gather_over(group.process_group, torch.device("cpu")))
+        greetings = gathered or [greeting] * len(group.nodes)  # nothing is gathered if all are equal
+        statuses = {}
+        settings = {}
+        joined = []
+        for node, peer_greeting in zip(group.nodes, cast("list[_Greeting]", greetings), strict=True):
+            settings[node] = peer_greeting["settings"]
+            if peer_greeting["status"] is not None:
+                statuses[node] = peer_greeting["status"]
+            if peer_greeting["joins"]:
+                joined.append(node)
+        return Roster(group=group, statuses=statuses, joined=tuple(joined), settings=settings)
 
-    def _compare(self, roster: Roster) -> None:
+    def _compare_settings(self, roster: Roster) -> None:
         """Raises ValueError at a node whose settings differ from the run's, and PeerError at the others."""
-        first = (*roster.current, *roster.statuses, *roster.nodes)[0]
-        right, own = roster.settings[first], roster.settings[self.members.node]
-        if names := [name for name in {**right, **own} if own.get(name) != right.get(name)]:
+        # The run's settings are those of a node with a current model, or else of one that has trained.
+        leader = next(iter(roster.current or roster.statuses or roster.nodes))
+        run_settings = roster.settings[leader]
+        local_settings = roster.settings[self.members.node]
+        differences = []
+        for name in {**run_settings, **local_settings}:
+            run_value = run_settings.get(name)
+            local_value = local_settings.get(name)
+            if local_value != run_value:
+                differences.append(f"{name}={run_value} (here {local_value})")
+        if differences:
             self.members.close()
-            values = ", ".join(f"{name}={right.get(name)} (here {own.get(name)})" for name in names)
             raise ValueError(
-                f"{self._name}: node {first} has other settings: {values}; start this node with the same ones"
+                f"{self._name}: node {leader} has other settings: {', '.join(differences)}; start this node "
+                "with the same ones"
             )
-        if refused := [node for node, each in roster.settings.items() if each != right]:
-            self._lost |= dict.fromkeys(refused, "its settings differ")
-            raise PeerError(f"node {refused[0]} has other settings and cannot join")
+        refused_nodes = [node for node, settings in roster.settings.items() if settings != run_settings]
+        if refused_nodes:
+            self._lost |= dict.fromkeys(refused_nodes, "its settings differ")
+            raise PeerError(f"node {refused_nodes[0]} has other settings and cannot join")
 
-    def _repaired(self) -> Exception | None:
+    def _try_rebuild(self) -> Exception | None:
         """Rebuilds the replica in the current group. Returns the error if that has failed."""
         assert self._replica is not None
         try:
-            self._compare(self.roster)
+            self._compare_settings(self.roster)
             self._replica.rebuild(self.roster)
         except AbortError:
             raise
         except (PeerError, RuntimeError) as error:
             return error
-        self._tell(self.roster)
-        self._settle()
+        self._report_changes(self.roster)
+        self._finish_recovery()
         return None
 
-    def _settle(self) -> None:
+    def _finish_recovery(self) -> None:
+        """Notes that this node has the model, and trains in the current group."""
         self.members.joins = False
-        self._reported, self._lost, self._cause = self.roster, {}, ""
+        self._trained_roster = self.roster
+        self._lost = {}
+        self._cause = ""
 
-    def _tell(self, roster: Roster) -> None:
+    def _report_changes(self, roster: Roster) -> None:
         """Reports what has changed since this node last trained."""
         if not roster.statuses:
             return
-        when = f"after round {max(each['round'] for each in roster.statuses.values())}"
-        before = () if self._reported is None else self._reported.nodes
-        gone = [node for node in before if node not in roster.nodes or node in roster.joined]
-        lines = [
-            f"node {node} is lost {when}: {self._lost.get(node, 'it has left')}"
-            for node in gone
-            if node not in roster.nodes or node in self._lost
-        ]
+        last_round = max(status["round"] for status in roster.statuses.values())
+        when = f"after round {last_round}"
+        previous_nodes = () if self._trained_roster is None else self._trained_roster.nodes
+        lines = []
+        for node in previous_nodes:
+            has_returned = node in roster.joined and node in self._lost
+            if node not in roster.nodes or has_returned:
+                lines.append(f"node {node} is lost {when}: {self._lost.get(node, 'it has left')}")
         lines += [f"node {node} joins {when}" for node in roster.joined]
         if not lines and self._cause:
             lines = [f"all nodes go on {when}: {self._cause}"]
@@ -271,5 +308,5 @@ class Recovery:
             self._report(line)
 
 
-def _progress(roster: Roster) -> int:
-    return sum(each["round"] for each in roster.statuses.values())
+def _sum_rounds(roster: Roster) -> int:
+    return sum(status["round"] for status in roster.statuses.values())
