@@ -29,7 +29,7 @@ import dance.distributed as dd
 from dance.distributed.bypass import bypass
 from dance.distributed.members import Members
 from dance.distributed.streams import use_stream
-from dance.gan.attached import weights
+from dance.gan.attached import trees, weights
 from dance.gan.attached.advice import (
     RemoteBytes,
     SkewMeter,
@@ -453,7 +453,10 @@ class Worker(Role):
         super().load_state_dict(state)
         if not self.has_joined:
             self._shared.load_state_dict(state["shared"], strict=False)  # with or without paces
-            self._local.load_state_dict(state["local"])
+            local_state = state["local"]
+            if self._shared.weights.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
+                local_state = trees.mapped(Tensor.cpu, local_state)
+            self._local.load_state_dict(local_state)
             self._skew.rounds = state["rounds"]
 
     def stats(self) -> dict[str, Any]:
