@@ -20,7 +20,7 @@ from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.codecs.coding import mix
 from dance.codecs.packet import Packet
-from dance.distributed.buffers import divide_exactly
+from dance.distributed.pieces import divide_exactly
 from dance.gossip.node import NodeBase
 from dance.gossip.step_size import GossipOptions, default_step_size
 from dance.gossip.vectors import Copies, add_packet, encode_change, list_chunks, load_vectors, start_copy
