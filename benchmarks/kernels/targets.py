@@ -156,5 +156,6 @@ def operation_name(codec: str, operation: str) -> str:
         "decode": " decode",
         "decode_add": " decode + add",
         "reduce": " reduce",
+        "reduce_scatter": " reduce-scatter",
     }
     return f"{codec}{words[operation]}"

@@ -75,7 +75,7 @@ def test_bytes_and_error_are_those_of_the_packet() -> None:
             assert result.relative_error is None
 
 
-@pytest.mark.parametrize("operation", [o for o in bench.OPERATIONS if o != "reduce"])
+@pytest.mark.parametrize("operation", [o for o in bench.OPERATIONS if not o.startswith("reduce")])
 def test_work_does_what_its_name_says(operation: str) -> None:
     bed = bench.Bed(bench.CpuMachine(), 777)
     state, target = bed.state.copy(), bed.target.copy()
@@ -89,10 +89,14 @@ def test_work_does_what_its_name_says(operation: str) -> None:
     assert (bed.state == state).all()
 
 
-def test_reduce_takes_packets_of_one_codec_to_another() -> None:
+def test_sums_take_an_uncompressed_share_as_collectives_do() -> None:
     bed = bench.Bed(bench.CpuMachine(), 777)
-    packet = bed.work(Case(codec="none", operation="reduce", numel=777)).call()
-    assert np.allclose(dance.decode(packet), roofline.REDUCED * bed.x, rtol=1e-6)
+    received = dance.decode(dance.encode(bed.x, "int4"))
+    total = received + bed.x + received + received
+    bed.work(Case(codec="int4", operation="reduce_scatter", numel=777)).call()
+    assert np.array_equal(bed.target, total)
+    packet = bed.work(Case(codec="int4", operation="reduce", numel=777)).call()
+    assert np.array_equal(packet.payload, dance.encode(total, "int4").payload)
 
 
 @pytest.mark.parametrize("dtype", ["float32", "float16", "bfloat16"])
@@ -116,7 +120,8 @@ def test_arrays_of_every_dtype(dtype: str) -> None:
         ("encode_difference", 3, 1),
         ("decode", 1, 1),
         ("decode_add", 2, 1),
-        ("reduce", 0, 5),
+        ("reduce", 1, 4),
+        ("reduce_scatter", 2, 3),
         ("mix", 4, 0),
     ],
 )
@@ -128,7 +133,8 @@ def test_the_bare_pass_moves_each_array_once(operation: str, arrays: int, packet
     assert moved == arrays * 4096 + packets * (64 + 1024 + 16)
     assert (bed.x == x).all()
     assert (bed.state != state).any() == operation.startswith("encode_")
-    assert operation == "decode_add" or (bed.target != target).any() == (operation in ("decode", "mix"))
+    writes_target = operation in ("decode", "reduce_scatter", "mix")
+    assert operation == "decode_add" or (bed.target != target).any() == writes_target
     assert np.isfinite(bed.target).all()
 
 

@@ -74,13 +74,13 @@ def cycles():
         return seconds
 
     def noted(*arguments, **options):
-        given = [*arguments[0]] if operation == "reduce" else [*arguments]
+        given = [*arguments[0]] if name == "reduce" else [*arguments]
         arrays = [getattr(each, "payload", each) for each in (*given, options.get("out"))]
         events.append([(each.data_ptr(), each.nbytes) for each in arrays if isinstance(each, torch.Tensor)])
         return function(*arguments, **options)
 
     for operation in bench.OPERATIONS:
-        name, events = operation.removesuffix("_add"), []
+        name, events = operation.removesuffix("_add").removesuffix("_scatter"), []
         function = getattr(dance, name)
         with (
             mock.patch.object(dance, name, noted),
@@ -158,7 +158,7 @@ def test_calls_cycle_through_four_times_the_l2_cache(operation):
     arrays = [array for each in calls for array in each]
     assert len(arrays) == len({*arrays})
     assert sum(nbytes for _, nbytes in arrays) >= 0.85 * 4 * simulated_gpu.L2_NBYTES  # without the headers
-    assert operation == "reduce" or len(calls) * 4 * NUMEL == 4 * simulated_gpu.L2_NBYTES
+    assert len(calls) * 4 * NUMEL == 4 * simulated_gpu.L2_NBYTES
     resets = len(calls) * operation.startswith("encode_")
     assert events == ["reset"] * resets + calls  # a reset just before a call would warm its residual
 

@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from copy import copy
+from functools import partial
 from typing import Any
 
 import numpy as np
 
 import dance
-from dance.cli.bench.config import Case
+from dance.cli.bench.config import SUMS, Case
 from dance.cli.roofline import REDUCED, Machine, TimedCall, element_nbytes
 from dance.codecs import SPARSE
 
@@ -36,19 +37,20 @@ class Bed:
     def twin(self, *, own_arrays: bool) -> Bed:
         """Returns a bed on a GPU with the same values, its own packets, and its own or the same arrays."""
         twin = copy(self)
-        twin._received, twin._bytes = {}, {}
+        twin._received = {}
+        twin._bytes = {}
         if own_arrays:
-            arrays = self.x, self.other, self.state, self.target
-            twin.x, twin.other, twin.state, twin.target = (each.clone() for each in arrays)
+            twin.x = self.x.clone()
+            twin.other = self.other.clone()
+            twin.state = self.state.clone()
+            twin.target = self.target.clone()
         return twin
 
     def touched_nbytes(self, case: Case) -> int:
         """Returns a lower estimate of the memory that one call of the case touches."""
-        if case.operation not in ("reduce", "decode_add"):
+        if case.operation != "decode_add":
             return self.input_nbytes
         (packet,) = self.packets(case.codec, 1)
-        if case.operation == "reduce":
-            return int(min(self.input_nbytes, (REDUCED + 1) * packet.nbytes))
         if not isinstance(packet.codec, SPARSE):
             return self.input_nbytes
         sectors = np.unique(packet.indices() * element_nbytes(self.dtype) // _SECTOR_NBYTES)
@@ -64,23 +66,31 @@ class Bed:
 
     def bare_pass(self, case: Case) -> tuple[TimedCall, int]:
         """Returns a pass over the arrays of the case that computes nothing, and the bytes that it moves."""
-        update = case.operation not in ("encode", "decode", "reduce")
-        if case.operation == "mix":
-            read, written = [self.x, self._buffer(self.input_nbytes)], [self.target]
-        else:
-            num_bytes = self.packets(case.codec, 1)[0].nbytes
-            packet = self._buffer(num_bytes)
-            if case.operation == "reduce":
-                read, written = [self._buffer(num_bytes, 1 + i) for i in range(REDUCED)], [packet]
-            elif case.operation.startswith("decode"):
-                read, written = [packet], [self.target]
-            else:
-                read, written = [self.x], [*[self.state] * update, packet]
+        read, written = self._list_arrays(case)
+        update = case.operation not in ("encode", "decode", *SUMS)
         calls = [self.machine.bare_pass(read, written[0], update=update)]
         calls += [self.machine.bare_pass([], array, update=False) for array in written[1:]]
-        moved = sum(array.nbytes for array in (*read, *written)) + update * written[0].nbytes
+        moved_nbytes = sum(array.nbytes for array in (*read, *written))
+        if update:
+            moved_nbytes += written[0].nbytes
         before = self.reset if written[0] is self.state else None
-        return TimedCall(call=lambda: [call() for call in calls], before=before), moved
+        return TimedCall(call=lambda: [call() for call in calls], before=before), moved_nbytes
+
+    def _list_arrays(self, case: Case) -> tuple[list[Any], list[Any]]:
+        """Returns arrays as large as those that the case only reads, and as those that it writes."""
+        if case.operation == "mix":
+            return [self.x, self._buffer(self.input_nbytes)], [self.target]
+        packet_nbytes = self.packets(case.codec, 1)[0].nbytes
+        if case.operation in SUMS:
+            received = [self._buffer(packet_nbytes, peer) for peer in range(1, REDUCED)]
+            total = self._buffer(packet_nbytes) if case.operation == "reduce" else self.target
+            return [self.x, *received], [total]
+        packet = self._buffer(packet_nbytes)
+        if case.operation.startswith("decode"):
+            return [packet], [self.target]
+        if case.operation == "encode":
+            return [self.x], [packet]
+        return [self.x], [self.state, packet]
 
     def _buffer(self, num_bytes: int, number: int = 0) -> Any:
         if (num_bytes, number) not in self._bytes:
@@ -90,33 +100,45 @@ class Bed:
     def work(self, case: Case) -> TimedCall:
         """Returns the case's operation, which has run once and uses the same memory in every call."""
         if case.operation == "mix":
-            # All three are of the input's dtype; over thousands of calls without a reset x would grow.
-            other = self.machine.array(self.machine.host(self.other), self.dtype)
-            work = TimedCall(
-                call=lambda: dance.mix(self.target, other, self.x, 0.5),
-                before=self.machine.copy(other, self.target),
-            )
-            work.call()
-            return work
-        codec = dance.codec(case.codec)
-        if case.operation.startswith("encode"):
-            state = () if case.operation == "encode" else (self.state,)
-            function = getattr(dance, case.operation)
-            # "raise" would have a second kernel on a GPU prepare its report.
-            packet = function(self.x, *state, codec, nonfinite="zero")
-            before = self.reset if state else None
-            return TimedCall(
-                call=lambda: function(self.x, *state, codec, nonfinite="zero", out=packet), before=before
-            )
-        packets = self.packets(case.codec, REDUCED if case.operation == "reduce" else 1)
-        if case.operation == "reduce":
-            reduced = dance.reduce(packets, codec=codec, nonfinite="zero")
-            return TimedCall(call=lambda: dance.reduce(packets, codec=codec, nonfinite="zero", out=reduced))
-        add = case.operation == "decode_add"
-        weight = 2.0**-20 if add else 1.0  # with weight 1 the sum would grow over thousands of calls
-        work = TimedCall(call=lambda: dance.decode(packets[0], out=self.target, add=add, weight=weight))
+            work = self._prepare_mix()
+        elif case.operation in SUMS:
+            work = self._prepare_sum(case)
+        elif case.operation.startswith("decode"):
+            work = self._prepare_decode(case)
+        else:
+            return self._prepare_encode(case)  # it runs once to make its packet
         work.call()
         return work
+
+    def _prepare_mix(self) -> TimedCall:
+        # All three are of the input's dtype; over thousands of calls without a reset x would grow.
+        other = self.machine.array(self.machine.host(self.other), self.dtype)
+        reset = self.machine.copy(other, self.target)
+        return TimedCall(call=partial(dance.mix, self.target, other, self.x, 0.5), before=reset)
+
+    def _prepare_encode(self, case: Case) -> TimedCall:
+        state = () if case.operation == "encode" else (self.state,)
+        function = getattr(dance, case.operation)
+        # "raise" would have a second kernel on a GPU prepare its report.
+        encode = partial(function, self.x, *state, dance.codec(case.codec), nonfinite="zero")
+        packet = encode()
+        return TimedCall(call=partial(encode, out=packet), before=self.reset if state else None)
+
+    def _prepare_decode(self, case: Case) -> TimedCall:
+        (packet,) = self.packets(case.codec, 1)
+        add = case.operation == "decode_add"
+        weight = 2.0**-20 if add else 1.0  # with weight 1 the sum would grow over thousands of calls
+        return TimedCall(call=partial(dance.decode, packet, out=self.target, add=add, weight=weight))
+
+    def _prepare_sum(self, case: Case) -> TimedCall:
+        """Returns the sum that rank 1 of a collective computes: its own share is not compressed."""
+        shares = self.packets(case.codec, REDUCED - 1)
+        shares.insert(1, dance.encode(self.x, "none"))
+        if case.operation == "reduce_scatter":
+            return TimedCall(call=lambda: dance.reduce(shares, out=self.target))
+        codec = dance.codec(case.codec)
+        total = dance.reduce(shares, codec=codec, nonfinite="zero")
+        return TimedCall(call=lambda: dance.reduce(shares, codec=codec, nonfinite="zero", out=total))
 
     def packets(self, codec: str, count: int) -> list[Any]:
         """Returns packets of the input with different seeds."""

@@ -9,7 +9,8 @@ import dance
 from dance.cli.roofline import element_nbytes
 from dance.codecs import CODECS, Codec
 
-OPERATIONS = ("encode", "encode_feedback", "encode_difference", "decode", "decode_add", "reduce", "mix")
+SUMS = ("reduce", "reduce_scatter")
+OPERATIONS = ("encode", "encode_feedback", "encode_difference", "decode", "decode_add", *SUMS, "mix")
 _UNITS = {"Ki": 1 << 10, "Mi": 1 << 20, "Gi": 1 << 30}
 # Codecs that have no default for an option: on Gaussian data this sends about 1 % of the elements.
 _EXAMPLES = {"threshold": "threshold:value=2.5758"}
@@ -22,8 +23,9 @@ class BenchConfig:
     codec: tuple[str, ...] = ()
     """Codecs, for example int8 sign:block=64 topk:ratio=0.01; none given: every codec with its defaults."""
     operation: tuple[str, ...] = OPERATIONS
-    """Operations: encode, encode_feedback, encode_difference, decode, decode_add, reduce (4 packets into one
-    of the same codec; GB/s are those of one array), and mix (of no codec)."""
+    """Operations: encode, encode_feedback, encode_difference, decode, decode_add, reduce (the sum of three
+    packets and an uncompressed one, encoded again; GB/s are those of one array), reduce_scatter (the same sum
+    into an array), and mix (of no codec)."""
     numel: tuple[str, ...] = ("64Ki", "1Mi", "16Mi")
     """Sizes in elements; 64Ki, 1Mi and plain numbers are understood."""
     threads: int = 1
@@ -62,15 +64,16 @@ def cases(config: BenchConfig) -> list[Case]:
     element_nbytes(config.dtype)
     on_host = ["lossless"] if config.device == "cpu" else []
     codecs = [str(codec_of(text)) for text in config.codec or (*default_codecs(), *on_host)]
-    found = []
-    for numel in (elements(text) for text in config.numel):
+    codec_operations = [operation for operation in config.operation if operation != "mix"]
+    all_cases = []
+    for numel in map(elements, config.numel):
         for codec in codecs:
-            found += [Case(codec=codec, operation=o, numel=numel) for o in config.operation if o != "mix"]
+            all_cases += [Case(codec=codec, operation=name, numel=numel) for name in codec_operations]
         if "mix" in config.operation:
-            found.append(Case(codec="-", operation="mix", numel=numel))
-    if not found:
+            all_cases.append(Case(codec="-", operation="mix", numel=numel))
+    if not all_cases:
         raise ValueError("bench: nothing to measure; name at least one size, operation and codec")
-    return found
+    return all_cases
 
 
 def default_codecs() -> tuple[str, ...]:

@@ -31,7 +31,8 @@ class Clocks:
 
 def describe(torch: Any) -> dict[str, Any]:
     """Returns the model and sizes of the current GPU, and the versions of the software that uses it."""
-    device, info = torch.cuda.get_device_properties(torch.cuda.current_device()), dance.info()
+    device = torch.cuda.get_device_properties(torch.cuda.current_device())
+    info = dance.info()
     driver = _query(torch, ["driver_version"], lambda: time.sleep(0.01))
     return {
         "name": device.name,
@@ -55,13 +56,19 @@ def clocks(torch: Any, work: Callable[[], object]) -> Clocks | None:
         work()
         torch.cuda.synchronize()
 
-    found = next(filter(None, (_query(torch, [*_CLOCKS, name], busy) for name in _REASONS)), None)
-    if found is None:
-        return None
-    sm, max_sm, memory, max_memory = (int(text) if text.isdecimal() else None for text in found[:-1])
+    for reasons_field in _REASONS:
+        answer = _query(torch, [*_CLOCKS, reasons_field], busy)
+        if answer is not None:
+            return _parse_clocks(answer)
+    return None
+
+
+def _parse_clocks(answer: Sequence[str]) -> Clocks:
+    *frequencies, reasons_mask = answer
+    sm, max_sm, memory, max_memory = (int(text) if text.isdecimal() else None for text in frequencies)
     throttled = None
-    if found[-1].startswith("0x"):
-        throttled = [reason for bits, reason in _THROTTLED.items() if int(found[-1], 16) & bits]
+    if reasons_mask.startswith("0x"):
+        throttled = [reason for bits, reason in _THROTTLED.items() if int(reasons_mask, 16) & bits]
     return Clocks(
         sm_mhz=sm, max_sm_mhz=max_sm, memory_mhz=memory, max_memory_mhz=max_memory, throttled=throttled
     )

@@ -9,6 +9,7 @@ from typing import Any
 import dance
 from dance.base.write_text import print_whole
 from dance.cli.bench.config import BenchConfig, elements, sized
+from dance.cli.bench.gpu import Clocks
 from dance.cli.bench.results import Measurement, Measurements
 
 _COLUMNS = ("GB/s", "x bare pass", "min..max", "B/elem.", "error")
@@ -41,50 +42,72 @@ def report(config: BenchConfig, run: Measurements) -> dict[str, Any]:
 
 def print_table(config: BenchConfig, run: Measurements) -> None:
     """Prints the measurements, with a table for each size."""
-    from rich import box
     from rich.console import Console
-    from rich.table import Table
 
+    for numel in run.roofs:
+        _print_size(config, run, numel)
     console = Console(highlight=False)
-    where = f"CPU, {dance.info()['cpu_target']}, {config.threads} thread(s)"
-    where = run.gpu["name"] if run.gpu else where
-    for numel, roof in run.roofs.items():
-        peak = f", of the memory's peak of {run.peak_gb_s:.0f}" if run.peak_gb_s else ""
-        table = Table(
-            title=f"{sized(numel)} {config.dtype} elements - {where}",
-            title_justify="left",
-            caption=f"fastest bare pass: {roof:.1f} GB/s read and written{peak}",
-            caption_justify="left",
-            box=box.SIMPLE_HEAD,
-            pad_edge=False,
-            padding=(0, 1, 0, 0),
-        )
-        table.add_column("", min_width=19, overflow="fold")
-        for column in _COLUMNS + _GPU_COLUMNS * bool(run.gpu):
-            table.add_column(column, justify="right", no_wrap=True)
-        last = None
-        for result in (r for r in run.results if r.case.numel == numel):
-            if result.case.codec != last:
-                last = result.case.codec
-                table.add_row("no codec" if last == "-" else last)
-            ratios = result.ratios(result.bare_s)
-            table.add_row(
-                f"  {result.case.operation}" if result.peer is None else f"    {result.peer}",
-                f"{result.gb_s:.2f}",
-                f"{statistics.median(ratios):.2f}",
-                f"{ratios[0]:.2f}..{ratios[-1]:.2f}",
-                "" if result.bytes_per_element is None else f"{result.bytes_per_element:.3f}",
-                "" if result.relative_error is None else f"{result.relative_error:.1e}",
-                *((f"{result.eager_gb_s:.2f}", ", ".join(marks(result))) if run.gpu else ()),
-            )
-        print_whole(table)
-    for note in gpu_notes(run) if run.gpu else ():
-        console.print(note, markup=False)
+    if run.gpu:
+        for note in gpu_notes(run):
+            console.print(note, markup=False)
     if config.peers and all(result.peer is None for result in run.results):
         console.print(f"no peers: {_why_no_peers(config)}")
-    for reason in dict.fromkeys(reason for _, reason in run.not_built):
-        without = dict.fromkeys(f"{c.codec} {c.operation}" for c, found in run.not_built if found == reason)
-        console.print(f"not built: {', '.join(without)}: {reason}", markup=False)
+    names_by_reason: dict[str, list[str]] = {}
+    for case, reason in run.not_built:
+        names_by_reason.setdefault(reason, []).append(f"{case.codec} {case.operation}")
+    for reason, names in names_by_reason.items():
+        console.print(f"not built: {', '.join(dict.fromkeys(names))}: {reason}", markup=False)
+
+
+def _print_size(config: BenchConfig, run: Measurements, numel: int) -> None:
+    from rich import box
+    from rich.table import Table
+
+    columns = list(_COLUMNS)
+    if run.gpu:
+        device = run.gpu["name"]
+        columns += _GPU_COLUMNS
+    else:
+        device = f"CPU, {dance.info()['cpu_target']}, {config.threads} thread(s)"
+    caption = f"fastest bare pass: {run.roofs[numel]:.1f} GB/s read and written"
+    if run.peak_gb_s:
+        caption += f", of the memory's peak of {run.peak_gb_s:.0f}"
+    table = Table(
+        title=f"{sized(numel)} {config.dtype} elements - {device}",
+        title_justify="left",
+        caption=caption,
+        caption_justify="left",
+        box=box.SIMPLE_HEAD,
+        pad_edge=False,
+        padding=(0, 1, 0, 0),
+    )
+    table.add_column("", min_width=19, overflow="fold")
+    for column in columns:
+        table.add_column(column, justify="right", no_wrap=True)
+    codec = None
+    for result in run.results:
+        if result.case.numel != numel:
+            continue
+        if result.case.codec != codec:
+            codec = result.case.codec
+            table.add_row("no codec" if codec == "-" else codec)
+        cells = _format_cells(result)
+        if run.gpu:
+            cells += [f"{result.eager_gb_s:.2f}", ", ".join(marks(result))]
+        table.add_row(*cells)
+    print_whole(table)
+
+
+def _format_cells(result: Measurement) -> list[str]:
+    ratios = result.ratios(result.bare_s)
+    return [
+        f"  {result.case.operation}" if result.peer is None else f"    {result.peer}",
+        f"{result.gb_s:.2f}",
+        f"{statistics.median(ratios):.2f}",
+        f"{ratios[0]:.2f}..{ratios[-1]:.2f}",
+        "" if result.bytes_per_element is None else f"{result.bytes_per_element:.3f}",
+        "" if result.relative_error is None else f"{result.relative_error:.1e}",
+    ]
 
 
 def _why_no_peers(config: BenchConfig) -> str:
@@ -100,8 +123,14 @@ def _why_no_peers(config: BenchConfig) -> str:
 
 def marks(result: Measurement) -> list[str]:
     """Returns the words that qualify a row of a GPU; `gpu_notes` explains them."""
-    found = result.timing == "eager", result.may_be_cached, result.clocks and result.clocks.throttled
-    return [mark for mark, applies in zip(_MARKS, found, strict=True) if applies]
+    words = []
+    if result.timing == "eager":
+        words.append("eager")
+    if result.may_be_cached:
+        words.append("cached")
+    if result.clocks is not None and result.clocks.throttled:
+        words.append("throttled")
+    return words
 
 
 def gpu_notes(run: Measurements) -> list[str]:
@@ -115,16 +144,10 @@ def gpu_notes(run: Measurements) -> list[str]:
         f"dance {gpu['dance']} (CUDA {gpu['dance_cuda']}), torch {gpu['torch']} (CUDA {gpu['torch_cuda']})"
         f"{cupy}.",
     ]
-    clocks = [each.clocks for each in run.results if each.clocks is not None]
-    cores = _range([each.sm_mhz for each in clocks], [each.max_sm_mhz for each in clocks])
-    memory = _range([each.memory_mhz for each in clocks], [each.max_memory_mhz for each in clocks])
-    notes.append(
-        f"Clocks under load: cores {cores}, memory {memory}."
-        if clocks
-        else "Clocks and throttling are unknown: nvidia-smi did not answer."
-    )
+    readings = [result.clocks for result in run.results if result.clocks is not None]
+    notes.append(_describe_clocks(readings))
     notes.append("GB/s are from CUDA graphs, without the host; eager GB/s include its calls.")
-    reasons = ", ".join(sorted({reason for each in clocks for reason in each.throttled or ()}))
+    reasons = ", ".join(sorted({reason for clocks in readings for reason in clocks.throttled or ()}))
     used = {mark for result in run.results for mark in marks(result)}
     texts = {**_MARKS, "throttled": f"{_MARKS['throttled']} ({reasons})"}
     for case, reason in run.failed:
@@ -132,9 +155,21 @@ def gpu_notes(run: Measurements) -> list[str]:
     return notes + [f"{mark}: {text}." for mark, text in texts.items() if mark in used]
 
 
-def _range(seen: list[int | None], most: list[int | None]) -> str:
-    known, limit = sorted(filter(None, seen)), max(filter(None, most), default=None)
-    if not known:
+def _describe_clocks(readings: list[Clocks]) -> str:
+    if not readings:
+        return "Clocks and throttling are unknown: nvidia-smi did not answer."
+    cores = _format_range([(clocks.sm_mhz, clocks.max_sm_mhz) for clocks in readings])
+    memory = _format_range([(clocks.memory_mhz, clocks.max_memory_mhz) for clocks in readings])
+    return f"Clocks under load: cores {cores}, memory {memory}."
+
+
+def _format_range(readings: list[tuple[int | None, int | None]]) -> str:
+    """Describes pairs of a frequency and its maximum."""
+    frequencies = sorted(mhz for mhz, _ in readings if mhz)
+    if not frequencies:
         return "unknown"
-    text = " to ".join(map(str, dict.fromkeys((known[0], known[-1]))))
+    text = str(frequencies[0])
+    if frequencies[-1] != frequencies[0]:
+        text += f" to {frequencies[-1]}"
+    limit = max(max_mhz or 0 for _, max_mhz in readings)
     return f"{text} of {limit} MHz" if limit else f"{text} MHz"

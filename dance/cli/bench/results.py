@@ -51,7 +51,9 @@ class Measurement:
 
     def ratios(self, other_s: Sequence[float]) -> list[float]:
         """Returns the speed relative to something that took ``other_s``, in each round, sorted."""
-        return sorted(other / own for other, own in zip(other_s, self.rounds_s, strict=True))
+        return sorted(
+            baseline_s / round_s for baseline_s, round_s in zip(other_s, self.rounds_s, strict=True)
+        )
 
     @property
     def memcpy_ratios(self) -> list[float]:
@@ -100,11 +102,11 @@ class Measurements:
     @property
     def roofs(self) -> dict[int, float]:
         """The highest memory traffic of a bare pass at each size, in GB/s; uncached if there is one."""
-        found: dict[int, float] = {}
-        uncached = {each.case.numel for each in self.results if not each.may_be_cached}
-        for each in self.results:
-            if each.may_be_cached and each.case.numel in uncached:
+        roofs: dict[int, float] = {}
+        uncached = {row.case.numel for row in self.results if not row.may_be_cached}
+        for row in self.results:
+            if row.may_be_cached and row.case.numel in uncached:
                 continue
-            gb_s = 1e-9 * each.bytes_moved * each.case.numel / statistics.median(each.bare_s)
-            found[each.case.numel] = max(gb_s, found.get(each.case.numel, 0.0))
-        return found
+            gb_s = 1e-9 * row.bytes_moved * row.case.numel / statistics.median(row.bare_s)
+            roofs[row.case.numel] = max(gb_s, roofs.get(row.case.numel, 0.0))
+        return roofs

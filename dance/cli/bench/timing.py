@@ -107,7 +107,7 @@ def _measure_size(
 def _measure_on_gpu(machine: CudaMachine, bed: Bed, case: Case, peers: Any, rounds: int) -> list[Measurement]:
     """Measures a case on so many sets of arrays that the L2 cache holds none, if they fit into memory."""
     touched_nbytes = bed.twin(own_arrays=False).touched_nbytes(case)
-    beds = _make_cycle(machine, bed, case, touched_nbytes)
+    beds = _make_cycle(machine, bed, case)
     rows = _rows(beds, case, peers, "cuda")
     machine.warm_up()
     _time(machine, rows, rounds)
@@ -119,24 +119,17 @@ def _measure_on_gpu(machine: CudaMachine, bed: Bed, case: Case, peers: Any, roun
     return [row.result for row in rows]
 
 
-def _make_cycle(machine: CudaMachine, bed: Bed, case: Case, touched_nbytes: int) -> list[Bed]:
+def _make_cycle(machine: CudaMachine, bed: Bed, case: Case) -> list[Bed]:
     """Returns the beds that calls use in turn. Half of the free memory is left to peers and CUDA graphs."""
     packets_nbytes = _weigh_packets(machine, bed, case)
     machine.torch.cuda.empty_cache()
     free_nbytes, _ = machine.torch.cuda.mem_get_info()
     budget_nbytes = min(free_nbytes // 2, _MOST_CACHES * machine.l2_nbytes) - packets_nbytes
-    cycle_nbytes = _CACHES * machine.l2_nbytes
-    turn_nbytes = touched_nbytes if case.operation == "reduce" else bed.input_nbytes  # it reads only packets
-    array_sets = math.ceil(cycle_nbytes / bed.input_nbytes)
-    beds = [bed.twin(own_arrays=False)]
-    for turn in range(1, min(_MOST_TURNS, math.ceil(cycle_nbytes / turn_nbytes))):
-        needs_arrays = turn < array_sets
-        budget_nbytes -= packets_nbytes + (bed.arrays_nbytes if needs_arrays else 0)
-        if budget_nbytes < 0:
-            break
-        source = bed if needs_arrays else beds[turn % array_sets]
-        beds.append(source.twin(own_arrays=needs_arrays))
-    return beds
+    wanted_turns = math.ceil(_CACHES * machine.l2_nbytes / bed.input_nbytes)
+    affordable_turns = 1 + budget_nbytes // (packets_nbytes + bed.arrays_nbytes)
+    turns = min(wanted_turns, affordable_turns, _MOST_TURNS)
+    copies = [bed.twin(own_arrays=True) for _ in range(turns - 1)]
+    return [bed.twin(own_arrays=False), *copies]
 
 
 def _weigh_packets(machine: CudaMachine, bed: Bed, case: Case) -> int:
