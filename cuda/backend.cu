@@ -52,15 +52,22 @@ void sum_packets(const ReduceRequest& request, float* sum, void* scratch, cudaSt
   }
 }
 
-// Whether all packets are of one dense codec and fit into one launch; then *packets is that launch's.
+// Whether one launch can sum the packets: all are of one dense codec, except for at most one of `none`. Then *packets
+// is that launch's.
 bool fuse(const ReduceRequest& request, DenseLayout* layout, Packets* packets) {
-  if (request.num_packets > kMaxPackets) return false;
+  if (request.num_packets == 0 || request.num_packets > kMaxPackets) return false;
+  const bool starts_exact = request.num_packets > 1 && request.packets[0].codec.id == None::id;
+  const DecodeRequest& compressed = request.packets[starts_exact ? 1 : 0];
+  if (is_sparse(compressed.codec.id)) return false;
+  *layout = layout_of(compressed.codec, compressed.dtype, request.numel);
   for (uint32_t p = 0; p < request.num_packets; ++p) {
     const DecodeRequest& packet = request.packets[p];
     if (is_sparse(packet.codec.id)) return false;
-    const DenseLayout own = layout_of(packet.codec, packet.dtype, request.numel);
-    if (p == 0) *layout = own;
-    if (!same_kernels(*layout, own)) return false;
+    if (!same_kernels(*layout, layout_of(packet.codec, packet.dtype, request.numel))) {
+      if (packet.codec.id != None::id || packets->exact < p) return false;
+      packets->exact = p;
+      packets->exact_dtype = packet.dtype;
+    }
     packets->payload[p] = packet.payload;
     packets->seed[p] = packet.seed;
   }

@@ -1,7 +1,6 @@
 // Decoding dense payloads: one packet or the sum of several, to an array or, for sparse packets, to its elements.
 #include "cuda/check.h"
 #include "cuda/decode.h"
-#include "cuda/rotate.h"
 
 namespace dance::cuda {
 namespace {
@@ -14,43 +13,25 @@ __global__ void __launch_bounds__(kThreads)
   if constexpr (Codec::kFixedBlock != 0) block = Codec::kFixedBlock;
   if constexpr (!Codec::kVariableBits) bits = Codec::bits;
   const bool wide = block % 4 == 0 && is_wide(out, dtype);
-  if constexpr (Codec::kRotates) {
-    const Span span(block);
-    for (uint64_t b = Warp::first(); b < span.tasks(numel); b += Warp::stride()) {
-      const Task task(span, b, numel);
-      const Spread spread(task);
-      Rotated v;
-#pragma unroll
-      for (uint32_t r = 0; r < kRotatedRows; ++r) {
-        if (add) spread.load(warp, out, dtype, r, wide, v[r]);
-      }
-      sum_rotated<Codec>(warp, packets, spread, add, v);
-#pragma unroll
-      for (uint32_t r = 0; r < kRotatedRows; ++r) {
-        spread.store(warp, out, dtype, r, wide, 0xffu, v[r]);
-      }
-    }
-  } else {
-    Decoder<Codec> decoder(nullptr, nullptr, block, bits);
-    for (uint64_t b = begin / decoder.span.size + Warp::first(); b < decoder.span.tasks(numel); b += Warp::stride()) {
-      const Task task(decoder.span, b, numel);
-      for (uint32_t r = 0; r * kRow < task.n; ++r) {
-        const uint64_t start = task.start + r * kRow;
-        const uint32_t n = least(task.n - r * kRow, kRow);
-        Raw before{};
-        if (add) before = load_raw(warp, out, dtype, start, n, wide);
-        float v[kElementsPerLane];
-        sum_row<Codec>(warp, packets, decoder, task, r, add ? &before : nullptr, dtype, v);
-        store_row(warp, out, dtype, start, n, wide, 0xffu, v);
-      }
+  Decoder<Codec> decoder(nullptr, nullptr, block, bits);
+  for (uint64_t b = begin / decoder.span.size + Warp::first(); b < decoder.span.tasks(numel); b += Warp::stride()) {
+    const Task task(decoder.span, b, numel);
+    for (uint32_t r = 0; r * kRow < task.n; ++r) {
+      const uint64_t start = task.start + r * kRow;
+      const uint32_t n = least(task.n - r * kRow, kRow);
+      Raw before{};
+      if (add) before = load_raw(warp, out, dtype, start, n, wide);
+      float v[kElementsPerLane];
+      sum_row<Codec>(warp, packets, decoder, task, r, add ? &before : nullptr, dtype, v);
+      store_row(warp, out, dtype, start, n, wide, 0xffu, v);
     }
   }
 }
 
 template <class Codec>
 __global__ void __launch_bounds__(kThreads)
-    scatter_blocks(uint8_t* codes, void* scales, uint64_t seed, uint64_t num_values, uint32_t block, uint32_t bits,
-                   float weight, Values values, ScatterJob job) {
+    scatter_blocks(uint8_t* codes, void* scales, uint64_t num_values, uint32_t block, uint32_t bits, float weight,
+                   Values values, ScatterJob job) {
   const Warp warp;
   if constexpr (Codec::kFixedBlock != 0) block = Codec::kFixedBlock;
   if constexpr (!Codec::kVariableBits) bits = Codec::bits;
@@ -58,38 +39,13 @@ __global__ void __launch_bounds__(kThreads)
   const Decoder<Codec> decoder(codes, scales, block, bits);
   for (uint64_t b = Warp::first(); b < decoder.span.tasks(num_values); b += Warp::stride()) {
     const Task task(decoder.span, b, num_values);
-    const Spread spread(task);
-    Rotated rotated;
-    if constexpr (Codec::kRotates) decode_rotated<Codec>(warp, codes, scales, seed, spread, rotated);
-    for (uint32_t r = 0; r * kRow < (Codec::kRotates ? Codec::kFixedBlock : task.n); ++r) {
+    for (uint32_t r = 0; r * kRow < task.n; ++r) {
       float decoded[kElementsPerLane];
-      if constexpr (Codec::kRotates) {
-#pragma unroll
-        for (uint32_t t = 0; t < kElementsPerLane; ++t) decoded[t] = rotated[r][t];
-      } else {
-        decoder.row(warp, task, r, decoded);
-      }
+      decoder.row(warp, task, r, decoded);
 #pragma unroll
       for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-        const uint32_t place = r * kRow + place_of(warp.lane, t), e = Codec::kRotates ? spread.at(place) : place;
-        if (e >= task.n) continue;
-        const uint64_t i = task.start + e;
-        const uint32_t at = job.indices[i];
-        if (at >= job.numel) continue;
-        const float before = job.sink == Sink::write ? 0.0f : load_element(job.out, job.dtype, at);
-        float next = accumulate<true>(before, weight, decoded[t]);
-        if (job.sink == Sink::write) next = accumulate<false>(0.0f, weight, decoded[t]);
-        if (job.sink == Sink::feedback) {
-          const float v = job.values[i];
-          if (!is_finite(v)) continue;
-          next = saturate(next_state<Operation::feedback>(0.0f, v, decoded[t]));
-        }
-        if (job.sink == Sink::difference) {
-          // Also where v was not finite and a zero was sent, which need not decode to one; but NaN and infinity stay.
-          if (!is_finite(before)) continue;
-          next = next_state<Operation::difference>(before, 0.0f, decoded[t]);
-        }
-        store_element(job.out, job.dtype, at, next);
+        const uint32_t e = r * kRow + place_of(warp.lane, t);
+        if (e < task.n) scatter_value(job, task.start + e, weight, decoded[t]);
       }
     }
   }
@@ -114,8 +70,12 @@ void decode_dense(const DenseLayout& layout, const Packets& packets, uint64_t nu
   const uint64_t begin = decode_whole(layout, packets, numel, out, dtype, add, stream);
   if (begin == numel) return;
   with_mode(DenseCodecs{}, layout.id, layout.mode, [&](auto c) {
-    launch("dance decode", decode_blocks<decltype(c)>, per_warp(numel - begin, layout.block, true, stream), packets,
-           begin, numel, layout.block, layout.bits, out, dtype, add);
+    if constexpr (decltype(c)::kRotates) {
+      decode_rotated(layout, packets, numel, out, dtype, add, stream);
+    } else {
+      launch("dance decode", decode_blocks<decltype(c)>, per_warp(numel - begin, layout.block, true, stream), packets,
+             begin, numel, layout.block, layout.bits, out, dtype, add);
+    }
   });
 }
 
@@ -124,9 +84,13 @@ void scatter_dense(const DenseLayout& layout, const uint8_t* payload, uint64_t s
   auto* codes = const_cast<uint8_t*>(payload);  // the kernel only reads them
   void* scales = codes + layout.codes_nbytes;
   with_mode(DenseCodecs{}, layout.id, layout.mode, [&](auto c) {
-    launch("dance scatter", scatter_blocks<decltype(c)>,
-           per_warp(num_values, layout.block, values.count == nullptr, stream), codes, scales, seed, num_values,
-           layout.block, layout.bits, weight, values, scatter);
+    if constexpr (decltype(c)::kRotates) {
+      scatter_rotated(layout, codes, seed, num_values, weight, values, scatter, stream);
+    } else {
+      launch("dance scatter", scatter_blocks<decltype(c)>,
+             per_warp(num_values, layout.block, values.count == nullptr, stream), codes, scales, num_values,
+             layout.block, layout.bits, weight, values, scatter);
+    }
   });
 }
 

@@ -148,7 +148,13 @@ __device__ __forceinline__ void sum_row(const Warp& warp, const Packets& packets
     decoder.codes = packets.payload[p];
     decoder.scales = decoder.codes + packets.codes_nbytes;
     float decoded[kElementsPerLane];
-    decoder.row(warp, task, r, decoded);
+    if (p == packets.exact) {
+      const bool wide = decoder.span.block % 4 == 0 && is_wide(decoder.codes, packets.exact_dtype);
+      const uint32_t n = least(task.n - r * kRow, kRow);
+      load_row(warp, decoder.codes, packets.exact_dtype, task.start + r * kRow, n, wide, decoded);
+    } else {
+      decoder.row(warp, task, r, decoded);
+    }
     if (p == 0 && before != nullptr) convert(*before, dtype, v);  // when codes are under way, too
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) {
@@ -156,6 +162,26 @@ __device__ __forceinline__ void sum_row(const Warp& warp, const Packets& packets
                                          : accumulate<true>(v[t], packets.weight, decoded[t]);
     }
   }
+}
+
+// Applies the decoded value i of a sparse packet to its element.
+__device__ __forceinline__ void scatter_value(const ScatterJob& job, uint64_t i, float weight, float decoded) {
+  const uint32_t at = job.indices[i];
+  if (at >= job.numel) return;
+  const float before = job.sink == Sink::write ? 0.0f : load_element(job.out, job.dtype, at);
+  float next = accumulate<true>(before, weight, decoded);
+  if (job.sink == Sink::write) next = accumulate<false>(0.0f, weight, decoded);
+  if (job.sink == Sink::feedback) {
+    const float v = job.values[i];
+    if (!is_finite(v)) return;
+    next = saturate(next_state<Operation::feedback>(0.0f, v, decoded));
+  }
+  if (job.sink == Sink::difference) {
+    // Also where v was not finite and a zero was sent, which need not decode to one; but NaN and infinity stay.
+    if (!is_finite(before)) return;
+    next = next_state<Operation::difference>(before, 0.0f, decoded);
+  }
+  store_element(job.out, job.dtype, at, next);
 }
 
 }  // namespace dance::cuda

@@ -27,7 +27,8 @@ struct Values {
   uint64_t numel = 0;               // of the array that the values are of
 };
 
-// What is reduced: payloads of one codec. A launch carries their addresses.
+// What is reduced: payloads of one codec. A launch carries their addresses. One of them may instead hold uncompressed
+// elements, as a rank's own share of a reduce-scatter does; such a sum is never added to an array.
 constexpr uint32_t kMaxPackets = 128;
 struct Packets {
   const uint8_t* payload[kMaxPackets];
@@ -35,6 +36,8 @@ struct Packets {
   uint64_t codes_nbytes;
   uint32_t count;
   float weight;
+  uint32_t exact = kMaxPackets;  // the index of the uncompressed payload, if below count
+  Dtype exact_dtype = Dtype::float32;
 };
 
 // Where the decoded values of a sparse packet go.
@@ -51,8 +54,20 @@ struct ScatterJob {
   const float* values;  // sinks feedback and difference: v
 };
 
+// What one launch encodes, from element `begin` on; `values`: see place_values.
+struct EncodeLaunch {
+  EncodeJob job;
+  Values values;
+  bool clean;
+  int64_t* nonfinite;
+  uint64_t begin;
+};
+
+// What is encoded is read from an array, unless packets are summed.
+struct NoPackets {};
+
 // x, state and the rest as in EncodeJob; codes, scales and block are the layout's. `clean`: values that are not finite
-// are sent as zeros.
+// are sent as zeros, and not reported; only with operation encode.
 void encode_dense(const DenseLayout& layout, Operation operation, EncodeJob job, uint8_t* payload, Values values,
                   bool clean, int64_t* nonfinite, cudaStream_t stream);
 
@@ -75,5 +90,15 @@ uint64_t decode_whole(const DenseLayout& layout, const Packets& packets, uint64_
 
 void scatter_dense(const DenseLayout& layout, const uint8_t* payload, uint64_t seed, uint64_t num_values, float weight,
                    Values values, const ScatterJob& scatter, cudaStream_t stream);
+
+// The kernels of codecs with kRotates (rotate.cu), to which the functions above pass their work.
+void encode_rotated(const DenseLayout& layout, Operation operation, const EncodeLaunch& what, const NoPackets& source,
+                    cudaStream_t stream);
+void encode_rotated(const DenseLayout& layout, Operation operation, const EncodeLaunch& what, const Packets& source,
+                    cudaStream_t stream);
+void decode_rotated(const DenseLayout& layout, const Packets& packets, uint64_t numel, void* out, Dtype dtype, bool add,
+                    cudaStream_t stream);
+void scatter_rotated(const DenseLayout& layout, uint8_t* payload, uint64_t seed, uint64_t num_values, float weight,
+                     Values values, const ScatterJob& scatter, cudaStream_t stream);
 
 }  // namespace dance::cuda

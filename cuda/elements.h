@@ -74,12 +74,12 @@ __device__ __forceinline__ void convert(const Raw& raw, Dtype dtype, float (&v)[
   if (dtype == Dtype::float32) {
 #pragma unroll
     for (uint32_t t = 0; t < kElementsPerLane; ++t) v[t] = bits_float(raw.word[t]);
-    return;
-  }
+  } else if (dtype == Dtype::float16) {
 #pragma unroll
-  for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-    const uint32_t half = raw.word[t / 2] >> (16 * (t % 2)) & 0xffffu;
-    v[t] = dtype == Dtype::float16 ? half_to_float(half) : bfloat_to_float(half);
+    for (uint32_t t = 0; t < kElementsPerLane; ++t) v[t] = half_to_float(raw.word[t / 2] >> (16 * (t % 2)) & 0xffffu);
+  } else {
+#pragma unroll
+    for (uint32_t t = 0; t < kElementsPerLane; ++t) v[t] = bfloat_to_float(raw.word[t / 2] >> (16 * (t % 2)));
   }
 }
 

@@ -7,12 +7,8 @@
 
 #include "cuda/check.h"
 #include "cuda/decode.h"
-#include "cuda/rotate.h"
 
 namespace dance::cuda {
-
-// What is encoded is read from an array, unless packets are summed.
-struct NoPackets {};
 
 template <class Codec>
 constexpr bool sums = Codec::statistic == Statistic::sum_abs || Codec::statistic == Statistic::l2;
@@ -263,45 +259,6 @@ struct Encoder {
   }
 };
 
-// Reads the blocks of a codec that rotates and encodes them.
-template <class Codec, Operation op, class Source>
-__device__ __forceinline__ void encode_rotated_blocks(const Warp& warp, const EncodeJob& job, const Source& source,
-                                                      bool clean, int64_t* nonfinite) {
-  constexpr bool reduces = !std::is_same<Source, NoPackets>::value;
-  const Span span(Codec::kFixedBlock);
-  uint8_t* stage = dynamic_shared() + threadIdx.x / kLanes * shared_nbytes<Codec>(job.block, job.bits);
-  const bool wide_x = is_wide(job.x, job.dtype), wide_state = is_wide(job.state, job.state_dtype);
-  for (uint64_t b = Warp::first(); b < span.tasks(job.numel); b += Warp::stride()) {
-    const Task task(span, b, job.numel);
-    const Spread spread(task);
-    Rotated v;
-    if constexpr (reduces) sum_rotated<Codec>(warp, source, spread, false, v);
-#pragma unroll
-    for (uint32_t r = 0; r < kRotatedRows; ++r) {
-      float state[kElementsPerLane] = {};
-      if constexpr (!reduces) spread.load(warp, job.x, job.dtype, r, wide_x, v[r]);
-      if constexpr (op != Operation::encode) spread.load(warp, job.state, job.state_dtype, r, wide_state, state);
-#pragma unroll
-      for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-        v[r][t] = combine<op>(v[r][t], state[t]);
-        if (is_finite(v[r][t])) continue;
-        atomic_min_index(nonfinite, task.start + spread.at(r * kRow + place_of(warp.lane, t)));
-        if (clean) v[r][t] = 0.0f;
-      }
-    }
-    encode_rotated<Codec, op>(warp, job, spread, stage, v);
-  }
-}
-
-// What one launch encodes, from element `begin` on; `values`: see place_values.
-struct EncodeLaunch {
-  EncodeJob job;
-  Values values;
-  bool clean;
-  int64_t* nonfinite;
-  uint64_t begin;
-};
-
 template <class Codec, Operation op, class Source>
 __global__ void __launch_bounds__(kThreads) encode_blocks(EncodeLaunch launch, Source source) {
   const Warp warp;
@@ -309,17 +266,13 @@ __global__ void __launch_bounds__(kThreads) encode_blocks(EncodeLaunch launch, S
   if constexpr (Codec::kFixedBlock != 0) job.block = Codec::kFixedBlock;
   if constexpr (!Codec::kVariableBits) job.bits = Codec::bits;
   place_values<Codec>(launch.values, job.block, job.bits, job.codes, job.scales, job.numel);
-  if constexpr (Codec::kRotates) {
-    encode_rotated_blocks<Codec, op>(warp, job, source, launch.clean, launch.nonfinite);
-  } else {
-    Encoder<Codec, op, Source> encoder(warp, job, source, launch.clean, launch.nonfinite);
-    const uint64_t num_tasks = encoder.decoder.span.tasks(job.numel);
-    for (uint64_t b = launch.begin / encoder.decoder.span.size + Warp::first(); b < num_tasks; b += Warp::stride()) {
-      encoder.encode(Task(encoder.decoder.span, b, job.numel));
-      if (b == num_tasks - 1 && has_scales<Codec> && !encoder.decoder.packed()) {
-        const uint64_t at = job.numel + warp.lane;
-        if (at < divide_up(job.numel, 4) * 4) job.codes[at] = 0;
-      }
+  Encoder<Codec, op, Source> encoder(warp, job, source, launch.clean, launch.nonfinite);
+  const uint64_t num_tasks = encoder.decoder.span.tasks(job.numel);
+  for (uint64_t b = launch.begin / encoder.decoder.span.size + Warp::first(); b < num_tasks; b += Warp::stride()) {
+    encoder.encode(Task(encoder.decoder.span, b, job.numel));
+    if (b == num_tasks - 1 && has_scales<Codec> && !encoder.decoder.packed()) {
+      const uint64_t at = job.numel + warp.lane;
+      if (at < divide_up(job.numel, 4) * 4) job.codes[at] = 0;
     }
   }
 }
@@ -335,9 +288,13 @@ void launch_encode(const DenseLayout& layout, EncodeLaunch what, const Source& s
   what.job.levels = layout.levels;
   with_mode(DenseCodecs{}, layout.id, layout.mode, [&](auto c) {
     using Codec = decltype(c);
-    Launch how = per_warp(what.job.numel - what.begin, layout.block, what.values.count == nullptr, stream);
-    how.shared_nbytes = how.threads / kLanes * shared_nbytes<Codec>(layout.block, layout.bits);
-    launch("dance encode", encode_blocks<Codec, op, Source>, how, what, source);
+    if constexpr (Codec::kRotates) {
+      encode_rotated(layout, op, what, source, stream);
+    } else {
+      Launch how = per_warp(what.job.numel - what.begin, layout.block, what.values.count == nullptr, stream);
+      how.shared_nbytes = how.threads / kLanes * shared_nbytes<Codec>(layout.block, layout.bits);
+      launch("dance encode", encode_blocks<Codec, op, Source>, how, what, source);
+    }
   });
 }
 

@@ -1,5 +1,5 @@
-// The common case of int8, int4 and sign: arrays and payloads that are aligned, and whole blocks of 64, 128, 256 or
-// 1024 elements.
+// The common case of int8, int4, fp8 and sign: arrays and payloads that are aligned, and whole blocks of the sizes in
+// with_shape.
 //
 // The size of a block is a constant here. So no access is guarded, a place in a block costs a shift instead of a
 // quotient, and a lane finds the codes of four neighbouring elements at one height of four neighbouring words. Nothing
@@ -7,6 +7,7 @@
 #include <cmath>
 
 #include "cuda/check.h"
+#include "cuda/conversions.h"
 #include "cuda/dense.h"
 #include "cuda/elements.h"
 #include "cuda/packing.h"
@@ -21,6 +22,7 @@ struct Shape {
   static constexpr uint32_t rows = block > kRow ? block / kRow : 1;  // that a warp takes at a time
   static constexpr uint32_t span = rows * kRow;
   static constexpr uint32_t words = block * Codec::bits / 32;  // of the codes of a block
+  static_assert(words % 4 == 0, "codes are accessed four words at a time");
   // Blocks that the two runs of a lane in a row may belong to.
   static constexpr uint32_t blocks_of_lane = block < kRow ? 2 : 1;
 };
@@ -62,11 +64,41 @@ struct Loaded {
     for (uint32_t h = 0; h < Shape::blocks_of_lane; ++h) scale[h] = scales[run_start(warp.lane, h) / Shape::block];
   }
 
-  // The value of element t of row r.
-  __device__ __forceinline__ float decode(const Warp& warp, uint32_t r, uint32_t t) const {
-    const uint32_t run = 2 * r + t / 4, height = run_start(warp.lane, run) % Shape::block / Shape::words;
-    const uint32_t code = Codec::bits == 8 ? word[run][0] >> (8 * (t % 4)) : word[run][t % 4] >> (height * Codec::bits);
-    return Codec::decode(code, scale[t / 4 % Shape::blocks_of_lane]);
+  // The values of row r.
+  __device__ __forceinline__ void decode(const Warp& warp, uint32_t r, float (&decoded)[kElementsPerLane]) const {
+#pragma unroll
+    for (uint32_t half = 0; half < 2; ++half) {
+      const uint32_t run = 2 * r + half;
+      const float run_scale = scale[half % Shape::blocks_of_lane];
+      if constexpr (Codec::bits == 8) {
+        FourBytes<Codec>::decode(word[run][0], run_scale, decoded + 4 * half);
+      } else {
+        const uint32_t height = run_start(warp.lane, run) % Shape::block / Shape::words;
+#pragma unroll
+        for (uint32_t i = 0; i < 4; ++i) {
+          decoded[4 * half + i] = Codec::decode(word[run][i] >> (height * Codec::bits), run_scale);
+        }
+      }
+    }
+  }
+};
+
+// The same for the uncompressed packet of a sum.
+template <class Shape>
+struct LoadedExact {
+  Raw raw[Shape::rows];
+  Dtype dtype;
+
+  __device__ __forceinline__ LoadedExact(const Warp& warp, const Packets& packets, uint64_t span)
+      : dtype(packets.exact_dtype) {
+#pragma unroll
+    for (uint32_t r = 0; r < Shape::rows; ++r) {
+      raw[r] = load_whole(warp, packets.payload[packets.exact], dtype, span * Shape::span + r * kRow);
+    }
+  }
+
+  __device__ __forceinline__ void decode(const Warp&, uint32_t r, float (&decoded)[kElementsPerLane]) const {
+    convert(raw[r], dtype, decoded);
   }
 };
 
@@ -74,38 +106,52 @@ struct Loaded {
 template <class Shape, bool onto>
 __device__ __forceinline__ void sum_whole(const Warp& warp, const Packets& packets, uint64_t span,
                                           const Raw (&before)[Shape::rows], Dtype dtype, Floats<Shape>& v) {
-  const auto take = [&](const Loaded<Shape>& loaded, auto&& sum) {
+  const auto take = [&](const auto& loaded, auto&& sum) {
 #pragma unroll
     for (uint32_t r = 0; r < Shape::rows; ++r) {
+      float decoded[kElementsPerLane];
+      loaded.decode(warp, r, decoded);
 #pragma unroll
-      for (uint32_t t = 0; t < kElementsPerLane; ++t)
-        v[r][t] = sum(v[r][t], packets.weight * loaded.decode(warp, r, t));
+      for (uint32_t t = 0; t < kElementsPerLane; ++t) v[r][t] = sum(v[r][t], packets.weight * decoded[t]);
     }
   };
+  const auto assign = [](float, float value) { return value; };
   const auto add = [](float sum, float value) {
     // Without an array all is finite, and less does the same.
     return onto ? add_finite(sum, value) : fminf(fmaxf(sum + value, -kLargest), kLargest);
   };
-  Loaded<Shape> one;
-  one.load(warp, packets.payload[0], packets.codes_nbytes, span);
+  Loaded<Shape> leading;
   if constexpr (onto) {
+    leading.load(warp, packets.payload[0], packets.codes_nbytes, span);
 #pragma unroll
     for (uint32_t r = 0; r < Shape::rows; ++r) convert(before[r], dtype, v[r]);
-    take(one, add);
+    take(leading, add);
+  } else if (packets.exact == 0) {
+    take(LoadedExact<Shape>(warp, packets, span), assign);
   } else {
-    take(one, [](float, float value) { return value; });
+    leading.load(warp, packets.payload[0], packets.codes_nbytes, span);
+    take(leading, assign);
   }
   constexpr uint32_t at_once = Shape::rows == 1 ? 3 : 1;  // packets whose codes are under way
-  for (uint32_t first = 1; first < packets.count; first += at_once) {
+#pragma unroll 1
+  for (uint32_t first = 1; first < packets.count;) {
+    if (!onto && first == packets.exact) {
+      take(LoadedExact<Shape>(warp, packets, span), add);
+      ++first;
+      continue;
+    }
+    uint32_t end = first + at_once < packets.count ? first + at_once : packets.count;
+    if (!onto && first < packets.exact && packets.exact < end) end = packets.exact;
     Loaded<Shape> loaded[at_once];
 #pragma unroll
     for (uint32_t i = 0; i < at_once; ++i) {
-      if (first + i < packets.count) loaded[i].load(warp, packets.payload[first + i], packets.codes_nbytes, span);
+      if (i == 0 || first + i < end) loaded[i].load(warp, packets.payload[first + i], packets.codes_nbytes, span);
     }
 #pragma unroll
     for (uint32_t i = 0; i < at_once; ++i) {
-      if (first + i < packets.count) take(loaded[i], add);
+      if (i == 0 || first + i < end) take(loaded[i], add);
     }
+    first = end;
   }
 }
 
@@ -115,17 +161,11 @@ __device__ __forceinline__ uint32_t join_nibbles(uint32_t c0, uint32_t c1, uint3
   return (join_bytes(c0, c2, c4, c6) & 0x0f0f0f0fu) | (join_bytes(c1, c3, c5, c7) << 4 & 0xf0f0f0f0u);
 }
 
-// Writes the codes of a span; `codes` is where its words start.
+// Writes the codes of four bits of a span; `codes` is where its words start.
 template <class Shape>
-__device__ __forceinline__ void store_codes(const Warp& warp, uint32_t* codes, const Words<Shape>& c) {
+__device__ __forceinline__ void store_nibbles(const Warp& warp, uint32_t* codes, const Words<Shape>& c) {
   constexpr uint32_t groups = Shape::words / 4;  // of four words, which four neighbouring elements share
-  if constexpr (Shape::Codec::bits == 8) {
-#pragma unroll
-    for (uint32_t r = 0; r < Shape::rows; ++r) {
-      codes[r * 2 * kLanes + warp.lane] = join_bytes(c[r][0], c[r][1], c[r][2], c[r][3]);
-      codes[r * 2 * kLanes + kLanes + warp.lane] = join_bytes(c[r][4], c[r][5], c[r][6], c[r][7]);
-    }
-  } else if constexpr (groups == kLanes) {
+  if constexpr (groups == kLanes) {
     uint32_t word[4];
 #pragma unroll
     for (uint32_t t = 0; t < 4; ++t) {
@@ -257,17 +297,25 @@ __device__ __forceinline__ void encode_span(const Warp& warp, const EncodeJob& j
       }
     }
   }
-  Words<Shape> code;
+  [[maybe_unused]] Words<Shape> code;
 #pragma unroll
-  for (uint32_t r = 0; r < Shape::rows; ++r) {
+  for (uint32_t run = 0; run < 2 * Shape::rows; ++run) {
+    float* values = v[run / 2] + run % 2 * 4;
+    float decoded[4];
+    if constexpr (Codec::bits == 8) {
+      (codes + warp.lane)[run * kLanes] = FourBytes<Codec>::encode(coder[run % num_blocks], values, decoded);
+    } else {
 #pragma unroll
-    for (uint32_t t = 0; t < kElementsPerLane; ++t) {
-      const Coded coded = Codec::encode(coder[t / 4 % num_blocks], v[r][t], 0);
-      code[r][t] = coded.code;
-      v[r][t] = next_state<op>(0.0f, v[r][t], coded.decoded);
+      for (uint32_t i = 0; i < 4; ++i) {
+        const Coded coded = Codec::encode(coder[run % num_blocks], values[i], 0);
+        code[run / 2][run % 2 * 4 + i] = coded.code;
+        decoded[i] = coded.decoded;
+      }
     }
+#pragma unroll
+    for (uint32_t i = 0; i < 4; ++i) values[i] = next_state<op>(0.0f, values[i], decoded[i]);
   }
-  if constexpr (Codec::statistic != Statistic::sum_abs) store_codes<Shape>(warp, codes, code);
+  if constexpr (Codec::bits == 4) store_nibbles<Shape>(warp, codes, code);
   if constexpr (op == Operation::feedback) {
 #pragma unroll
     for (uint32_t run = 0; run < 2 * Shape::rows; ++run) {
@@ -321,8 +369,8 @@ __global__ void __launch_bounds__(kThreads)
     Floats<Shape> v = {};
     sum_whole<Shape, add>(warp, packets, span, before, dtype, v);
 #pragma unroll
-    for (uint32_t run = 0; run < 2 * Shape::rows; ++run) {
-      store_run(out, dtype, span * (Shape::span / 4) + run * kLanes + warp.lane, v[run / 2], run % 2 * 4);
+    for (uint32_t r = 0; r < Shape::rows; ++r) {
+      store_whole(out, dtype, span * (Shape::span / 4) + r * (kRow / 4) + warp.lane, v[r]);
     }
   }
 }
@@ -330,13 +378,18 @@ __global__ void __launch_bounds__(kThreads)
 // Calls f with the Shape of a layout, if it has one.
 template <class F>
 void with_shape(const DenseLayout& layout, F&& f) {
-  with_mode(CodecList<Int8, Int4, Sign>{}, layout.id, layout.mode, [&](auto c) {
+  with_mode(CodecList<Int8, Int4, Fp8E4m3, Fp8E5m2, Sign>{}, layout.id, layout.mode, [&](auto c) {
     using Codec = decltype(c);
     if (layout.block == 256) f(Shape<Codec, 256>{});
-    if (layout.block == 1024) f(Shape<Codec, 1024>{});
+    if constexpr (Codec::id != Fp8E4m3::id) {
+      if (layout.block == 1024) f(Shape<Codec, 1024>{});
+    }
     if constexpr (Codec::statistic == Statistic::max_abs) {
       if (layout.block == 64) f(Shape<Codec, 64>{});
       if (layout.block == 128) f(Shape<Codec, 128>{});
+    }
+    if constexpr (Codec::bits == 8) {
+      if (layout.block == 32) f(Shape<Codec, 32>{});
     }
   });
 }
@@ -373,12 +426,12 @@ uint64_t launch_encode(const DenseLayout& layout, Operation operation, EncodeJob
   job.scales = payload + layout.codes_nbytes;
   job.numel = 0;
   with_shape(layout, [&](auto shape) {
-    using Own = decltype(shape);
-    job.numel = take<Own>(numel);
+    using Chosen = decltype(shape);
+    job.numel = take<Chosen>(numel);
     if (job.numel == 0) return;
-    const auto kernel = feedback ? encode_whole_blocks<Own, Operation::feedback, Source...>
-                                 : encode_whole_blocks<Own, Operation::encode, Source...>;
-    launch("dance encode", kernel, warp_a_span<Own>(job.numel, stream), job, nonfinite, packets...);
+    const auto kernel = feedback ? encode_whole_blocks<Chosen, Operation::feedback, Source...>
+                                 : encode_whole_blocks<Chosen, Operation::encode, Source...>;
+    launch("dance encode", kernel, warp_a_span<Chosen>(job.numel, stream), job, nonfinite, packets...);
   });
   return job.numel;
 }
@@ -402,11 +455,11 @@ uint64_t decode_whole(const DenseLayout& layout, const Packets& packets, uint64_
   uint64_t taken = 0;
   if (!fit(packets) || !is_wide(out, dtype)) return taken;
   with_shape(layout, [&](auto shape) {
-    using Own = decltype(shape);
-    taken = take<Own>(numel);
+    using Chosen = decltype(shape);
+    taken = take<Chosen>(numel);
     if (taken == 0) return;
-    launch("dance decode", add ? decode_whole_blocks<Own, true> : decode_whole_blocks<Own, false>,
-           warp_a_span<Own>(taken, stream), packets, taken, out, dtype);
+    launch("dance decode", add ? decode_whole_blocks<Chosen, true> : decode_whole_blocks<Chosen, false>,
+           warp_a_span<Chosen>(taken, stream), packets, taken, out, dtype);
   });
   return taken;
 }

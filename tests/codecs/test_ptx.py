@@ -16,6 +16,8 @@ from pathlib import Path
 import pytest
 from ptx import build
 
+from benchmarks.gpu_counts import kernels
+
 pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
 
 WHOLE = "DANCE_PTX_WHOLE" in os.environ
@@ -78,6 +80,29 @@ def test_the_public_api_gives_the_bits_of_the_cpu(part: int) -> None:
     """What test_cuda.py compares on a GPU."""
     ran = run_on_gpu("compare_api", str(part), "8" if WHOLE else "40")
     assert ran.returncode == 0, ran.stdout + ran.stderr
+
+
+def test_ties_and_overflows_give_the_bits_of_the_reference() -> None:
+    ran = run_on_gpu("edges")
+    assert ran.returncode == 0, ran.stderr
+
+
+def test_recommended_codecs_are_cheap_and_their_sums_take_one_launch() -> None:
+    build.core()  # or skips
+    counts = {(count.subject, count.quantity): count.value for count in kernels.measure()}
+    budgets = [
+        ("eden:bits=1, float32", "encode with feedback", 90),
+        ("eden:bits=1, float32", "decode", 50),
+        ("fp8, bfloat16", "encode", 30),
+        ("fp8, bfloat16", "decode", 30),
+        ("int8:block=32, bfloat16", "encode", 30),
+        ("int8:block=32, bfloat16", "decode", 30),
+    ]
+    for subject, operation, budget in budgets:
+        assert 0 < counts[subject, f"{operation}: instructions per element"] <= budget, (subject, operation)
+        assert counts[subject, "sum of a reduce-scatter: launches"] == 1
+        assert counts[subject, "sum of a two-shot all-reduce: launches"] == 1
+        assert counts[subject, "most registers of a kernel"] <= 128
 
 
 def test_no_operation_costs_more_than_its_budget() -> None:

@@ -358,6 +358,14 @@ void compare_reduce(std::vector<Packet>& packets, uint64_t numel, const CodecSpe
   expect(payloads[0].same(payloads[1], dance::payload_nbytes(codec, dtype, numel)), "payload of reduce", where);
 }
 
+// Adds an uncompressed packet at any place, as a rank's own share is, and compares both kinds of sums.
+void compare_exact_share(std::vector<Packet>& packets, uint64_t numel, const CodecSpec& spec, Random& random) {
+  const uint32_t rank = random.below(static_cast<uint32_t>(packets.size()) + 1);
+  packets.insert(packets.begin() + rank, draw_packet(CodecSpec{}, random.of(kDtypes), numel, random));
+  compare_reduce(packets, numel, nullptr, random);
+  compare_reduce(packets, numel, &spec, random);
+}
+
 void compare_reduces(const std::vector<CodecSpec>& dense, double rounds, Random& random) {
   constexpr uint64_t sizes[] = {1, 256, 1000, 2304, 4100};
   std::vector<CodecSpec> specs;
@@ -372,6 +380,8 @@ void compare_reduces(const std::vector<CodecSpec>& dense, double rounds, Random&
     for (uint32_t p = 0; p < 1 + random.below(4); ++p) packets.push_back(draw_packet(spec, dtype, numel, random));
     compare_reduce(packets, numel, nullptr, random);
     compare_reduce(packets, numel, &spec, random);
+    compare_exact_share(packets, numel, spec, random);
+    if (i % 8 == 1) compare_exact_share(packets, numel, spec, random);  // a second one is not fused
     // Others mixed in, and encoded with another codec.
     if (i % 4 != 0) continue;
     const CodecSpec sparse = sparse_spec(
@@ -394,11 +404,12 @@ void compare_reduces(const std::vector<CodecSpec>& dense, double rounds, Random&
 
 // Aligned arrays of whole blocks and a rest, for which some codecs have kernels of their own (whole.cu).
 void compare_whole(double rounds, Random& random) {
-  for (const uint8_t id : {dance::Int8::id, dance::Int4::id, dance::Sign::id}) {
-    for (const uint16_t block : {64, 128, 256, 1024}) {
+  for (const uint8_t id : {dance::Int8::id, dance::Int4::id, dance::Sign::id, dance::Fp8E4m3::id}) {
+    for (const uint16_t block : {32, 64, 128, 256, 1024}) {
       for (uint32_t i = 0; i < 12 * rounds; ++i) {
         CodecSpec spec;
         spec.id = id;
+        if (id == dance::Fp8E4m3::id) spec.mode = static_cast<uint8_t>(random.below(2));
         spec.block = block;
         const uint64_t numel = 1024 * random.pick({1, 3}) + (i % 4 == 0 ? random.below(300) : 0);
         Case c = draw_case(spec, numel, i % 2, random);
@@ -409,7 +420,25 @@ void compare_whole(double rounds, Random& random) {
           packets.push_back(draw_packet(spec, Dtype::float32, numel, random));
         }
         compare_reduce(packets, numel, i % 3 == 0 ? nullptr : &spec, random);
+        compare_exact_share(packets, numel, spec, random);
       }
+    }
+  }
+}
+
+// Every kind of values in full blocks of eden, and in last blocks with any number of codes (rotate.cu).
+void compare_rotated(const std::vector<CodecSpec>& dense, double rounds, Random& random) {
+  for (const CodecSpec& spec : dense) {
+    if (spec.id != dance::Eden<1>::id) continue;
+    for (uint32_t i = 0; i < 40 * rounds; ++i) {
+      const uint64_t numel = 1024 + random.pick({0, 1, 16, 17, 64, 100, 129, 512, 513, 1023});
+      Case c = draw_case(spec, numel, i, random);
+      c.kind = kKinds[i % std::size(kKinds)];
+      compare(c, random);
+      if (i % 4 != 0) continue;
+      std::vector<Packet> packets;
+      for (uint32_t p = 0; p < 2; ++p) packets.push_back(draw_packet(spec, c.dtype, numel, random));
+      compare_exact_share(packets, numel, spec, random);
     }
   }
 }
@@ -522,6 +551,7 @@ int main(int argc, char** argv) {
   compare_sparse(dense, rounds, random);
   compare_reduces(dense, rounds, random);
   compare_whole(rounds, random);
+  compare_rotated(dense, rounds, random);
   check_scan(random);
   check_wild_payloads(dense, rounds, random);
   check_maxima(rounds, random);

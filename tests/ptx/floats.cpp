@@ -70,6 +70,42 @@ uint16_t to_half(float a) {
   return static_cast<uint16_t>(sign | ((exponent + 14) * 1024 + mantissa));  // 2048 is carried into the exponent
 }
 
+uint16_t to_bfloat(float a) {
+  if (a != a) return 0x7fff;
+  const uint32_t kept = to_word(a) >> 16, dropped = to_word(a) & 0xffff;
+  const bool rounds_up = dropped > 0x8000 || (dropped == 0x8000 && kept % 2 == 1);
+  return static_cast<uint16_t>(kept + rounds_up);
+}
+
+// e4m3 and e5m2 with .satfinite.
+template <int mantissa_bits, int least_exponent, int largest>
+uint8_t to_fp8(float a) {
+  if (a != a) return 0x7f;
+  const float size = std::min(std::abs(a), static_cast<float>(largest));
+  const int exponent = std::max(std::ilogb(size), least_exponent);
+  const auto mantissa = static_cast<int>(std::nearbyint(std::ldexp(size, mantissa_bits - exponent)));
+  const int sign = std::signbit(a) ? 0x80 : 0;
+  return static_cast<uint8_t>(sign | (((exponent - least_exponent) << mantissa_bits) + mantissa));
+}
+uint16_t e4m3_to_half(uint8_t code) {
+  if ((code & 0x7f) == 0x7f) return 0x7fff;
+  const int exponent = code >> 3 & 15, mantissa = code & 7;
+  const float size = exponent == 0 ? std::ldexp(static_cast<float>(mantissa), -9)
+                                   : std::ldexp(static_cast<float>(mantissa + 8), exponent - 10);
+  return to_half(code >> 7 ? -size : size);
+}
+uint16_t e5m2_to_half(uint8_t code) { return to_half(from_half(static_cast<uint16_t>(code << 8))); }
+
+// Conversions of two values: the first operand becomes the upper half.
+template <auto narrow>
+uint32_t narrow_pair(float upper, float lower) {
+  return uint32_t{narrow(upper)} << 8 * sizeof(narrow(upper)) | narrow(lower);
+}
+template <auto widen>
+uint32_t widen_pair(uint16_t codes) {
+  return uint32_t{widen(codes >> 8)} << 16 | widen(codes & 0xff);
+}
+
 template <class To>
 void add_conversions(Operations& list, const std::string& type) {
   const std::string to = "cvt." + type + ".";
@@ -108,6 +144,12 @@ void add_float_operations(Operations& list) {
                            {"copysign.f32", lanewise<copy_sign>()},
                            {"cvt.f32.f16", lanewise<from_half>()},
                            {"cvt.f16.f32", lanewise<to_half>()},
+                           {"cvt.f16x2.f32", lanewise<narrow_pair<to_half>>()},
+                           {"cvt.bf16x2.f32", lanewise<narrow_pair<to_bfloat>>()},
+                           {"cvt.satfinite.e4m3x2.f32", lanewise<narrow_pair<to_fp8<3, -6, 448>>>()},
+                           {"cvt.satfinite.e5m2x2.f32", lanewise<narrow_pair<to_fp8<2, -14, 57344>>>()},
+                           {"cvt.f16x2.e4m3x2", lanewise<widen_pair<e4m3_to_half>>()},
+                           {"cvt.f16x2.e5m2x2", lanewise<widen_pair<e5m2_to_half>>()},
                            {"cvt.rni.f32.f32", lanewise<round_even>()},
                            {"cvt.rzi.f32.f32", lanewise<round_to_zero>()},
                            {"cvt.rmi.f32.f32", lanewise<round_down>()},

@@ -1,0 +1,203 @@
+// How a warp reads and writes a block of a codec with kRotates: its elements, and its codes.
+//
+// Lane l holds the stripe of places l, l + 32, l + 64, ... in registers. The format counts signs, sums and words of
+// codes in that order, so none of them needs an exchange between lanes. Each access of a warp covers 32 neighbouring
+// elements, and needs no alignment.
+#pragma once
+
+#include "codecs/eden.h"
+#include "cuda/conversions.h"
+
+namespace dance::cuda {
+
+constexpr uint32_t kRotatedBlock = Eden<1>::kFixedBlock;
+constexpr uint32_t kDepth = kRotatedBlock / kLanes;
+static_assert(kDepth == kLanes, "a block is a square, which rotate.h transposes");
+
+// [j] is place lane + 32 j of the block.
+template <class T>
+using Stripe = T[kDepth];
+
+// The shared memory of a warp: a row for each j, padded against bank conflicts in a transposition.
+constexpr uint32_t kStagePitch = kLanes + 4;
+constexpr uint32_t kStageWords = kDepth * kStagePitch;
+
+// The elements of a last, shorter block lie 1 << shift places apart, with zeros between them. Such a block passes
+// through shared memory, so that its loops need not be unrolled.
+struct StripedBlock {
+  const Warp& warp;
+  uint32_t* stage;
+  uint64_t number, start;
+  uint32_t numel;
+  uint32_t shift = 0;
+
+  __device__ __forceinline__ StripedBlock(const Warp& warp_, uint64_t number_, uint64_t array_numel)
+      : warp(warp_),
+        stage(reinterpret_cast<uint32_t*>(dynamic_shared()) + threadIdx.x / kLanes * kStageWords),
+        number(number_),
+        start(number_ * kRotatedBlock),
+        numel(array_numel - start < kRotatedBlock ? static_cast<uint32_t>(array_numel - start) : kRotatedBlock) {
+    while (num_codes() > kFewest && num_codes() / 2 >= numel) ++shift;
+  }
+
+  __device__ __forceinline__ bool is_full() const { return numel == kRotatedBlock; }
+  __device__ __forceinline__ uint32_t num_codes() const { return kRotatedBlock >> shift; }
+  __device__ __forceinline__ uint32_t place(uint32_t j) const { return j * kLanes + warp.lane; }
+  // Whether an element lies at [j], and its index in the array.
+  __device__ __forceinline__ bool has_element(uint32_t j) const {
+    const uint32_t element = place(j) >> shift;
+    return element << shift == place(j) && element < numel;
+  }
+  __device__ __forceinline__ uint64_t index(uint32_t j) const { return start + (place(j) >> shift); }
+
+  // Calls visit(index, value) for each element of this lane.
+  template <class Visit>
+  __device__ __forceinline__ void visit_elements(const Stripe<float>& v, Visit&& visit) const {
+    put_on_stage(v);
+#pragma unroll 1
+    for (uint32_t j = 0; j < kDepth; ++j) {
+      if (has_element(j)) visit(index(j), bits_float(staged(j)));
+    }
+  }
+
+  // Sets v to zero where no element lies.
+  __device__ __forceinline__ void clear_gaps(Stripe<float>& v) const {
+    if (is_full()) return;
+    put_on_stage(v);
+#pragma unroll 1
+    for (uint32_t j = 0; j < kDepth; ++j) {
+      if (!has_element(j)) staged(j) = 0;
+    }
+    take_from_stage(v);
+  }
+
+  __device__ __forceinline__ void load(const void* array, Dtype dtype, Stripe<float>& v) const {
+    if (is_full()) {
+      if (dtype == Dtype::float32) return load_full<Dtype::float32>(array, v);
+      if (dtype == Dtype::float16) return load_full<Dtype::float16>(array, v);
+      return load_full<Dtype::bfloat16>(array, v);
+    }
+#pragma unroll 1
+    for (uint32_t j = 0; j < kDepth; ++j) {
+      staged(j) = has_element(j) ? float_bits(load_element(array, dtype, index(j))) : 0u;
+    }
+    take_from_stage(v);
+  }
+
+  __device__ __forceinline__ void store(void* array, Dtype dtype, const Stripe<float>& v) const {
+    if (is_full()) {
+      if (dtype == Dtype::float32) return store_floats(array, v);
+      if (dtype == Dtype::float16 && is_in_range<Dtype::float16>(v)) return store_halves<Dtype::float16>(array, v);
+      if (dtype == Dtype::bfloat16 && is_in_range<Dtype::bfloat16>(v)) return store_halves<Dtype::bfloat16>(array, v);
+    }
+    visit_elements(v, [&](uint64_t i, float value) { store_element(array, dtype, i, value); });
+  }
+
+  // In a shorter block each code serves 1 << shift places.
+  template <uint32_t bits>
+  __device__ __forceinline__ void load_codes(const uint8_t* payload, Stripe<int32_t>& codes) const {
+    const uint32_t* words = reinterpret_cast<const uint32_t*>(payload) + number * (bits * kLanes);
+    if (shift != 0) {
+      const WordLayout layout(num_codes(), bits);
+#pragma unroll 1
+      for (uint32_t j = 0; j < kDepth; ++j) staged(j) = layout.code(words, place(j) >> shift);
+      return take_from_stage(codes);
+    }
+    words += warp.lane;
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) codes[j] = 0;
+#pragma unroll
+    for (uint32_t field = 4; field > 0; field /= 2) {
+      if (!(bits & field)) continue;
+#pragma unroll
+      for (uint32_t j = 0; j < kDepth; ++j) {
+        const uint32_t part = words[j % field * kLanes] >> (j / field * field) & ((1u << field) - 1);
+        codes[j] = codes[j] << field | static_cast<int32_t>(part);
+      }
+      words += field * kLanes;
+    }
+  }
+
+  // A shorter block sends only some of its codes; `codes` become those that receivers load.
+  template <uint32_t bits>
+  __device__ __forceinline__ void store_codes(uint8_t* payload, Stripe<int32_t>& codes) const {
+    uint32_t* words = reinterpret_cast<uint32_t*>(payload) + number * (bits * kLanes);
+    if (shift != 0) return store_fewer_codes(words, bits, codes);
+    words += warp.lane;
+#pragma unroll
+    for (uint32_t field = 4; field > 0; field /= 2) {
+      if (!(bits & field)) continue;
+#pragma unroll
+      for (uint32_t w = 0; w < field; ++w) {
+        uint32_t word = 0;
+#pragma unroll
+        for (uint32_t j = w; j < kDepth; j += field) {
+          const uint32_t part = static_cast<uint32_t>(codes[j]) >> (bits & (field - 1)) & ((1u << field) - 1);
+          word |= part << (j - w);
+        }
+        words[w * kLanes] = word;
+      }
+      words += field * kLanes;
+    }
+  }
+
+ private:
+  // Only this lane uses these words, except between two calls of warp.sync.
+  __device__ __forceinline__ uint32_t& staged(uint32_t j) const { return (stage + warp.lane)[j * kLanes]; }
+  __device__ __forceinline__ void put_on_stage(const Stripe<float>& v) const {
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) staged(j) = float_bits(v[j]);
+  }
+  __device__ __forceinline__ void take_from_stage(Stripe<float>& v) const {
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) v[j] = bits_float(staged(j));
+  }
+  __device__ __forceinline__ void put_on_stage(const Stripe<int32_t>& v) const {
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) staged(j) = static_cast<uint32_t>(v[j]);
+  }
+  __device__ __forceinline__ void take_from_stage(Stripe<int32_t>& v) const {
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) v[j] = static_cast<int32_t>(staged(j));
+  }
+
+  template <Dtype dtype>
+  __device__ __forceinline__ void load_full(const void* array, Stripe<float>& v) const {
+    const auto* elements = static_cast<const typename Element<dtype>::Type*>(array) + start + warp.lane;
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) v[j] = Element<dtype>::load(elements[j * kLanes]);
+  }
+
+  __device__ __forceinline__ void store_floats(void* array, const Stripe<float>& v) const {
+    float* elements = static_cast<float*>(array) + start + warp.lane;
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; ++j) elements[j * kLanes] = v[j];
+  }
+
+  template <Dtype dtype>
+  __device__ __forceinline__ void store_halves(void* array, const Stripe<float>& v) const {
+    uint16_t* elements = static_cast<uint16_t*>(array) + start + warp.lane;
+#pragma unroll
+    for (uint32_t j = 0; j < kDepth; j += 2) {
+      const uint32_t pair = narrow_pair<dtype>(v[j], v[j + 1]);
+      elements[j * kLanes] = static_cast<uint16_t>(pair);
+      elements[(j + 1) * kLanes] = static_cast<uint16_t>(pair >> 16);
+    }
+  }
+
+  __device__ __forceinline__ void store_fewer_codes(uint32_t* words, uint32_t bits, Stripe<int32_t>& codes) const {
+    static_assert(4 * (kStageWords - kRotatedBlock) >= kRotatedBlock / 2, "the sent codes fit behind the block");
+    uint8_t* sent = reinterpret_cast<uint8_t*>(stage + kRotatedBlock);
+    put_on_stage(codes);
+    warp.sync();
+#pragma unroll 1
+    for (uint32_t i = warp.lane; i < num_codes(); i += kLanes) sent[i] = static_cast<uint8_t>(stage[i << shift]);
+    warp.sync();
+    pack_words(warp, sent, 1, num_codes(), bits, words);
+#pragma unroll 1
+    for (uint32_t j = 0; j < kDepth; ++j) staged(j) = sent[place(j) >> shift];
+    take_from_stage(codes);
+  }
+};
+
+}  // namespace dance::cuda
