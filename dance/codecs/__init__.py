@@ -37,8 +37,8 @@ Like: TypeAlias = "Codec | str"  # every codec argument takes the value or its t
 
 CODECS: tuple[type[Codec], ...] = (*DENSE, *SPARSE)  # those of csrc/codecs/list.h: all but Lossless
 _ALL: tuple[type[Codec], ...] = (*CODECS, Lossless)
-_BY_NAME: dict[str, type[Codec]] = {kind.name: kind for kind in _ALL}
-_BY_ID: dict[int, type[Codec]] = {kind.id: kind for kind in _ALL}
+_BY_NAME: dict[str, type[Codec]] = {codec_class.name: codec_class for codec_class in _ALL}
+_BY_ID: dict[int, type[Codec]] = {codec_class.id: codec_class for codec_class in _ALL}
 
 
 def codec(text: Like) -> Codec:
@@ -70,7 +70,11 @@ def codec(text: Like) -> Codec:
 
 @lru_cache(maxsize=256)
 def of_text(text: str) -> Codec:
-    """Like `codec`, for strings only; a cache hit runs no Python code, so it is faster."""
+    """Like `codec`, but faster: a cache hit runs no Python code.
+
+    Args:
+        text: A codec string, not a `Codec`.
+    """
     name = text.strip().partition(":")[0]
     if name == "auto":
         raise ValueError("codec 'auto' is a policy, not a codec; only collectives and training accept it")
@@ -80,11 +84,16 @@ def of_text(text: str) -> Codec:
 
 
 def from_header(spec: _native.Spec, numel: int) -> Codec:
-    """Returns the codec that a wire header describes by its parameters; FrameError if there is none."""
-    kind = _BY_ID.get(spec.id)
-    if kind is None:
+    """Returns the codec that a wire header describes; FrameError if there is none.
+
+    Args:
+        spec: The codec's parameters in the header.
+        numel: The packet's number of elements.
+    """
+    codec_class = _BY_ID.get(spec.id)
+    if codec_class is None:
         raise FrameError(f"header: unknown codec {spec.id}; this version knows {', '.join(_BY_NAME)}")
     try:
-        return kind.from_spec(spec, numel)
+        return codec_class.from_spec(spec, numel)
     except ValueError as error:
         raise FrameError(f"header: {error}") from None

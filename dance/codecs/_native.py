@@ -58,16 +58,19 @@ version = _core.version
 
 # With fewer elements (in a reduce: times packets) the core uses one thread, however many are allowed.
 # These are half of kGrain, and half of kValueGrain for sparse codecs (csrc/cpu/parallel.h).
-PARALLEL_NUMEL, PARALLEL_SPARSE_NUMEL = 1 << 17, 1 << 13
+PARALLEL_NUMEL = 1 << 17
+PARALLEL_SPARSE_NUMEL = 1 << 13
 
 _MAX_THREADS = 256  # csrc/cpu/parallel.h: kMaxThreads
+_MIN_DRIVERS = {"12": 525, "13": 580}  # by major version of CUDA
 _SMALL_GRAINS = 12  # 2^18 elements become 64
 _syncs_with_torch = True
 
 
 def cuda_problem() -> str:
     """Returns why this process cannot use CUDA memory, and the remedy; "" if it can."""
-    if getattr(getattr(sys.modules.get("torch"), "version", None), "hip", None):  # its tensors claim CUDA
+    torch_version = getattr(sys.modules.get("torch"), "version", None)
+    if getattr(torch_version, "hip", None):  # its tensors claim CUDA
         return (
             "PyTorch is built for AMD GPUs (ROCm), for which dance has no kernels; use the collectives, "
             "hooks and patches, which encode on the CPU"
@@ -107,26 +110,26 @@ def sync_threads_with_torch(numel: int = PARALLEL_NUMEL) -> None:
     elements to be coded, is small.
     """
     torch = sys.modules.get("torch") if _syncs_with_torch else None
-    if torch is None or getattr(_local, "by_others", False):
+    if torch is None or getattr(_local, "is_synced_by_callers", False):
         return
     if threading.get_ident() == threading.main_thread().ident:
         count = torch.get_num_threads()
     elif numel < PARALLEL_NUMEL:
         return
     else:
-        count = _newest_count(torch)
+        count = _read_torch_threads(torch)
     _core.set_num_threads(min(count, _MAX_THREADS))
 
 
-_local = threading.local()  # by_others: other threads set the thread count for this one
+_local = threading.local()  # is_synced_by_callers: see `leave_threads_to_others`
 
 
 def leave_threads_to_others() -> None:
     """Turns `sync_threads_with_torch` off in this thread, whose callers do it before they hand over work."""
-    _local.by_others = True
+    _local.is_synced_by_callers = True
 
 
-def _newest_count(torch: Any) -> int:
+def _read_torch_threads(torch: Any) -> int:
     """Returns the argument of the latest `torch.set_num_threads`, called in any thread.
 
     torch caches the number per thread on first use, so a new thread is started to read it. That takes
@@ -154,13 +157,14 @@ def _newest_count(torch: Any) -> int:
 def num_threads(count: int) -> Iterator[None]:
     """Makes the core use ``count`` threads within the block, and restores the former setting after it."""
     global _syncs_with_torch
-    kept, followed = _core.get_num_threads(), _syncs_with_torch
+    previous_count = _core.get_num_threads()
+    was_syncing = _syncs_with_torch
     set_num_threads(count)
     try:
         yield
     finally:
-        _core.set_num_threads(kept)
-        _syncs_with_torch = followed
+        _core.set_num_threads(previous_count)
+        _syncs_with_torch = was_syncing
 
 
 @contextmanager
@@ -169,10 +173,10 @@ def small_grains() -> Iterator[Callable[[], int]]:
 
     Yields a function that returns how many array parts threads have started since the block was entered.
     """
-    before = _core.num_begun_together()
+    initial_count = _core.num_begun_together()
     _core.set_grain_shift(_SMALL_GRAINS)
     try:
-        yield lambda: _core.num_begun_together() - before
+        yield lambda: _core.num_begun_together() - initial_count
     finally:
         _core.set_grain_shift(0)
 
@@ -189,7 +193,8 @@ def info(*, launch: bool = False) -> dict[str, Any]:
             build has code for it, but it creates a CUDA context, which takes memory and rules out `fork`.
     """
     sync_threads_with_torch()
-    problem, cuda_version = cuda_problem(), getattr(_core, "cuda_version", "")
+    problem = cuda_problem()
+    cuda_version = getattr(_core, "cuda_version", "")
     if launch and not problem:
         problem = _core.cuda_launch_problem()
     return {
@@ -202,5 +207,5 @@ def info(*, launch: bool = False) -> dict[str, Any]:
         "cuda_problem": problem,
         "cuda_architectures": list(_core.cuda_architectures()),
         "cuda_version": cuda_version,
-        "cuda_least_driver": {"12": 525, "13": 580}.get(cuda_version.partition(".")[0]),
+        "cuda_least_driver": _MIN_DRIVERS.get(cuda_version.partition(".")[0]),
     }

@@ -8,34 +8,44 @@ from typing import Any
 
 import numpy as np
 
-from dance.codecs.arrays import KINDS, Memory, kind_of
+from dance.codecs.arrays import KINDS, Array, Memory, kind_of
 from dance.codecs.packet import Packet, place_text
 
 SIZES = (4, 2, 2)  # bytes of an element, by dtype
 FLT_MAX = float(np.finfo(np.float32).max)
 
 
-def open_state(name: str, state: Any, x: Memory) -> tuple[int, int]:
+def open_state(name: str, state: Array, input_memory: Memory) -> tuple[int, int]:
+    """Returns address and dtype of an array that an encode updates, such as a residual.
+
+    It must have the size and device of the input, and memory of its own.
+    """
     kind = KINDS.get(type(state)) or kind_of(state, name)
     memory = kind.write(state, name)
     address, numel, device, _, dtype = memory
-    if numel != x[1] or device != x[2]:
-        check_same(name, memory, x[1], x[2])
-    if -4 * numel < address - x[0] < 4 * numel and overlap(memory, x):  # 4 is the largest of SIZES
-        what = "is the input itself" if address == x[0] else "overlaps the input"
-        raise ValueError(f"{name}: {what}; pass an array of its own")
+    input_address, input_numel, input_device, _, _ = input_memory
+    if numel != input_numel or device != input_device:
+        check_same(name, memory, input_numel, input_device)
+    is_near = abs(address - input_address) < 4 * numel  # 4 is the largest of SIZES; this saves a call
+    if is_near and overlap(memory, input_memory):
+        problem = "is the input itself" if address == input_address else "overlaps the input"
+        raise ValueError(f"{name}: {problem}; pass an array of its own")
     return address, dtype
 
 
 def overlap(a: Memory, b: Memory) -> bool:
-    return meet(a[0], SIZES[a[4]] * a[1], b[0], SIZES[b[4]] * b[1])
+    """Returns whether two arrays share memory."""
+    a_address, a_numel, _, _, a_dtype = a
+    b_address, b_numel, _, _, b_dtype = b
+    return meet(a_address, SIZES[a_dtype] * a_numel, b_address, SIZES[b_dtype] * b_numel)
 
 
 def meet(a: int, a_nbytes: int, b: int, b_nbytes: int) -> bool:
+    """Returns whether the ranges of bytes at the addresses ``a`` and ``b`` intersect."""
     return a < b + b_nbytes and b < a + a_nbytes
 
 
-def check_packets(packets: Any) -> None:
+def check_packets(packets: object) -> None:
     if isinstance(packets, Packet):
         raise ValueError("reduce: expected a list of at least one Packet, got a single one; pass [packet]")
     if not isinstance(packets, Sequence) or isinstance(packets, (str, bytes)):
@@ -45,57 +55,61 @@ def check_packets(packets: Any) -> None:
         )
     if not packets:
         raise ValueError("reduce: expected a list of at least one Packet, got an empty one")
-    for k, p in enumerate(packets):
-        if not isinstance(p, Packet):
+    for position, packet in enumerate(packets):
+        if not isinstance(packet, Packet):
             raise ValueError(
-                f"reduce: expected a list of at least one Packet, got {type(p).__name__} at {k}; "
+                f"reduce: expected a list of at least one Packet, got {type(packet).__name__} at {position}; "
                 "see Packet.from_bytes"
             )
 
 
 def check_apart(name: str, address: int, num_bytes: int, packets: Sequence[Packet]) -> None:
     """Raises ValueError if memory to be written overlaps a packet that is read."""
-    for k, p in enumerate(packets):
-        if meet(address, num_bytes, p._memory[0], p._memory[1]):
-            own = "a packet" if name == "out" else "an array"
-            what = f"is packet {k}" if address == p._memory[0] else f"lies in the memory of packet {k}"
-            raise ValueError(f"reduce: {name} {what}; pass {own} of its own")
+    for position, packet in enumerate(packets):
+        packet_address, packet_nbytes, _, _, _ = packet._memory
+        if meet(address, num_bytes, packet_address, packet_nbytes):
+            relation = "is" if address == packet_address else "lies in the memory of"
+            replacement = "a packet" if name == "out" else "an array"
+            raise ValueError(f"reduce: {name} {relation} packet {position}; pass {replacement} of its own")
 
 
 def check_same(name: str, memory: Memory, numel: int, device: int) -> None:
-    if memory[1] != numel:
-        raise ValueError(f"{name}: expected {numel} elements, got {memory[1]}")
-    if memory[2] != device:
+    """Raises ValueError unless the array ``name`` has ``numel`` elements on ``device``."""
+    _, actual_numel, actual_device, _, _ = memory
+    if actual_numel != numel:
+        raise ValueError(f"{name}: expected {numel} elements, got {actual_numel}")
+    if actual_device != device:
         raise ValueError(
-            f"{name}: expected {place_text(device)}, got {place_text(memory[2])}; move one of the two"
+            f"{name}: expected {place_text(device)}, got {place_text(actual_device)}; move one of the two"
         )
 
 
-def checked(who: str, seed: int, nonfinite: str) -> int:
+def checked(caller: str, seed: int, nonfinite: str) -> int:
     """Returns the seed as int. Raises ValueError for an invalid seed or ``nonfinite``."""
     if nonfinite != "raise" and nonfinite != "zero":
-        raise ValueError(f"{who}: expected nonfinite 'raise' or 'zero', got {nonfinite!r}")
+        raise ValueError(f"{caller}: expected nonfinite 'raise' or 'zero', got {nonfinite!r}")
     try:
         number = seed if type(seed) is int else index(seed)  # index accepts NumPy's integers
     except TypeError:
         number = -1
-    if number >> 64:
-        raise ValueError(f"{who}: expected an integer seed in [0, 2^64), got {seed!r}")
+    if not 0 <= number < 1 << 64:
+        raise ValueError(f"{caller}: expected an integer seed in [0, 2^64), got {seed!r}")
     return number
 
 
-def finite(who: str, name: str, value: Any) -> float:
+def finite(caller: str, name: str, value: Any) -> float:
+    """Returns ``value`` as a float. Raises ValueError unless it is a number within the range of float32."""
     try:
         number = float("nan") if isinstance(value, (str, bytes)) else float(value)
     except (TypeError, ValueError, OverflowError):
         number = float("nan")
     if not abs(number) <= FLT_MAX:
-        raise ValueError(f"{who}: expected a finite {name} of float32, got {value!r}")
+        raise ValueError(f"{caller}: expected a finite {name} of float32, got {value!r}")
     return number
 
 
-def refused_out(who: str, out: Any) -> ValueError:
+def refused_out(caller: str, out: object) -> ValueError:
     return ValueError(
-        f"{who}: out must be a Packet to reuse, got {type(out).__name__}; "
+        f"{caller}: out must be a Packet to reuse, got {type(out).__name__}; "
         "pass a Packet, or decode into an array"
     )

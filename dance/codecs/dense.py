@@ -29,7 +29,7 @@ __all__ = [  # the classes in DENSE, for `dance.codecs`
     "Uncompressed",
 ]
 
-_BLOCKS = (32, 4096)
+_BLOCK_RANGE = (32, 4096)
 B = TypeVar("B", bound="_Blocks")
 # Each operation rounds within 2^-24 and a code is at most 127 steps of its scale: half a step grows to no
 # more than 0.5 + 127 * 2^-22 of one.
@@ -67,9 +67,18 @@ class Bf16(Codec):
     contraction = 1.0 - 2.0**-16  # 2^-8 of each element
 
 
-# Format -> mode in the header, largest value M, relative error u of normal values, absolute error s of
-# subnormal ones.
-_FP8 = {"e4m3": (0, 448.0, 2.0**-4, 2.0**-10), "e5m2": (1, 57344.0, 2.0**-3, 2.0**-17)}
+@dataclass(frozen=True)
+class _Fp8Format:
+    mode: int  # in the header
+    largest: float  # M
+    normal_error: float  # u, relative
+    subnormal_error: float  # s, absolute
+
+
+_FP8 = {
+    "e4m3": _Fp8Format(mode=0, largest=448.0, normal_error=2.0**-4, subnormal_error=2.0**-10),
+    "e5m2": _Fp8Format(mode=1, largest=57344.0, normal_error=2.0**-3, subnormal_error=2.0**-17),
+}
 _FP8_FORMATS = tuple(_FP8)
 
 
@@ -87,16 +96,18 @@ class Fp8(Codec):
 
     def __post_init__(self) -> None:
         check_choice(self.name, "format", self.format, _FP8_FORMATS)
-        check_integer(self.name, "block", self.block, _BLOCKS)
+        check_integer(self.name, "block", self.block, _BLOCK_RANGE)
 
     @property
     def contraction(self) -> float:
         # In units where the largest magnitude is M: u of a normal element, s of a subnormal one.
-        _, largest, normal, subnormal = _FP8[self.format]
-        return 1.0 - _ARITHMETIC * (normal**2 + self.block * (subnormal / largest) ** 2)
+        fp8 = _FP8[self.format]
+        return 1.0 - _ARITHMETIC * (
+            fp8.normal_error**2 + self.block * (fp8.subnormal_error / fp8.largest) ** 2
+        )
 
     def spec(self, numel: int) -> _native.Spec:
-        return _native.Spec(id=self.id, mode=_FP8[self.format][0], block=self.block)
+        return _native.Spec(id=self.id, mode=_FP8[self.format].mode, block=self.block)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Fp8:
@@ -112,7 +123,7 @@ class _Blocks(Codec):
     block: int = 256
 
     def __post_init__(self) -> None:
-        check_integer(self.name, "block", self.block, _BLOCKS)
+        check_integer(self.name, "block", self.block, _BLOCK_RANGE)
 
     def spec(self, numel: int) -> _native.Spec:
         return _native.Spec(id=self.id, block=self.block)
@@ -137,7 +148,7 @@ class _Integer(_Blocks):
     @property
     def contraction(self) -> float | None:
         if self.stochastic:
-            return _within_one(_variance_of_max(self.levels, self.block))
+            return _contraction_from_variance(_variance_of_max(self.levels, self.block))
         # The largest element m is exact. Each other has an error of at most e = m / 2L and at most itself, as
         # zero is a level: error <= A and norm >= m^2 + A, where A <= (block - 1) e^2.
         return 1.0 - _ARITHMETIC * (self.block - 1) / (4.0 * self.levels**2 + self.block - 1)
@@ -206,11 +217,11 @@ class MxFp8(Codec):
     def contraction(self) -> float:
         # The largest magnitude is scaled to between 8/7 and 4/7 of M = 1.75 * 2^e: what lies above M
         # saturates and loses up to 1/8 of itself, more than rounding of normal values does.
-        _, largest, _, subnormal = _FP8[self.format]
-        return 1.0 - _ARITHMETIC * (2.0**-6 + 31 * (subnormal / (largest / 1.75)) ** 2)
+        fp8 = _FP8[self.format]
+        return 1.0 - _ARITHMETIC * (2.0**-6 + 31 * (fp8.subnormal_error / (fp8.largest / 1.75)) ** 2)
 
     def spec(self, numel: int) -> _native.Spec:
-        return _native.Spec(id=self.id, mode=_FP8[self.format][0], block=32)
+        return _native.Spec(id=self.id, mode=_FP8[self.format].mode, block=32)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> MxFp8:
@@ -259,17 +270,19 @@ class Qsgd(Codec):
         if self.levels % 2 == 0:
             raise ValueError(f"qsgd: expected an odd number of levels, got {self.levels}")
         check_choice(self.name, "norm", self.norm, ("max", "l2"))
-        check_integer(self.name, "block", self.block, _BLOCKS)
+        check_integer(self.name, "block", self.block, _BLOCK_RANGE)
 
     @property
     def contraction(self) -> float | None:
-        return _within_one(self.variance)
+        return _contraction_from_variance(self.variance)
 
     @property
     def variance(self) -> float:
         """tau with ``E ||C(x) - x||^2 <= tau ||x||^2``; C / (1 + tau) contracts by 1 / (1 + tau)."""
-        largest = (self.levels - 1) // 2
-        return (_variance_of_max if self.norm == "max" else _variance_of_l2)(largest, self.block)
+        positive_levels = (self.levels - 1) // 2
+        if self.norm == "max":
+            return _variance_of_max(positive_levels, self.block)
+        return _variance_of_l2(positive_levels, self.block)
 
     def spec(self, numel: int) -> _native.Spec:
         return _native.Spec(id=self.id, mode=int(self.norm == "l2"), block=self.block, levels=self.levels)
@@ -375,7 +388,7 @@ def _variance_of_max(levels: int, block: int) -> float:
     In steps m / L an element y errs by y (1 - y) in the mean square if y < 1, and less of its square beyond.
     The other N = block - 1, all at y, maximise N y (1 - y) / (L^2 + N y^2): (sqrt(1 + N / L^2) - 1) / 2.
     """
-    return (math.sqrt(1.0 + (block - 1) / levels**2) - 1.0) / 2.0 + _of_16_bits(levels, block)
+    return (math.sqrt(1.0 + (block - 1) / levels**2) - 1.0) / 2.0 + _variance_of_noise(levels, block)
 
 
 def _variance_of_l2(levels: int, block: int) -> float:
@@ -385,13 +398,14 @@ def _variance_of_l2(levels: int, block: int) -> float:
     is concave: the sum is largest where all are equal.
     """
     ratio = math.sqrt(block) / levels
-    return (ratio - 1.0 if ratio >= 2.0 else ratio**2 / 4.0) + _of_16_bits(levels, block)
+    rounding_variance = ratio - 1.0 if ratio >= 2.0 else ratio**2 / 4.0
+    return rounding_variance + _variance_of_noise(levels, block)
 
 
-def _of_16_bits(levels: int, block: int) -> float:
+def _variance_of_noise(levels: int, block: int) -> float:
     """Returns the variance that 16-bit noise and float32 may add: 2^-16 of a squared step per element."""
     return block * 2.0**-16 / levels**2
 
 
-def _within_one(variance: float) -> float | None:
+def _contraction_from_variance(variance: float) -> float | None:
     return 1.0 - variance if variance < 1.0 else None

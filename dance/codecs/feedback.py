@@ -13,9 +13,9 @@ from typing import Any
 
 from dance.base.snapshot import HasRankState, check_rank, rank_and_world, restored, with_whole
 from dance.codecs import DTYPES, SPARSE, Codec, Like, codec, dtype_number
-from dance.codecs.arrays import Kind, kind_of
+from dance.codecs.arrays import Array, Kind, kind_of
 from dance.codecs.coding import encode_feedback_as
-from dance.codecs.feedback_snapshot import PLURAL, check_residuals, refused, slots_of
+from dance.codecs.feedback_snapshot import PLURAL, check_residuals, refused, slots_of, store_slots
 
 # Re-exported: users import it from here.
 from dance.codecs.feedback_snapshot import reshard as reshard
@@ -75,15 +75,15 @@ class ErrorFeedback(HasRankState):
                 "pass momentum=0 or a sparse codec such as dgc"
             )
         self._dtype: int = dtype_number("ErrorFeedback", residual_dtype)
-        if momentum and self._dtype:
+        if momentum and self.residual_dtype != "float32":
             raise ValueError(f"ErrorFeedback: momentum needs float32 residuals, got {residual_dtype}")
         self.momentum = float(momentum)
         self.masking = masking
         self.undo = undo
-        self._warmup = _warmup_codecs(self.codec, warmup, warmup_steps)
+        self._warmup = _make_warmup_codecs(self.codec, warmup, warmup_steps)
         self._warmup_steps = warmup_steps
-        self._residuals: dict[str | None, Any] = {}
-        self._velocities: dict[str | None, Any] = {}
+        self._residuals: dict[str | None, Array] = {}
+        self._velocities: dict[str | None, Array] = {}
         self._steps: dict[str | None, int] = {}  # encodes per key, which determine warm-up and seeds
         self._empty: set[str | None] = set()  # keys whose residuals are known to be zero
         self._before: Before | None = None  # until begin_step is called
@@ -94,11 +94,10 @@ class ErrorFeedback(HasRankState):
 
     def __getstate__(self) -> dict[str, Any]:
         # Collectives make residuals views of one buffer, and pickle would write all of it with each view.
-        copies = {
-            name: {key: kind_of(value, "copy").copy(value) for key, value in vars(self)[name].items()}
-            for name in ("_residuals", "_velocities")
-        }
-        return {**vars(self), **copies}
+        state = dict(vars(self))
+        state["_residuals"] = _copy_arrays(self._residuals)
+        state["_velocities"] = _copy_arrays(self._velocities)
+        return state
 
     def __setstate__(self, state: dict[str, Any]) -> None:
         vars(self).update({"_empty": set(), **state})  # pickles of earlier versions lack _empty
@@ -112,7 +111,7 @@ class ErrorFeedback(HasRankState):
 
     def encode(
         self,
-        x: Any,
+        x: Array,
         key: str | None = None,
         *,
         seed: int | None = None,
@@ -125,9 +124,11 @@ class ErrorFeedback(HasRankState):
         velocity. Velocities saturate, and so does a residual to which one is added.
 
         Args:
+            x: The input.
             key: Name of the residual; None is a key too.
             seed: None derives one from the key and its number of encodes. Pass `dance.derive_seed` with the
                 rank to make the noise of ranks independent.
+            nonfinite, out: As for `dance.encode`.
 
         Returns:
             The packet.
@@ -143,36 +144,37 @@ class ErrorFeedback(HasRankState):
             residual = kind.zeros(x, self._dtype)
         elif not isinstance(kind, type(kind_of(residual, "ErrorFeedback"))):
             raise ValueError(
-                f"ErrorFeedback: {_slot(key)} is a {_type_text(residual)}, the input a {_type_text(x)}; "
-                "pass arrays of the library that the key was first seen in"
+                f"ErrorFeedback: {_describe_residual(key)} is a {_describe_type(residual)}, the input a "
+                f"{_describe_type(x)}; pass arrays of the library that the key was first seen in"
             )
         elif residual.shape != x.shape:
             _check_shape(key, residual, x.shape)
-        c = self.codec_of(key)
+        step_codec = self.codec_of(key)
         step = self._steps.get(key, 0)
         if seed is None:
-            seed = derive_seed(0, step, 0, key or "", "feedback") if c.stochastic else 0
+            seed = derive_seed(0, step, 0, key or "", "feedback") if step_codec.stochastic else 0
         correction = velocity = None
         if self.momentum:
             velocity = self._velocities.get(key)
             if velocity is None:
                 velocity = kind.zeros(residual, self._dtype)
-            correction = _Correction(kind, residual, velocity, self.momentum, x)
+            correction = _MomentumCorrection(kind, residual, velocity, self.momentum, x)
         if self._before is not None:
             self.save([key], residual, velocity)
-        problem = None
+        nonfinite_error = None
         try:
-            packet = encode_feedback_as(x, residual, c, (seed, nonfinite, out), correction)
+            packet = encode_feedback_as(x, residual, step_codec, (seed, nonfinite, out), correction)
         except NonFiniteError as error:  # everything else has been encoded
-            problem, packet = error, error.packet
+            nonfinite_error = error
+            packet = error.packet
         if correction is not None:
-            correction.keep(packet.indices() if self.masking else None)
+            correction.commit(packet.indices() if self.masking else None)
             self._velocities[key] = correction.velocity
         self._residuals[key] = residual
         self._empty.discard(key)
         self._steps[key] = step + 1
-        if problem is not None:
-            raise problem
+        if nonfinite_error is not None:
+            raise nonfinite_error
         return packet
 
     def begin_step(self) -> None:
@@ -186,13 +188,14 @@ class ErrorFeedback(HasRankState):
         self._before.begin()
 
     def forget_step(self, applied: float = 0.0) -> None:
-        """Restores residuals and velocities to their values at `begin_step`.
+        """Restores residuals and velocities to their values at `begin_step`. A second call does nothing.
 
-        ``applied`` is the fraction of the step that was applied to the parameters: 0 for a skipped step,
-        max_norm / norm for a clipped one. A second call does nothing.
+        Args:
+            applied: The fraction of the step that was applied to the parameters: 0 for a skipped step,
+                max_norm / norm for a clipped one.
         """
-        share = float(applied)
-        if not 0.0 <= share <= 1.0:
+        fraction = float(applied)
+        if not 0.0 <= fraction <= 1.0:
             raise ValueError(
                 f"forget_step: expected the part of the step that was applied, 0 to 1, got {applied!r}; "
                 "0 where it was skipped, max_norm / norm where it was clipped"
@@ -202,20 +205,11 @@ class ErrorFeedback(HasRankState):
         if not self._before.copies:
             for slots in (self._residuals, self._velocities):
                 for key in slots.keys() & self._before.keys:
-                    slots[key] *= share
-        for name, keys, copy in self._before.each():
-            slots, start = self._residuals if name == "residual" else self._velocities, 0
-            for key in keys:
-                if (array := slots.get(key)) is None:  # its first encode has raised
-                    continue
-                end = start + prod(array.shape)
-                earlier = copy[start:end].reshape(array.shape)
-                if share == 0.0:
-                    kind_of(array, "forget_step").assign(array, earlier)
-                else:
-                    array *= share
-                    array += earlier * (1.0 - share)
-                start = end
+                    slots[key] *= fraction
+        for name, keys, flat_copy in self._before.each():
+            slots = self._get_slots(name)
+            arrays = [slots[key] for key in keys if key in slots]  # a key's first encode may have raised
+            _restore_arrays(arrays, flat_copy, fraction)
         self._empty -= self._before.keys
         self._before.begin()
 
@@ -231,7 +225,7 @@ class ErrorFeedback(HasRankState):
         """Name of the residuals' dtype."""
         return DTYPES[self._dtype]
 
-    def get_or_create(self, key: str | None, like: Any) -> Any:
+    def get_or_create(self, key: str | None, like: Array) -> Array:
         """Returns the residual of ``key``, not a copy; a new one is zeros like ``like``.
 
         Raises ValueError if the key has another shape.
@@ -256,10 +250,11 @@ class ErrorFeedback(HasRankState):
         for key in keys:
             steps[key] = max(0, steps.get(key, 0) + more)
 
-    def has(self, name: str, keys: Iterable[str | None], arrays: Iterable[Any]) -> bool:
+    def has(self, name: str, keys: Iterable[str | None], arrays: Iterable[Array]) -> bool:
         """Returns whether ``arrays`` are the same objects as the "residual" or "velocity" of ``keys``."""
-        slots = self._residuals if name == "residual" else self._velocities
-        return all(map(is_, map(slots.get, keys), arrays))
+        slots = self._get_slots(name)
+        current_arrays = map(slots.get, keys)  # no loop in Python: there may be thousands
+        return all(map(is_, current_arrays, arrays))
 
     def touch(self, keys: Iterable[str | None]) -> None:
         """Notes that the residuals of ``keys`` may change without a call of `slot` or `put`."""
@@ -271,44 +266,52 @@ class ErrorFeedback(HasRankState):
 
     def has_any_residual(self, keys: Iterable[str | None]) -> bool:
         """Returns whether `has_residual` is True for any of ``keys``; fast for thousands of them."""
-        known = self._residuals.keys() & set(keys)
-        return bool(known) and (self.momentum > 0.0 or not known <= self._empty)
+        live_keys = self._residuals.keys() & set(keys)
+        if self.momentum > 0.0:
+            return bool(live_keys)
+        return not live_keys.issubset(self._empty)
 
     def mark_empty(self, key: str | None) -> None:
         """Notes that the residual of ``key`` is zero until its next use."""
         self._empty.add(key)
 
-    open, owes, owes_any, paid = get_or_create, has_residual, has_any_residual, mark_empty  # former names
+    # Names in earlier versions.
+    open = get_or_create
+    owes = has_residual
+    owes_any = has_any_residual
+    paid = mark_empty
 
-    def save(self, keys: Sequence[str | None], residual: Any, velocity: Any = None) -> tuple[Any, Any]:
+    def save(
+        self, keys: Sequence[str | None], residual: Array, velocity: Array = None
+    ) -> tuple[Array, Array]:
         """Copies residuals and velocities before they change, if `forget_step` needs that.
 
         ``residual`` and ``velocity`` are the concatenated arrays of ``keys``. Returns their values at the
         start of the step, or None for each that was not saved, or was saved with other keys.
         """
-        before = self._before
-        if before is None:
+        undo_log = self._before
+        if undo_log is None:
             return None, None
-        if not before.keys.isdisjoint(keys):  # saved in an earlier backward pass of the step
+        if not undo_log.keys.isdisjoint(keys):  # saved in an earlier backward pass of the step
             for key in keys:
-                if key not in before.keys:
+                if key not in undo_log.keys:
                     self.save([key], self._residuals[key], self._velocities.get(key))
-        elif before.copies:
-            before.copy("residual", keys, residual)
+        elif undo_log.copies:
+            undo_log.copy("residual", keys, residual)
             if velocity is not None:
-                before.copy("velocity", keys, velocity)
-        before.keys.update(keys)
-        return before.found("residual", keys), before.found("velocity", keys)
+                undo_log.copy("velocity", keys, velocity)
+        undo_log.keys.update(keys)
+        return undo_log.found("residual", keys), undo_log.found("velocity", keys)
 
-    def save_former(self, keys: Sequence[str | None], former: Sequence[Any]) -> bool:
+    def save_former(self, keys: Sequence[str | None], former: Sequence[Array]) -> bool:
         """Keeps ``former``, residuals just replaced by copies, for `forget_step`; this avoids another copy.
 
         Returns whether they were kept.
         """
-        before = self._before
-        if before is None or not before.copies or not former or not before.keys.isdisjoint(keys):
+        undo_log = self._before
+        if undo_log is None or not undo_log.copies or not former or not undo_log.keys.isdisjoint(keys):
             return False
-        before.borrow(keys, former)
+        undo_log.borrow(keys, former)
         return True
 
     def free_spare_copies(self) -> None:
@@ -316,38 +319,33 @@ class ErrorFeedback(HasRankState):
         if self._before is not None:
             self._before.free_spares()
 
-    def slot(self, name: str, key: str | None, shape: Sequence[int]) -> Any:
+    def slot(self, name: str, key: str | None, shape: Sequence[int]) -> Array:
         """Returns the "residual" or "velocity" of ``key`` or None; ValueError if it has another shape."""
-        array = (self._residuals if name == "residual" else self._velocities).get(key)
+        array = self._get_slots(name).get(key)
         self._empty.discard(key)  # the caller may change it
         if array is not None:
             _check_shape(key, array, shape)
         return array
 
-    def put(self, name: str, key: str | None, array: Any) -> None:
+    def put(self, name: str, key: str | None, array: Array) -> None:
         """Sets the "residual" or "velocity" of ``key`` to ``array``, without a copy."""
         self._empty.discard(key)
-        (self._residuals if name == "residual" else self._velocities)[key] = array
+        self._get_slots(name)[key] = array
 
-    def residual(self, key: str | None = None) -> Any:
+    def residual(self, key: str | None = None) -> Array:
         """Returns the residual, not a copy; None for an unknown key."""
         return self._residuals.get(key)
 
-    def velocity(self, key: str | None = None) -> Any:
+    def velocity(self, key: str | None = None) -> Array:
         """Returns the velocity, not a copy; None for an unknown key or without momentum."""
         return self._velocities.get(key)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot: the codec, and copies of residuals, velocities and numbers of steps by key."""
         state: dict[str, Any] = {"codec": str(self.codec)}
-        for name, slots in (("residual", self._residuals), ("velocity", self._velocities)):
-            copies = {key: kind_of(value, "state_dict").copy(value) for key, value in slots.items()}
-            if None in copies:
-                state[f"unnamed_{name}"] = copies.pop(None)
-            state[PLURAL[name]] = copies
-        state["steps"] = {key: count for key, count in self._steps.items() if key is not None}
-        if None in self._steps:
-            state["unnamed_steps"] = self._steps[None]
+        store_slots(state, "residuals", "residual", _copy_arrays(self._residuals))
+        store_slots(state, "velocities", "velocity", _copy_arrays(self._velocities))
+        store_slots(state, "steps", "steps", self._steps)
         state["owed"] = tuple(state["residuals"])  # to detect residuals that were lost while saving
         return with_whole(state)
 
@@ -367,16 +365,17 @@ class ErrorFeedback(HasRankState):
         for name in ("codec", "residuals"):
             if name not in state:
                 raise refused(f"it lacks {name!r}; pass what state_dict gave")
-        codec(state["codec"])
-        residuals, velocities = (self._arrays(state, name) for name in PLURAL)
+        codec(state["codec"])  # raises if it is invalid
+        residuals = self._load_arrays(state, "residual")
+        velocities = self._load_arrays(state, "velocity")
         if velocities and not self.momentum:
             raise refused("it holds velocities; pass the momentum it was made with")
         for key, velocity in velocities.items():
-            residual = residuals.get(key)
-            given, needed = (f"{_type_text(v)} {getattr(v, 'shape', '')}" for v in (velocity, residual))
-            if given != needed:
+            velocity_type = _describe_array(velocity)
+            residual_type = _describe_array(residuals.get(key))
+            if velocity_type != residual_type:
                 raise refused(
-                    f"its velocity of {key!r} is a {given}, the residual a {needed}; "
+                    f"its velocity of {key!r} is a {velocity_type}, the residual a {residual_type}; "
                     "pass what state_dict gave"
                 )
         steps = slots_of(state, "steps", "steps")
@@ -384,70 +383,78 @@ class ErrorFeedback(HasRankState):
             if isinstance(count, bool) or not isinstance(count, int) or count < 0:
                 raise refused(f"expected the steps of {key!r} to be a count, got {count!r}")
         check_residuals(state, "ErrorFeedback")
-        self._residuals, self._velocities, self._steps = residuals, velocities, steps
+        self._residuals = residuals
+        self._velocities = velocities
+        self._steps = steps
         self._empty = set()
         if self._before is not None:
             self._before = Before(copies=self.undo)
             self._before.begin()
 
-    def _arrays(self, state: Mapping[str, Any], name: str) -> dict[str | None, Any]:
+    def _get_slots(self, name: str) -> dict[str | None, Array]:
+        return self._residuals if name == "residual" else self._velocities
+
+    def _load_arrays(self, state: Mapping[str, Any], name: str) -> dict[str | None, Array]:
         """Returns copies of the residuals or velocities of a snapshot."""
-        copies: dict[str | None, Any] = {}
+        copies: dict[str | None, Array] = {}
         for key, value in slots_of(state, PLURAL[name], name).items():
             copy = kind_of(value, f"{name} of {key!r}").copy(value)
-            got = kind_of(copy, name).write(copy, f"{name} of {key!r}")[4]
-            if got != self._dtype:
+            *_, dtype = kind_of(copy, name).write(copy, f"{name} of {key!r}")
+            if dtype != self._dtype:
                 raise refused(
-                    f"its {name} of {key!r} is {DTYPES[got]}, residuals here are {DTYPES[self._dtype]}; "
-                    f"pass residual_dtype={DTYPES[got]!r}"
+                    f"its {name} of {key!r} is {DTYPES[dtype]}, residuals here are {DTYPES[self._dtype]}; "
+                    f"pass residual_dtype={DTYPES[dtype]!r}"
                 )
             copies[key] = copy
         return copies
 
 
 class Before:
-    """Copies of the arrays that a step changes; their memory is reused in every step.
+    """The undo log: copies of the arrays that a step changes; their memory is reused in every step.
 
     Without ``copies`` only the keys of the changed arrays are kept.
     """
 
-    _borrowed: tuple[tuple[str | None, Any], ...] = ()  # (key, replaced residual), kept instead of copies
+    _borrowed: tuple[tuple[str | None, Array], ...] = ()  # (key, replaced residual), kept instead of copies
 
     def __init__(self, *, copies: bool = True) -> None:
         self.copies = copies
         self.keys: set[str | None] = set()  # those that the step has changed
-        self._copies: dict[tuple[str, str | None], tuple[Sequence[str | None], Any]] = {}
-        self._spare: dict[tuple[str, str | None], tuple[Sequence[str | None], Any]] = {}
+        # (name, first key) -> (keys, copy): of this step, and of the last one, whose memory can be reused.
+        self._copies: dict[tuple[str, str | None], tuple[Sequence[str | None], Array]] = {}
+        self._spare: dict[tuple[str, str | None], tuple[Sequence[str | None], Array]] = {}
 
     def begin(self) -> None:
         self.keys.clear()
-        self._spare, self._copies, self._borrowed = self._copies, {}, ()
+        self._spare = self._copies
+        self._copies = {}
+        self._borrowed = ()
 
     def free_spares(self) -> None:
         self._spare = {}
 
-    def borrow(self, keys: Sequence[str | None], residuals: Sequence[Any]) -> None:
+    def borrow(self, keys: Sequence[str | None], residuals: Sequence[Array]) -> None:
         """Keeps ``residuals``, which are no longer modified, instead of copies."""
         self._borrowed += tuple(zip(keys, residuals, strict=True))
         self.keys.update(keys)
 
-    def copy(self, name: str, keys: Sequence[str | None], array: Any) -> None:
+    def copy(self, name: str, keys: Sequence[str | None], array: Array) -> None:
         """Copies ``array``, the concatenated "residual" or "velocity" (``name``) of ``keys``."""
-        at = (name, keys[0])
+        entry = (name, keys[0])
         kind = kind_of(array, name)
-        _, place = self._spare.pop(at, (None, None))
-        if place is not None and _alike(place, array):
-            kind.assign(place, array)
+        _, saved = self._spare.pop(entry, (None, None))
+        if saved is not None and _has_same_layout(saved, array):
+            kind.assign(saved, array)
         else:
-            place = kind.copy(array)
-        self._copies[at] = (keys, place)
+            saved = kind.copy(array)
+        self._copies[entry] = (keys, saved)
 
-    def found(self, name: str, keys: Sequence[str | None]) -> Any:
+    def found(self, name: str, keys: Sequence[str | None]) -> Array:
         """Returns the copy of exactly these keys, or None."""
-        known, copy = self._copies.get((name, keys[0]), ((), None))
-        return copy if list(known) == list(keys) else None
+        saved_keys, copy = self._copies.get((name, keys[0]), ((), None))
+        return copy if list(saved_keys) == list(keys) else None
 
-    def each(self) -> Iterator[tuple[str, Sequence[str | None], Any]]:
+    def each(self) -> Iterator[tuple[str, Sequence[str | None], Array]]:
         """Yields name, keys and flat copy of each changed array."""
         for (name, _), (keys, copy) in self._copies.items():
             yield name, keys, copy.reshape(-1)
@@ -455,67 +462,95 @@ class Before:
             yield "residual", (key,), residual.reshape(-1)
 
 
-def _alike(one: Any, other: Any) -> bool:
-    same = type(one) is type(other) and one.shape == other.shape and one.dtype == other.dtype
-    return same and getattr(one, "device", None) == getattr(other, "device", None)
+def _copy_arrays(slots: Mapping[str | None, Array]) -> dict[str | None, Array]:
+    """Returns a dictionary of copies, each with memory of its own."""
+    return {key: kind_of(array, "ErrorFeedback").copy(array) for key, array in slots.items()}
 
 
-class _Correction:
+def _restore_arrays(arrays: Sequence[Array], flat_copy: Array, fraction: float) -> None:
+    """Moves ``arrays`` back to their concatenated ``flat_copy``, but for ``fraction`` of their change."""
+    start = 0
+    for array in arrays:
+        stop = start + prod(array.shape)
+        saved = flat_copy[start:stop].reshape(array.shape)
+        if fraction == 0.0:
+            kind_of(array, "forget_step").assign(array, saved)
+        else:
+            array *= fraction
+            array += saved * (1.0 - fraction)
+        start = stop
+
+
+def _has_same_layout(a: Array, b: Array) -> bool:
+    if type(a) is not type(b) or a.shape != b.shape or a.dtype != b.dtype:
+        return False
+    return getattr(a, "device", None) == getattr(b, "device", None)
+
+
+class _MomentumCorrection:
     """Momentum correction of one encode; state changes only after everything that can fail."""
 
-    def __init__(self, kind: Kind, residual: Any, velocity: Any, momentum: float, x: Any) -> None:
+    def __init__(self, kind: Kind, residual: Array, velocity: Array, momentum: float, x: Array) -> None:
         self._kind = kind
         self._residual = residual
         self.velocity = velocity
-        self._of = momentum, x
+        self._momentum = momentum
+        self._input = x
 
-    def __call__(self) -> Any:
+    def __call__(self) -> Array:
         """Returns the array that is encoded instead of the residual."""
         # v + u = (v + momentum * u) + x, so x is encoded in its own dtype.
-        self._state, self._moved = self._kind.corrected(self._residual, self.velocity, *self._of)
-        return self._state
+        self._new_residual, self._new_velocity = self._kind.corrected(
+            self._residual, self.velocity, self._momentum, self._input
+        )
+        return self._new_residual
 
-    def keep(self, sent: Any) -> None:
+    def commit(self, sent: Array) -> None:
         """Updates residual and velocity; ``sent`` are the indices to mask."""
         if sent is not None:
-            self._kind.clear(self._moved, sent)
+            self._kind.clear(self._new_velocity, sent)
         # No memory is allocated from here on.
-        self._kind.assign(self._residual, self._state)
-        self._kind.assign(self.velocity, self._moved)
+        self._kind.assign(self._residual, self._new_residual)
+        self._kind.assign(self.velocity, self._new_velocity)
 
 
-def _slot(key: str | None) -> str:
+def _describe_residual(key: str | None) -> str:
     return "the unnamed residual" if key is None else f"the residual of {key!r}"
 
 
-def _check_shape(key: str | None, held: Any, shape: Sequence[int]) -> None:
-    if tuple(held.shape) != tuple(shape):
+def _check_shape(key: str | None, residual: Array, shape: Sequence[int]) -> None:
+    if tuple(residual.shape) != tuple(shape):
         remedy = "; give each tensor a key" if key is None else ""
         raise ValueError(
-            f"ErrorFeedback: {_slot(key)} has shape {tuple(held.shape)}, the input {tuple(shape)}{remedy}"
+            f"ErrorFeedback: {_describe_residual(key)} has shape {tuple(residual.shape)}, "
+            f"the input {tuple(shape)}{remedy}"
         )
 
 
-def _type_text(x: Any) -> str:
+def _describe_type(x: Array) -> str:
     return f"{type(x).__module__.partition('.')[0]} {type(x).__name__}"
 
 
-def _warmup_codecs(c: Codec, ratios: Sequence[float], steps: int) -> tuple[Codec, ...]:
+def _describe_array(x: Array) -> str:
+    return f"{_describe_type(x)} {getattr(x, 'shape', '')}"
+
+
+def _make_warmup_codecs(codec: Codec, ratios: Sequence[float], steps: int) -> tuple[Codec, ...]:
     if not isinstance(ratios, Sequence) or isinstance(ratios, str):
         raise ValueError(f"ErrorFeedback: expected warmup ratios such as (0.25, 0.0625), got {ratios!r}")
     if not ratios:
         if steps:
             raise ValueError(f"ErrorFeedback: warmup_steps={steps} needs warmup, the ratios to begin with")
         return ()
-    if not hasattr(c, "ratio"):
-        raise ValueError(f"ErrorFeedback: {c} has no ratio to warm up; use topk, randk or dgc")
+    if not hasattr(codec, "ratio"):
+        raise ValueError(f"ErrorFeedback: {codec} has no ratio to warm up; use topk, randk or dgc")
     if isinstance(steps, bool) or not isinstance(steps, int) or steps < 1:
         raise ValueError(f"ErrorFeedback: expected warmup_steps of at least 1 for each ratio, got {steps!r}")
-    stages = tuple(replace(c, ratio=ratio) for ratio in ratios)  # type: ignore[call-arg]
+    stages = tuple(replace(codec, ratio=ratio) for ratio in ratios)  # type: ignore[call-arg]
     for ratio in ratios:
-        if ratio < c.ratio:
+        if ratio < codec.ratio:
             raise ValueError(
-                f"ErrorFeedback: expected warmup ratios of at least the {c.ratio} of {c}, got {ratio}; "
-                "begin with larger ones"
+                f"ErrorFeedback: expected warmup ratios of at least the {codec.ratio} of {codec}, "
+                f"got {ratio}; begin with larger ones"
             )
     return stages

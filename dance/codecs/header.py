@@ -50,20 +50,21 @@ class Header:
                     f"header: {self.numel} elements exceed 2^28; pass expect=(codec, shape, dtype)"
                 )
             return self.codec
-        expected, shape, dtype = _open_expect(expect)
+        expected_codec, shape, dtype = _parse_expect(expect)
         if dtype != self.dtype:
             raise FrameError(f"header: expected dtype {dtype}, got {self.dtype}")
-        if (numel := math.prod(shape)) != self.numel:
+        numel = math.prod(shape)
+        if numel != self.numel:
             raise FrameError(f"header: expected {numel} elements of shape {shape}, got {self.numel}")
-        if expected is None:
+        if expected_codec is None:
             return self.codec
         # A sparse codec's header carries its count, so codecs are compared for this number of elements.
-        if expected.id != self.codec.id or not expected.accepts(self.spec, self.numel):
-            raise FrameError(f"header: expected codec {expected}, got {self.codec}")
-        return expected
+        if expected_codec.id != self.codec.id or not expected_codec.accepts(self.spec, self.numel):
+            raise FrameError(f"header: expected codec {expected_codec}, got {self.codec}")
+        return expected_codec
 
 
-def _open_expect(expect: Any) -> tuple[Codec | None, tuple[int, ...], str]:
+def _parse_expect(expect: object) -> tuple[Codec | None, tuple[int, ...], str]:
     if not isinstance(expect, (tuple, list)) or len(expect) != 3:
         raise ValueError(f"expect: expected (codec, shape, dtype), got {expect!r}")
     like, sizes, dtype = expect
@@ -73,7 +74,9 @@ def _open_expect(expect: Any) -> tuple[Codec | None, tuple[int, ...], str]:
         shape = (-1,)
     if min(shape, default=0) < 0:
         raise ValueError(f"expect: expected a shape of sizes such as (70,), got {sizes!r}")
-    return None if like is None else codec(like), shape, DTYPES[dtype_number("expect", dtype)]
+    expected_codec = None if like is None else codec(like)
+    dtype_name = DTYPES[dtype_number("expect", dtype)]
+    return expected_codec, shape, dtype_name
 
 
 def parse_header(data: Any) -> Header:

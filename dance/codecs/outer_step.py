@@ -6,36 +6,42 @@ Results are bit-identical to the separate operations. Packets must be dense, and
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 from dance.codecs import _native
+from dance.codecs.arrays import Array
 from dance.codecs.packet import Packet
 
 
-def encode_update(start: Any, weights: Sequence[Any], residual: Any, seed: int, out: Packet) -> int:
+def encode_update(start: Array, weights: Sequence[Array], residual: Array, seed: int, out: Packet) -> int:
     """Encodes ``start - cat(weights)`` into ``out``, with error feedback unless ``residual`` is None.
 
     Returns the index of the first non-finite element, or -1.
     """
     _native.sync_threads_with_torch(out.numel)
-    out.seed, address = seed, 0 if residual is None else residual.data_ptr()
-    return _native.encode_update(_payload(out), start.data_ptr(), address, start.numel(), _runs(weights))
+    out.seed = seed
+    residual_address = 0 if residual is None else residual.data_ptr()
+    return _native.encode_update(
+        _describe_payload(out), start.data_ptr(), residual_address, start.numel(), _describe_tensors(weights)
+    )
 
 
 def outer_step(
-    packets: Sequence[Packet], factors: tuple[float, float, float], start: Any, weights: Sequence[Any]
+    packets: Sequence[Packet], factors: tuple[float, float, float], start: Array, weights: Sequence[Array]
 ) -> None:
     """Subtracts the sum of ``packets`` from ``start``, and copies the result to ``weights``, if any.
 
     The first of ``factors`` multiplies each packet, the others the sum.
     """
     _native.sync_threads_with_torch(start.numel())
-    _native.outer_step([*map(_payload, packets)], *factors, start.data_ptr(), start.numel(), _runs(weights))
+    payloads = [_describe_payload(packet) for packet in packets]
+    _native.outer_step(payloads, *factors, start.data_ptr(), start.numel(), _describe_tensors(weights))
 
 
-def _payload(packet: Packet) -> tuple[_native.Spec, int, int, int]:
-    return packet._spec, packet.seed, *packet._memory[:2]
+def _describe_payload(packet: Packet) -> tuple[_native.Spec, int, int, int]:
+    """Returns a packet in the form that the core takes."""
+    address, num_bytes, _, _, _ = packet._memory
+    return packet._spec, packet.seed, address, num_bytes
 
 
-def _runs(tensors: Sequence[Any]) -> list[tuple[int, int]]:
-    return [(each.data_ptr(), each.numel()) for each in tensors]
+def _describe_tensors(tensors: Sequence[Array]) -> list[tuple[int, int]]:
+    return [(tensor.data_ptr(), tensor.numel()) for tensor in tensors]

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, ClassVar, TypeVar
+from typing import TYPE_CHECKING, ClassVar, TypeVar
 
 import numpy as np
 
@@ -18,11 +18,11 @@ from dance.codecs.dense import DENSE, Uncompressed
 
 __all__ = ["Dgc", "RandK", "Sparse", "Threshold", "TopK"]  # SPARSE and their base, for `dance.codecs`
 
-_SCOPES = (64, 32768)
-_SCOPE_BLOCK = 4096
-_BY_NAME = {kind.name: kind for kind in DENSE}
-_BY_ID = {kind.id: kind for kind in DENSE}
-_AS_THEY_ARE = Uncompressed()
+_BLOCK_RANGE = (64, 32768)
+_DEFAULT_BLOCK = 4096
+_BY_NAME = {codec_class.name: codec_class for codec_class in DENSE}
+_BY_ID = {codec_class.id: codec_class for codec_class in DENSE}
+_UNCOMPRESSED = Uncompressed()
 S = TypeVar("S", bound="_Selected")
 
 
@@ -36,14 +36,14 @@ class Sparse(Codec):
         values: Codec | str
 
     def __post_init__(self) -> None:
-        given = self.values
-        if isinstance(given, str):
+        values = self.values
+        if isinstance(values, str):
             try:
-                object.__setattr__(self, "values", parse(given.replace(";", ","), _BY_NAME))
+                object.__setattr__(self, "values", parse(values.replace(";", ","), _BY_NAME))
             except ValueError as error:
                 raise ValueError(f"{self.name}: values must be a dense codec: {error}") from None
-        elif not isinstance(given, DENSE):
-            raise ValueError(f"{self.name}: expected a dense codec for values, got {given!r}")
+        elif not isinstance(values, DENSE):
+            raise ValueError(f"{self.name}: expected a dense codec for values, got {values!r}")
 
     @property
     def dense(self) -> Codec:
@@ -60,18 +60,18 @@ class Sparse(Codec):
         raise NotImplementedError
 
     def spec(self, numel: int) -> _native.Spec:
-        return self._spec(self.count(numel))
+        return self._make_spec(self.count(numel))
 
-    def _spec(self, count: int, *, scope: int = 0, argument: float = 0.0) -> _native.Spec:
-        inner = self.dense.spec(0)
+    def _make_spec(self, count: int, *, scope: int = 0, argument: float = 0.0) -> _native.Spec:
+        values_spec = self.dense.spec(0)
         if not 0 <= count < 1 << 32:
             raise ValueError(f"{self.name}: {count} elements exceed 2^32; send the array in parts")
         return _native.Spec(
             id=self.id,
-            values=inner.id,
-            mode=inner.mode,
-            block=inner.block,
-            levels=inner.levels,
+            values=values_spec.id,
+            mode=values_spec.mode,
+            block=values_spec.block,
+            levels=values_spec.levels,
             scope=scope,
             count=count,
             argument=argument,
@@ -86,15 +86,15 @@ class _Selected(Sparse):
 
     ratio: float = 0.01
     scope: str = "global"
-    block: int = _SCOPE_BLOCK
-    values: Codec | str = _AS_THEY_ARE
+    block: int = _DEFAULT_BLOCK
+    values: Codec | str = _UNCOMPRESSED
 
     def __post_init__(self) -> None:
         super().__post_init__()
         _check_ratio(self)
         check_choice(self.name, "scope", self.scope, ("global", "block"))
-        check_integer(self.name, "block", self.block, _SCOPES)
-        if self.scope == "global" and self.block != _SCOPE_BLOCK:
+        check_integer(self.name, "block", self.block, _BLOCK_RANGE)
+        if self.scope == "global" and self.block != _DEFAULT_BLOCK:
             raise ValueError(
                 f"{self.name}: block={self.block} has no effect with scope=global; add scope=block"
             )
@@ -103,18 +103,20 @@ class _Selected(Sparse):
         """Returns how many elements are sent of ``numel``, or of each full block where scope=block."""
         if self.scope == "block":
             return max(1, math.ceil(self.ratio * self.block))
-        return _share(self.ratio, numel)
+        return _count_from_ratio(self.ratio, numel)
 
     def spec(self, numel: int) -> _native.Spec:
-        return self._spec(self.count(numel), scope=self.block if self.scope == "block" else 0)
+        return self._make_spec(self.count(numel), scope=self.block if self.scope == "block" else 0)
 
     @classmethod
     def from_spec(cls: type[S], spec: _native.Spec, numel: int) -> S:
-        values = _values_of(spec)
+        values = _read_values_codec(spec)
         if spec.scope:
-            ratio = _ratio_of(spec.count, spec.scope)
+            ratio = _ratio_from_count(spec.count, spec.scope)
             return cls(ratio=ratio, scope="block", block=spec.scope, values=values)
-        return cls(values=values) if numel == 0 else cls(ratio=_ratio_of(spec.count, numel), values=values)
+        if numel == 0:
+            return cls(values=values)
+        return cls(ratio=_ratio_from_count(spec.count, numel), values=values)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -133,8 +135,8 @@ class TopK(_Selected):
     @property
     def contraction(self) -> float | None:
         # The k largest of n hold at least k / n of the squares. A last, shorter block sends no smaller share.
-        inner = self.dense.contraction
-        return None if inner is None else self.ratio * inner
+        values_contraction = self.dense.contraction
+        return None if values_contraction is None else self.ratio * values_contraction
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -158,8 +160,12 @@ class RandK(_Selected):
     def contraction(self) -> float | None:
         # An element is sent with probability 1 / (size of its stratum), of at most ceil(1 / ratio); 2^-32 of
         # a stratum's size is lost to sampling bias.
-        inner = self.dense.contraction
-        return None if inner is None else inner * (1.0 - 2.0**-20) / math.ceil(1.0 / self.ratio)
+        values_contraction = self.dense.contraction
+        return (
+            None
+            if values_contraction is None
+            else values_contraction * (1.0 - 2.0**-20) / math.ceil(1.0 / self.ratio)
+        )
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -173,14 +179,14 @@ class Threshold(Sparse):
     fixed_size = False
 
     value: float
-    values: Codec | str = _AS_THEY_ARE
+    values: Codec | str = _UNCOMPRESSED
 
     def __post_init__(self) -> None:
         super().__post_init__()
         value = self.value
-        numeric = isinstance(value, (int, float)) and not isinstance(value, bool)
+        is_number = isinstance(value, (int, float)) and not isinstance(value, bool)
         with np.errstate(over="ignore"):
-            if not numeric or not 0.0 < np.float32(value) < np.inf:
+            if not is_number or not 0.0 < np.float32(value) < np.inf:
                 raise ValueError(f"threshold: expected a positive, finite float32 value, got {value!r}")
         object.__setattr__(self, "value", float(value))
 
@@ -197,14 +203,15 @@ class Threshold(Sparse):
         return 0  # unknown before an encode
 
     def spec(self, numel: int) -> _native.Spec:
-        return self._spec(0, argument=self.value)
+        return self._make_spec(0, argument=self.value)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Threshold:
-        return cls(value=_shortest(spec.argument), values=_values_of(spec))
+        return cls(value=_shorten_float32(spec.argument), values=_read_values_codec(spec))
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
-        return self.layout(numel)[0].with_count(spec.count).decodes_like(spec)
+        expected_spec, _, _ = self.layout(numel)
+        return expected_spec.with_count(spec.count).decodes_like(spec)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -222,7 +229,7 @@ class Dgc(Sparse):
 
     ratio: float = 0.01
     scope: str = "global"
-    values: Codec | str = _AS_THEY_ARE
+    values: Codec | str = _UNCOMPRESSED
 
     def __post_init__(self) -> None:
         super().__post_init__()
@@ -233,41 +240,44 @@ class Dgc(Sparse):
 
     @property
     def contraction(self) -> float | None:
-        inner = self.dense.contraction  # the k largest elements are always sent
-        return None if inner is None else self.ratio * inner
+        values_contraction = self.dense.contraction  # the k largest elements are always sent
+        return None if values_contraction is None else self.ratio * values_contraction
 
     def count(self, numel: int) -> int:
         """Returns k, the minimum number of elements sent out of ``numel``; the maximum is 2 k."""
-        return _share(self.ratio, numel)
+        return _count_from_ratio(self.ratio, numel)
 
     def spec(self, numel: int) -> _native.Spec:
-        return self._spec(self.count(numel), argument=self.ratio)
+        return self._make_spec(self.count(numel), argument=self.ratio)
 
     @classmethod
     def from_spec(cls, spec: _native.Spec, numel: int) -> Dgc:
-        return cls(ratio=_shortest(spec.argument), values=_values_of(spec))
+        return cls(ratio=_shorten_float32(spec.argument), values=_read_values_codec(spec))
 
     def accepts(self, spec: _native.Spec, numel: int) -> bool:
-        least = self.count(numel)
-        known = self.layout(numel)[0].with_count(spec.count)
-        return least <= spec.count <= min(numel, 2 * least) and known.decodes_like(spec)
+        min_count = self.count(numel)
+        max_count = min(numel, 2 * min_count)
+        expected_spec, _, _ = self.layout(numel)
+        return min_count <= spec.count <= max_count and expected_spec.with_count(spec.count).decodes_like(
+            spec
+        )
 
 
 SPARSE: tuple[type[Codec], ...] = (TopK, RandK, Threshold, Dgc)
 
 
-def _check_ratio(codec: Any) -> None:
+def _check_ratio(codec: _Selected | Dgc) -> None:
     ratio = codec.ratio
     if isinstance(ratio, bool) or not isinstance(ratio, (int, float)) or not 0.0 < ratio <= 1.0:
         raise ValueError(f"{codec.name}: expected ratio in (0, 1], got {ratio!r}")
     object.__setattr__(codec, "ratio", float(ratio))
 
 
-def _share(ratio: float, numel: int) -> int:
+def _count_from_ratio(ratio: float, numel: int) -> int:
     return min(numel, max(1, math.ceil(ratio * numel)))
 
 
-def _ratio_of(count: int, numel: int) -> float:
+def _ratio_from_count(count: int, numel: int) -> float:
     """Returns a ratio that sends ``count`` of ``numel``: a header carries the count, not the ratio."""
     ratio = count / numel
     while math.ceil(ratio * numel) > count:  # at most a few steps: the rounding of one division
@@ -275,11 +285,11 @@ def _ratio_of(count: int, numel: int) -> float:
     return ratio
 
 
-def _shortest(argument: float) -> float:
+def _shorten_float32(argument: float) -> float:
     """Returns the shortest number that rounds to this float32, which is what a user wrote."""
     return float(str(np.float32(argument)))
 
 
-def _values_of(spec: _native.Spec) -> Codec:
-    inner = _native.Spec(id=spec.values, mode=spec.mode, block=spec.block, levels=spec.levels)
-    return _BY_ID[spec.values].from_spec(inner, 0)
+def _read_values_codec(spec: _native.Spec) -> Codec:
+    values_spec = _native.Spec(id=spec.values, mode=spec.mode, block=spec.block, levels=spec.levels)
+    return _BY_ID[spec.values].from_spec(values_spec, 0)

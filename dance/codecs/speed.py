@@ -14,10 +14,11 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs.coding import decode, encode, encode_feedback
 
 _NUMEL = 1 << 18  # 1 MB, in cache; codecs are slower from DRAM, which measurements of real calls correct
-_REPEATS, _LEAST_REPEATS = 5, 3  # on a busy machine a single call may have been descheduled
-_PATIENCE_S = 5e-3  # slower codecs are measured _LEAST_REPEATS times
+_REPEATS = 5
+_MIN_REPEATS = 3  # on a busy machine a single call may have been descheduled
+_PATIENCE_S = 5e-3  # slower codecs are measured _MIN_REPEATS times
 _WEIGHT = 0.3  # of the latest call
-_JUMP = 4.0  # limits the influence of a call that faulted pages or was descheduled
+_MAX_JUMP = 4.0  # limits the influence of a call that faulted pages or was descheduled
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -36,11 +37,18 @@ def measure_speed(
 ) -> CodecSpeed:
     """Times ``codec`` on Gaussian float32 data: the best of three to five calls each way, after a warm-up.
 
-    ``feedback`` measures `encode_feedback`. ``device`` "cuda" needs torch. `none` is not run.
+    Args:
+        codec: The codec; `none` is not run, and takes no time.
+        feedback: Time `encode_feedback` instead of `encode`.
+        device: "cpu", or a GPU, which needs torch.
+        numel: Elements per call.
+
+    Returns:
+        The seconds per element.
     """
     if isinstance(codec, Uncompressed):
         return CodecSpeed(encode_s=0.0, decode_s=0.0)
-    x, total, residual, finish = _arrays(_normal(numel), device)
+    x, total, residual, synchronize = _make_arrays(_sample_normal(numel), device)
     packet = encode(x, codec)
 
     def encode_once() -> None:
@@ -53,17 +61,18 @@ def measure_speed(
         decode(packet, out=total, add=True)
 
     return CodecSpeed(
-        encode_s=_best_s(encode_once, finish) / numel, decode_s=_best_s(decode_once, finish) / numel
+        encode_s=_time_best_call(encode_once, synchronize) / numel,
+        decode_s=_time_best_call(decode_once, synchronize) / numel,
     )
 
 
 @lru_cache(maxsize=1)
-def _normal(numel: int) -> np.ndarray[Any, Any]:
+def _sample_normal(numel: int) -> np.ndarray[Any, Any]:
     """Returns Gaussian data, cached because it takes longer to generate than to encode."""
     return np.random.default_rng(0).standard_normal(numel, dtype=np.float32)
 
 
-def _arrays(values: np.ndarray[Any, Any], device: str) -> tuple[Any, Any, Any, Callable[[], None]]:
+def _make_arrays(values: np.ndarray[Any, Any], device: str) -> tuple[Any, Any, Any, Callable[[], None]]:
     """Returns data, two arrays of zeros, and a function that waits for the device."""
     if device == "cpu":
         return values, np.zeros_like(values), np.zeros_like(values), lambda: None
@@ -73,19 +82,19 @@ def _arrays(values: np.ndarray[Any, Any], device: str) -> tuple[Any, Any, Any, C
     return x, torch.zeros_like(x), torch.zeros_like(x), lambda: torch.cuda.synchronize(x.device)
 
 
-def _best_s(work: Callable[[], None], finish: Callable[[], None]) -> float:
-    work()
-    finish()
-    best, spent = float("inf"), 0.0
-    for number in range(_REPEATS):
-        start = time.perf_counter()
-        work()
-        finish()
-        took = time.perf_counter() - start
-        best, spent = min(best, took), spent + took
-        if spent > _PATIENCE_S and number + 1 >= _LEAST_REPEATS:
+def _time_best_call(call: Callable[[], None], synchronize: Callable[[], None]) -> float:
+    """Returns the seconds of the fastest of a few calls, after a warm-up."""
+    call()
+    synchronize()
+    durations_s = []
+    for _ in range(_REPEATS):
+        start_s = time.perf_counter()
+        call()
+        synchronize()
+        durations_s.append(time.perf_counter() - start_s)
+        if len(durations_s) >= _MIN_REPEATS and sum(durations_s) > _PATIENCE_S:
             break
-    return best
+    return min(durations_s)
 
 
 class CodecSpeeds:
@@ -106,13 +115,15 @@ class CodecSpeeds:
         self, codec: Codec, speed: CodecSpeed, *, feedback: bool = False, device: str = "cpu"
     ) -> None:
         """Updates the speed of ``codec`` by that of a real call; 0 means not measured."""
-        now = self.of(codec, feedback=feedback, device=device)
+        average = self.of(codec, feedback=feedback, device=device)
         self._speeds[codec, feedback, device] = CodecSpeed(
-            encode_s=_towards(now.encode_s, speed.encode_s), decode_s=_towards(now.decode_s, speed.decode_s)
+            encode_s=_update_average(average.encode_s, speed.encode_s),
+            decode_s=_update_average(average.decode_s, speed.decode_s),
         )
 
 
-def _towards(now: float, latest: float) -> float:
-    if latest <= 0.0 or now <= 0.0:
-        return now
-    return now + _WEIGHT * (min(max(latest, now / _JUMP), now * _JUMP) - now)
+def _update_average(average: float, latest: float) -> float:
+    if latest <= 0.0 or average <= 0.0:
+        return average
+    clipped = min(max(latest, average / _MAX_JUMP), average * _MAX_JUMP)
+    return average + _WEIGHT * (clipped - average)

@@ -12,34 +12,37 @@ from typing import Any
 
 import numpy as np
 
+from dance.codecs.arrays.cupy import CupyKind
+from dance.codecs.arrays.dlpack import DlpackKind
 from dance.codecs.arrays.errors import check_cuda
-from dance.codecs.arrays.kind import CPU, SMALL_PAYLOAD, Kind, Memory
+from dance.codecs.arrays.kind import CPU, SMALL_PAYLOAD, Array, Kind, Memory
 from dance.codecs.arrays.numpy import NumpyKind
 from dance.codecs.arrays.torch import TorchKind
 from dance.errors import UnavailableError
 
-__all__ = ["CPU", "KINDS", "SMALL_PAYLOAD", "Kind", "Memory", "kind_of"]
+__all__ = ["CPU", "KINDS", "SMALL_PAYLOAD", "Array", "Kind", "Memory", "kind_of"]
 
 NUMPY = NumpyKind()
 KINDS: dict[type[Any], Kind] = {np.ndarray: NUMPY}
 
 
-def kind_of(x: Any, who: str) -> Kind:
+def kind_of(x: Array, label: str) -> Kind:
     """Returns the `Kind` of the array ``x``, cached by type; ValueError if it is not an array."""
-    known = KINDS.get(type(x))
-    if known is not None:
-        return known
-    known = _library_of(x)
-    if known is None:
-        known = _protocol_of(x, who)
+    kind = KINDS.get(type(x))
+    if kind is not None:
+        return kind
+    kind = _find_by_library(x)
+    if kind is None:
+        kind = _find_by_protocol(x, label)
         # Arrays of one class may be on the CPU or on a GPU (JAX), so do not cache by type.
         if hasattr(type(x), "__cuda_array_interface__") and hasattr(type(x), "__dlpack__"):
-            return known
-    KINDS[type(x)] = known
-    return known
+            return kind
+    KINDS[type(x)] = kind
+    return kind
 
 
-def _library_of(x: Any) -> Kind | None:
+def _find_by_library(x: Array) -> Kind | None:
+    """Returns the `Kind` of NumPy, torch or CuPy; a library that is not imported cannot have made ``x``."""
     if isinstance(x, np.ndarray):
         return NUMPY
     torch = sys.modules.get("torch")
@@ -50,30 +53,28 @@ def _library_of(x: Any) -> Kind | None:
         return kind
     cupy = sys.modules.get("cupy")
     if cupy is not None and isinstance(x, cupy.ndarray):
-        from dance.codecs.arrays.cupy import CupyKind
-
         return CupyKind(cupy)
     return None
 
 
-def _protocol_of(x: Any, who: str) -> Kind:
-    from dance.codecs.arrays.cupy import CupyKind
-    from dance.codecs.arrays.dlpack import DlpackKind
+def _find_by_protocol(x: Array, label: str) -> Kind:
+    """Returns a `Kind` for the CUDA array interface or DLPack; ValueError if ``x`` has neither."""
 
     # Check the array, not its class: the property may raise AttributeError for arrays on the CPU.
     if hasattr(x, "__cuda_array_interface__"):
-        check_cuda(who)
+        check_cuda(label)
         try:
             import cupy
         except ImportError:
             raise UnavailableError(
-                f"{who}: {type(x).__name__} needs CuPy: pip install 'dance-gan[cupy]', or pass a torch tensor"
+                f"{label}: {type(x).__name__} needs CuPy: pip install 'dance-gan[cupy]', "
+                "or pass a torch tensor"
             ) from None
         return CupyKind(cupy, convert=True)
     if hasattr(x, "__dlpack__") and hasattr(x, "__dlpack_device__"):
         namespace = getattr(x, "__array_namespace__", None)
         return DlpackKind(None if namespace is None else namespace())
     raise ValueError(
-        f"{who}: expected an array (NumPy, torch, CuPy or DLPack), got {type(x).__name__}; "
+        f"{label}: expected an array (NumPy, torch, CuPy or DLPack), got {type(x).__name__}; "
         "convert it, for example with numpy.asarray"
     )

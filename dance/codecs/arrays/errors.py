@@ -2,61 +2,62 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 from dance.codecs import _native
+from dance.codecs.arrays.kind import Array
 from dance.errors import UnavailableError
 
 
-def refused_dtype(who: str, dtype: Any) -> ValueError:
-    got = str(dtype).removeprefix("torch.")
-    return ValueError(f"{who}: expected float32, float16 or bfloat16 on one device, got {got}; cast first")
+def make_dtype_error(label: str, dtype: object) -> ValueError:
+    name = str(dtype).removeprefix("torch.")
+    return ValueError(f"{label}: expected float32, float16 or bfloat16 on one device, got {name}; cast first")
 
 
-def refused_layout(who: str, x: Any) -> ValueError:
+def make_layout_error(label: str, x: Array) -> ValueError:
     return ValueError(
-        f"{who}: is changed in place and must be contiguous and writable, got {_layout_text(x)}; "
+        f"{label}: is changed in place and must be contiguous and writable, got {_describe_layout(x)}; "
         "pass a contiguous array"
     )
 
 
-def refused_read_only(who: str, x: Any) -> ValueError:
+def make_read_only_error(label: str, x: Array) -> ValueError:
     return ValueError(
-        f"{who}: is changed in place and must be writable, got a read-only {type(x).__name__}; "
+        f"{label}: is changed in place and must be writable, got a read-only {type(x).__name__}; "
         "pass a copy of it in a CuPy array"
     )
 
 
-def refused_payload(who: str, payload: Any) -> ValueError:
+def make_payload_error(label: str, payload: Array) -> ValueError:
     dtype = str(payload.dtype).removeprefix("torch.")
     return ValueError(
-        f"{who}: expected a payload of contiguous uint8, got {dtype} in {_layout_text(payload)}; "
+        f"{label}: expected a payload of contiguous uint8, got {dtype} in {_describe_layout(payload)}; "
         "pass Packet.payload or bytes"
     )
 
 
-def _layout_text(x: Any) -> str:
+def _describe_layout(x: Array) -> str:
+    """Returns why the kernels cannot write to the memory of ``x``."""
     flags = getattr(x, "flags", None)
-    if flags is not None and not getattr(flags, "writeable", True):
+    if flags is None:  # a tensor of torch
+        if str(x.layout) != "torch.strided" or x.is_neg():
+            return f"a tensor of layout {x.layout}, lazily negated: {x.is_neg()}"
+        return f"shape {tuple(x.shape)} with strides {tuple(x.stride())}"
+    if not getattr(flags, "writeable", True):
         return "a read-only array"
-    if getattr(flags, "aligned", True) is False:
+    if not getattr(flags, "aligned", True):
         return "an array that is not aligned"
-    if flags is None and (str(x.layout) != "torch.strided" or x.is_neg()):
-        return f"a tensor of layout {x.layout}, lazily negated: {x.is_neg()}"
-    strides = x.stride() if flags is None else x.strides
-    return f"shape {tuple(x.shape)} with strides {tuple(strides)}"
+    return f"shape {tuple(x.shape)} with strides {tuple(x.strides)}"
 
 
-def refused_device(who: str, device: str) -> UnavailableError:
+def make_device_error(label: str, device: str) -> UnavailableError:
     return UnavailableError(
-        f"{who}: there are no kernels for device {device}; move the data to the CPU or a CUDA GPU"
+        f"{label}: there are no kernels for device {device}; move the data to the CPU or a CUDA GPU"
     )
 
 
-def check_cuda(who: str) -> None:
+def check_cuda(label: str) -> None:
     """Raises UnavailableError if this build or machine cannot use CUDA memory."""
     problem = _native.cuda_problem()
     if problem:
         raise UnavailableError(
-            f"{who}: the input is on a CUDA device: {problem}, or move the data to the CPU"
+            f"{label}: the input is on a CUDA device: {problem}, or move the data to the CPU"
         )

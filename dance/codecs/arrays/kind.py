@@ -10,6 +10,11 @@ import numpy as np
 
 CPU = -1  # as a device; a CUDA device is its ordinal
 
+# An array of any supported library. They have no common base class, and all but NumPy are optional.
+Array: TypeAlias = Any
+HostBytes: TypeAlias = "np.ndarray[Any, np.dtype[np.uint8]]"
+
+# A plain tuple, because the core builds it in every call. Its fields:
 # address, number of elements, device, the object that owns the memory (keep it alive during the call), and
 # the position of the dtype in `DTYPES` (0 for payloads)
 Memory: TypeAlias = "tuple[int, int, int, Any, int]"
@@ -24,85 +29,90 @@ NO_INDEX = 2**63 - 1  # the initial value of the index that kernels report
 
 
 class Kind(Protocol):
-    """Base class of adapters for an array library; dtypes are positions in `DTYPES`."""
+    """Base class of adapters for an array library; dtypes are positions in `DTYPES`.
 
-    def read(self, x: Any, who: str) -> Memory:
+    ``label`` names the function or argument in error messages.
+    """
+
+    def read(self, x: Array, label: str) -> Memory:
         """Returns the memory of an input, or of a copy if it is not contiguous or is float64."""
 
-    def write(self, x: Any, who: str) -> Memory:
+    def write(self, x: Array, label: str) -> Memory:
         """Returns the memory of an array to update in place; ValueError if not contiguous and writable."""
 
-    def payload(self, payload: Any, who: str) -> Memory:
+    def payload(self, payload: Array, label: str) -> Memory:
         """Returns the memory of a contiguous uint8 array."""
 
-    def may_reuse(self, payload: Any) -> bool:
+    def may_reuse(self, payload: Array) -> bool:
         """Returns whether a payload on a GPU can hold another packet; False if it may be read-only."""
         return True
 
-    def new_payload(self, num_bytes: int, device: int) -> tuple[Any, int]:
+    def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
         """Returns a new uint8 array and its address; on the CPU it may be a NumPy array."""
 
-    def own(self, payload: Any) -> Any:
+    def own(self, payload: Array) -> Array:
         """Returns a payload as an array of this library, in the same memory."""
         return payload
 
-    def slice(self, payload: Any, num_bytes: int) -> Any:
+    def slice(self, payload: Array, num_bytes: int) -> Array:
         """Returns a view of the first bytes of a payload."""
         return payload[:num_bytes]
 
     def new_output(self, shape: tuple[int, ...], device: int, dtype: int) -> Memory:
         """Returns the memory of a new array."""
 
-    def zeros(self, x: Any, dtype: int | None = None) -> Any:
+    def zeros(self, x: Array, dtype: int | None = None) -> Array:
         """Returns zeros of the shape and device of ``x``; dtype None is the one in which x is encoded."""
 
-    def copy(self, x: Any) -> Any:
+    def copy(self, x: Array) -> Array:
         """Returns a copy of ``x`` on the same device."""
 
-    def assign(self, y: Any, x: Any) -> None:
+    def assign(self, y: Array, x: Array) -> None:
         """Does y = x in place, without allocating; both have one shape and dtype."""
 
-    def add(self, y: Any, x: Any) -> None:
+    def add(self, y: Array, x: Array) -> None:
         """Does y += x in place, for finite x and y; y saturates at its largest finite value."""
 
-    def corrected(self, residual: Any, velocity: Any, factor: float, x: Any) -> tuple[Any, Any]:
+    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
         """Returns residual + factor * velocity and factor * velocity + x as new arrays, which saturate.
 
         Residual and velocity are finite float32 arrays; non-finite elements of x count as 0.
         """
 
-    def clear(self, y: Any, indices: Any) -> None:
+    def clear(self, y: Array, indices: Array) -> None:
         """Sets the elements at ``indices`` (NumPy int64) of the flattened array to 0, in place."""
 
-    def result(self, owner: Any) -> Any:
+    def result(self, owner: Array) -> Array:
         """Returns the array for the user, from the owner that `new_output` returned."""
         return owner
 
-    def to_host(self, payload: Any) -> np.ndarray[Any, np.dtype[np.uint8]]:
+    def to_host(self, payload: Array) -> HostBytes:
         """Returns a payload as a NumPy array; from a GPU it is copied on the current stream, and waits."""
 
-    def from_host(self, host: np.ndarray[Any, np.dtype[np.uint8]], device: int) -> Any:
+    def from_host(self, host: HostBytes, device: int) -> Array:
         """Returns a payload of these bytes on ``device``, or on the CPU if this machine has no such GPU."""
 
     def stream(self, device: int) -> tuple[Any, int]:
         """Returns the current stream of a CUDA device, an object with ``synchronize()``, and its address."""
         raise AssertionError("only CUDA devices have streams")
 
-    def follow(self, stream: Any, earlier: Any, payload: Any) -> None:
+    def follow(self, stream: Any, earlier: Any, payload: Array) -> None:
         """Makes ``stream`` wait for the work on the stream ``earlier`` before it reads ``payload``."""
         raise AssertionError("only CUDA devices have streams")
 
-    def new_flags(self, device: int) -> tuple[Any, int]:
+    def new_flags(self, device: int) -> tuple[Array, int]:
         """Returns a new device array of two int64 with the value `NO_INDEX`, and its address."""
         raise AssertionError("only CUDA encodes leave flags")
 
-    def read_flags(self, flags: Any) -> tuple[int, int]:
+    def read_flags(self, flags: Array) -> tuple[int, int]:
         """Returns the first non-finite index or -1, and the number of values, from the flags of a kernel.
 
         Reads on the current stream, and waits for it.
         """
-        first, count = flags.tolist()
-        return -1 if first == NO_INDEX else first, count & 0xFFFFFFFF
+        first_nonfinite, count = flags.tolist()
+        if first_nonfinite == NO_INDEX:
+            first_nonfinite = -1
+        return first_nonfinite, count & 0xFFFFFFFF
 
 
 def of_library(kind: Callable[..., Kind], name: str, *options: Any) -> Kind:

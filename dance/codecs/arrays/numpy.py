@@ -2,27 +2,30 @@
 
 from __future__ import annotations
 
+from types import ModuleType
 from typing import Any
 
 import numpy as np
 
 from dance.codecs import _native
 from dance.codecs.arrays.bfloat16 import BITS
-from dance.codecs.arrays.errors import refused_dtype, refused_layout, refused_payload
-from dance.codecs.arrays.kind import BFLOAT16, CPU, FLOAT16, FLOAT32, LARGEST, Kind, Memory
+from dance.codecs.arrays.errors import make_dtype_error, make_layout_error, make_payload_error
+from dance.codecs.arrays.kind import BFLOAT16, CPU, FLOAT16, FLOAT32, LARGEST, Array, HostBytes, Kind, Memory
 from dance.errors import UnavailableError
 
-NP_FLOAT32, NP_FLOAT16, NP_FLOAT64 = np.dtype(np.float32), np.dtype(np.float16), np.dtype(np.float64)
+NP_FLOAT32 = np.dtype(np.float32)
+NP_FLOAT16 = np.dtype(np.float16)
+NP_FLOAT64 = np.dtype(np.float64)
 UINT8 = np.dtype(np.uint8)
 _address = _native.address
 
 
-def _narrowed(x: Any) -> Any:
+def _round_to_float32(x: Array) -> Array:
     with np.errstate(over="ignore"):  # `nonfinite` decides what happens to infinities
         return x.astype(NP_FLOAT32)
 
 
-def number_of(dtype: Any, who: str) -> int:
+def number_of(dtype: np.dtype[Any], label: str) -> int:
     """Returns the position of a 16-bit dtype of NumPy or CuPy in `DTYPES`; ValueError for other dtypes."""
     if dtype == NP_FLOAT16:
         return FLOAT16
@@ -30,16 +33,16 @@ def number_of(dtype: Any, who: str) -> int:
         return BFLOAT16
     if dtype == BITS:
         return BFLOAT16
-    raise refused_dtype(who, dtype)
+    raise make_dtype_error(label, dtype)
 
 
-def saturate(numpy: Any, y: Any) -> None:
+def saturate(numpy: ModuleType, y: Array) -> None:
     """Clips y to the finite range of its dtype, in place; ``numpy`` is NumPy or CuPy."""
     largest = LARGEST[FLOAT32 if y.dtype == NP_FLOAT32 else number_of(y.dtype, "state")]
     numpy.clip(y, -largest, largest, out=y)
 
 
-def numpy_dtype(dtype: int) -> Any:
+def numpy_dtype(dtype: int) -> np.dtype[Any]:
     """Returns the dtype at this position of `DTYPES`; UnavailableError for bfloat16 without ml_dtypes."""
     if dtype != BFLOAT16:
         return NP_FLOAT16 if dtype == FLOAT16 else NP_FLOAT32
@@ -50,79 +53,84 @@ def numpy_dtype(dtype: int) -> Any:
             "a NumPy array of bfloat16 needs ml_dtypes: pip install ml_dtypes, "
             "or pass an array of float32 as out"
         ) from None
-    return np.dtype(ml_dtypes.bfloat16)
+    bfloat16: np.dtype[Any] = np.dtype(ml_dtypes.bfloat16)
+    return bfloat16
 
 
 class NumpyKind(Kind):
     """NumPy arrays."""
 
-    def read(self, x: Any, who: str) -> Memory:
+    def read(self, x: Array, label: str) -> Memory:
         if x.dtype is NP_FLOAT32 and (memory := _native.readable_floats(x)) is not None:
             return memory
         dtype = FLOAT32
         if x.dtype != NP_FLOAT32:
             if x.dtype == NP_FLOAT64:
-                x = _narrowed(x)
+                x = _round_to_float32(x)
             else:
-                dtype = number_of(x.dtype, who)
+                dtype = number_of(x.dtype, label)
         flags = x.flags
         if not (flags.c_contiguous and flags.aligned):
             x = np.array(x, order="C")
         return _address(x), x.size, CPU, x, dtype
 
-    def write(self, x: Any, who: str) -> Memory:
+    def write(self, x: Array, label: str) -> Memory:
         if x.dtype is NP_FLOAT32 and (memory := _native.writable_floats(x)) is not None:
             return memory
         dtype = FLOAT32
         if x.dtype != NP_FLOAT32:
-            dtype = number_of(x.dtype, who)
+            dtype = number_of(x.dtype, label)
         if not x.flags.carray:  # contiguous, aligned and writable
-            raise refused_layout(who, x)
+            raise make_layout_error(label, x)
         return _address(x), x.size, CPU, x, dtype
 
-    def payload(self, payload: Any, who: str) -> Memory:
+    def payload(self, payload: Array, label: str) -> Memory:
         if payload.dtype != UINT8 or not payload.flags.c_contiguous:
-            raise refused_payload(who, payload)
+            raise make_payload_error(label, payload)
         return _address(payload), payload.size, CPU, payload, 0
 
-    def new_payload(self, num_bytes: int, device: int) -> tuple[Any, int]:
+    def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
         return _native.new_bytes(num_bytes)
 
     def new_output(self, shape: tuple[int, ...], device: int, dtype: int) -> Memory:
         out = np.empty(shape, numpy_dtype(dtype))
         return _address(out), out.size, CPU, out, dtype
 
-    def zeros(self, x: Any, dtype: int | None = None) -> Any:
-        return np.zeros(x.shape, numpy_dtype(self.read(x, "zeros")[4] if dtype is None else dtype))
+    def zeros(self, x: Array, dtype: int | None = None) -> Array:
+        if dtype is None:
+            *_, dtype = self.read(x, "zeros")
+        return np.zeros(x.shape, numpy_dtype(dtype))
 
-    def copy(self, x: Any) -> Any:
+    def copy(self, x: Array) -> Array:
         return np.array(x, order="C")
 
-    def assign(self, y: Any, x: Any) -> None:
+    def assign(self, y: Array, x: Array) -> None:
         y[...] = x
 
-    def add(self, y: Any, x: Any) -> None:
+    def add(self, y: Array, x: Array) -> None:
         with np.errstate(over="ignore"):
             y += x
         saturate(np, y)
 
-    def corrected(self, residual: Any, velocity: Any, factor: float, x: Any) -> tuple[Any, Any]:
-        state, moved = np.empty_like(residual), np.empty_like(velocity)  # also for arrays without dimensions
+    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+        # Without out=, arrays of no dimensions would become scalars.
+        new_residual = np.empty_like(residual)
+        new_velocity = np.empty_like(velocity)
         with np.errstate(over="ignore"):
-            np.multiply(velocity, np.float32(factor), out=moved)
-            np.add(residual, moved, out=state)
+            np.multiply(velocity, np.float32(factor), out=new_velocity)
+            np.add(residual, new_velocity, out=new_residual)
             x = x.astype(np.float32, copy=False)
-            moved += np.where(np.isfinite(x), x, np.float32(0.0))
-        saturate(np, state)
-        saturate(np, moved)
-        return state, moved
+            new_velocity += np.where(np.isfinite(x), x, np.float32(0.0))
+        saturate(np, new_residual)
+        saturate(np, new_velocity)
+        return new_residual, new_velocity
 
-    def clear(self, y: Any, indices: Any) -> None:
+    def clear(self, y: Array, indices: Array) -> None:
         y.reshape(-1)[indices] = 0.0
 
-    def to_host(self, payload: Any) -> np.ndarray[Any, np.dtype[np.uint8]]:
-        host: np.ndarray[Any, np.dtype[np.uint8]] = payload
+    def to_host(self, payload: Array) -> HostBytes:
+        host: HostBytes = payload
         return host
 
-    def from_host(self, host: np.ndarray[Any, np.dtype[np.uint8]], device: int) -> Any:
+    def from_host(self, host: HostBytes, device: int) -> Array:
         return host

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import ModuleType
 from typing import Any
 
 import numpy as np
@@ -9,10 +10,10 @@ import numpy as np
 from dance.codecs import _native
 from dance.codecs.arrays.errors import (
     check_cuda,
-    refused_device,
-    refused_dtype,
-    refused_layout,
-    refused_payload,
+    make_device_error,
+    make_dtype_error,
+    make_layout_error,
+    make_payload_error,
 )
 from dance.codecs.arrays.kind import (
     CPU,
@@ -20,27 +21,29 @@ from dance.codecs.arrays.kind import (
     LARGEST,
     NO_INDEX,
     SMALL_PAYLOAD,
+    Array,
+    HostBytes,
     Kind,
     Memory,
     of_library,
 )
 
 # An address below this may be an offset in a storage without memory, such as a shard that FSDP has freed.
-_OFFSETS = 1 << 40
+_MAX_OFFSET = 1 << 40
 
 
-def _check_memory(x: Any, who: str) -> None:
+def _check_memory(x: Array, label: str) -> None:
     if (x.is_cpu or x.is_cuda) and x.numel() and x.untyped_storage().data_ptr() == 0:
         raise ValueError(
-            f"{who}: expected a tensor with memory, got one of {x.numel()} elements whose storage was freed; "
-            "gather or allocate it first"
+            f"{label}: expected a tensor with memory, got one of {x.numel()} elements whose storage was "
+            "freed; gather or allocate it first"
         )
 
 
 class TorchKind(Kind):
     """torch tensors on the CPU or a CUDA GPU, gradients ignored."""
 
-    def __init__(self, torch: Any) -> None:
+    def __init__(self, torch: ModuleType) -> None:
         self._torch = torch
         self._float32 = torch.float32
         self._strided = torch.strided
@@ -54,12 +57,12 @@ class TorchKind(Kind):
     def __reduce__(self) -> tuple[Any, ...]:
         return of_library, (TorchKind, "torch")
 
-    def _dtype(self, dtype: Any, who: str) -> int:
+    def _get_dtype_number(self, dtype: object, label: str) -> int:
         if dtype not in self._dtypes:
-            raise refused_dtype(who, dtype)
+            raise make_dtype_error(label, dtype)
         return self._dtypes.index(dtype)
 
-    def read(self, x: Any, who: str) -> Memory:
+    def read(self, x: Array, label: str) -> Memory:
         if self._exchange is not None and (memory := _native.tensor_floats(self._exchange, x)) is not None:
             return memory
         dtype = FLOAT32
@@ -67,114 +70,120 @@ class TorchKind(Kind):
             if x.dtype is self._torch.float64:
                 x = x.detach().to(self._float32)
             else:
-                dtype = self._dtype(x.dtype, who)
+                dtype = self._get_dtype_number(x.dtype, label)
         if x.layout is not self._strided:
-            raise ValueError(f"{who}: expected a dense tensor, got layout {x.layout}; call to_dense first")
+            raise ValueError(f"{label}: expected a dense tensor, got layout {x.layout}; call to_dense first")
         if not x.is_contiguous() or x.is_neg():  # a lazily negated view has the bits of its base
             x = x.detach().resolve_neg().contiguous()
         address = x.data_ptr()
-        if address < _OFFSETS:
-            _check_memory(x, who)
-        return address, x.numel(), CPU if x.is_cpu else self._ordinal(x, who), x, dtype
+        if address < _MAX_OFFSET:
+            _check_memory(x, label)
+        device = CPU if x.is_cpu else self._get_gpu_index(x, label)
+        return address, x.numel(), device, x, dtype
 
-    def write(self, x: Any, who: str) -> Memory:
+    def write(self, x: Array, label: str) -> Memory:
         if self._exchange is not None and (memory := _native.tensor_floats(self._exchange, x)) is not None:
             return memory
-        dtype = FLOAT32 if x.dtype is self._float32 else self._dtype(x.dtype, who)
+        dtype = FLOAT32 if x.dtype is self._float32 else self._get_dtype_number(x.dtype, label)
         if x.layout is not self._strided or not x.is_contiguous() or x.is_neg():
-            raise refused_layout(who, x)
+            raise make_layout_error(label, x)
         address = x.data_ptr()
-        if address < _OFFSETS:
-            _check_memory(x, who)
-        return address, x.numel(), CPU if x.is_cpu else self._ordinal(x, who), x, dtype
+        if address < _MAX_OFFSET:
+            _check_memory(x, label)
+        device = CPU if x.is_cpu else self._get_gpu_index(x, label)
+        return address, x.numel(), device, x, dtype
 
-    def payload(self, payload: Any, who: str) -> Memory:
+    def payload(self, payload: Array, label: str) -> Memory:
         if payload.dtype is not self._uint8 or not payload.is_contiguous():
-            raise refused_payload(who, payload)
-        device = CPU if payload.is_cpu else self._ordinal(payload, who)
+            raise make_payload_error(label, payload)
+        device = CPU if payload.is_cpu else self._get_gpu_index(payload, label)
         address = payload.data_ptr()
-        if address < _OFFSETS:
-            _check_memory(payload, who)
+        if address < _MAX_OFFSET:
+            _check_memory(payload, label)
         return address, payload.numel(), device, payload, 0
 
-    def _ordinal(self, x: Any, who: str) -> int:
+    def _get_gpu_index(self, x: Array, label: str) -> int:
         if not x.is_cuda:
-            raise refused_device(who, str(x.device))
-        check_cuda(who)
+            raise make_device_error(label, str(x.device))
+        check_cuda(label)
         return int(x.get_device())
 
-    def _device(self, device: int) -> Any:
+    def _to_torch_device(self, device: int) -> Any:
         return self._cpu if device < 0 else self._torch.device("cuda", device)
 
-    def new_payload(self, num_bytes: int, device: int) -> tuple[Any, int]:
+    def new_payload(self, num_bytes: int, device: int) -> tuple[Array, int]:
         if device < 0 and num_bytes < SMALL_PAYLOAD:
             return _native.new_bytes(num_bytes)
-        payload = self._empty(num_bytes, dtype=self._uint8, device=self._device(device))
+        payload = self._empty(num_bytes, dtype=self._uint8, device=self._to_torch_device(device))
         return payload, payload.data_ptr()
 
-    def own(self, payload: Any) -> Any:
+    def own(self, payload: Array) -> Array:
         return self._torch.from_numpy(payload) if type(payload) is np.ndarray else payload
 
     def new_output(self, shape: tuple[int, ...], device: int, dtype: int) -> Memory:
-        out = self._empty(shape, dtype=self._dtypes[dtype], device=self._device(device))
+        out = self._empty(shape, dtype=self._dtypes[dtype], device=self._to_torch_device(device))
         return out.data_ptr(), out.numel(), device, out, dtype
 
-    def zeros(self, x: Any, dtype: int | None = None) -> Any:
-        number = self.read(x, "zeros")[4] if dtype is None else dtype
+    def zeros(self, x: Array, dtype: int | None = None) -> Array:
+        if dtype is None:
+            *_, dtype = self.read(x, "zeros")
         with self._torch.inference_mode(False):  # torch refuses to update tensors of inference mode later
-            return self._torch.zeros(tuple(x.shape), dtype=self._dtypes[number], device=x.device)
+            return self._torch.zeros(tuple(x.shape), dtype=self._dtypes[dtype], device=x.device)
 
-    def copy(self, x: Any) -> Any:
+    def copy(self, x: Array) -> Array:
         with self._torch.inference_mode(False):
             return x.detach().clone(memory_format=self._torch.contiguous_format)
 
-    def assign(self, y: Any, x: Any) -> None:
+    def assign(self, y: Array, x: Array) -> None:
         y.copy_(x)
 
-    def add(self, y: Any, x: Any) -> None:
+    def add(self, y: Array, x: Array) -> None:
         y.add_(x)
         self._saturate(y)
 
-    def corrected(self, residual: Any, velocity: Any, factor: float, x: Any) -> tuple[Any, Any]:
-        moved = velocity * factor
-        state = residual + moved  # not alpha=factor, which may fuse and give other bits than NumPy
-        x = x.detach().to(moved.dtype)
-        moved.add_(self._torch.where(x.isfinite(), x, 0.0))
-        self._saturate(state)
-        self._saturate(moved)
-        return state, moved
+    def corrected(self, residual: Array, velocity: Array, factor: float, x: Array) -> tuple[Array, Array]:
+        new_velocity = velocity * factor
+        new_residual = residual + new_velocity  # alpha=factor may fuse, and give other bits than NumPy
+        x = x.detach().to(new_velocity.dtype)
+        new_velocity.add_(self._torch.where(x.isfinite(), x, 0.0))
+        self._saturate(new_residual)
+        self._saturate(new_velocity)
+        return new_residual, new_velocity
 
-    def _saturate(self, y: Any) -> None:
+    def _saturate(self, y: Array) -> None:
         largest = LARGEST[self._dtypes.index(y.dtype)]
         y.clamp_(-largest, largest)
 
-    def clear(self, y: Any, indices: Any) -> None:
+    def clear(self, y: Array, indices: Array) -> None:
         y.view(-1)[self._torch.from_numpy(indices).to(y.device)] = 0.0
 
-    def to_host(self, payload: Any) -> np.ndarray[Any, np.dtype[np.uint8]]:
-        host: np.ndarray[Any, np.dtype[np.uint8]]
+    def to_host(self, payload: Array) -> HostBytes:
+        host: HostBytes
         host = payload if type(payload) is np.ndarray else payload.cpu().numpy()
         return host
 
-    def from_host(self, host: np.ndarray[Any, np.dtype[np.uint8]], device: int) -> Any:
-        here = device < self._torch.cuda.device_count()
-        return self._torch.from_numpy(host).to(self._device(device if here else CPU))
+    def from_host(self, host: HostBytes, device: int) -> Array:
+        if device >= self._torch.cuda.device_count():
+            device = CPU
+        return self._torch.from_numpy(host).to(self._to_torch_device(device))
 
     def stream(self, device: int) -> tuple[Any, int]:
         stream = self._torch.cuda.current_stream(device)
         return stream, int(stream.cuda_stream)
 
-    def follow(self, stream: Any, earlier: Any, payload: Any) -> None:
+    def follow(self, stream: Any, earlier: Any, payload: Array) -> None:
         # A CUDA graph may not wait for work outside of it; torch synchronizes before the capture.
-        if stream == earlier or (self._captures(stream) and not self._captures(earlier)):
+        if stream == earlier or (self._is_capturing(stream) and not self._is_capturing(earlier)):
             return
         stream.wait_stream(earlier)
         payload.record_stream(stream)  # or the allocator might reuse its memory too early
 
-    def _captures(self, stream: Any) -> bool:
+    def _is_capturing(self, stream: Any) -> bool:
         with self._torch.cuda.stream(stream):
             return bool(self._torch.cuda.is_current_stream_capturing())
 
-    def new_flags(self, device: int) -> tuple[Any, int]:
-        flags = self._torch.full((2,), NO_INDEX, dtype=self._torch.int64, device=self._device(device))
+    def new_flags(self, device: int) -> tuple[Array, int]:
+        flags = self._torch.full(
+            (2,), NO_INDEX, dtype=self._torch.int64, device=self._to_torch_device(device)
+        )
         return flags, flags.data_ptr()
