@@ -17,9 +17,9 @@ import torch.distributed as dist
 
 from dance.codecs.packet import Packet
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
-from dance.distributed.exchange.pcie import are_finite
 from dance.distributed.members import Members, OutlierError, SpareStores, outliers, size_of
 from dance.distributed.model_tensors import ModelTensors
+from dance.distributed.pcie import are_finite
 from dance.distributed.recovery import Recovery, Roster, lacking, take_finite, transfer
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import PrefixStore, TCPStore, default_group, store_of

@@ -13,8 +13,8 @@ from dance.codecs import Codec
 from dance.codecs.header import Header
 from dance.codecs.packet import Packet
 from dance.distributed.device_packets import coding_device
-from dance.distributed.exchange.pcie import move_packet
 from dance.distributed.exchange.traffic import Meters, Traffic
+from dance.distributed.pcie import move_packet
 from dance.distributed.timeouts import drains
 from dance.errors import FrameError, PeerError
 

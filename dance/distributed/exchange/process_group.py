@@ -29,9 +29,9 @@ from dance.codecs.packet import Packet
 from dance.distributed import lifetime
 from dance.distributed.connections import watch_connections
 from dance.distributed.exchange.message import CONTROL, Expected, Message, check_boxes, make_received
-from dance.distributed.exchange.pcie import Downloads
 from dance.distributed.exchange.traffic import Meters, Traffic, raw_nbytes
 from dance.distributed.members import Members
+from dance.distributed.pcie import Downloads
 from dance.distributed.threads import Waiters
 from dance.distributed.timeouts import lost
 from dance.distributed.torch_internals import default_group, name_of, store_of, timeout_of

@@ -8,7 +8,7 @@ from typing import Any
 import torch
 
 from dance.codecs.packet import Packet
-from dance.distributed.exchange.pcie import Downloads
+from dance.distributed.pcie import Downloads
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.errors import FrameError, PeerError
 from dance.gan.attached import weights

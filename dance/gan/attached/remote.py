@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dance.distributed.exchange.pcie import are_finite
+from dance.distributed.pcie import are_finite
 from dance.gan.attached import stand_ins, trees
 from dance.gan.attached.modes import CallModes, Modes, read_hyperparameters
 from dance.gan.attached.protocol import Call, CallResult, Change, Gradients, Inputs, Norms, Request, Step

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor
 
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange.pcie import upload_tensor
+from dance.distributed.pcie import upload_tensor
 
 _MIN_QUANTILE = 1e-15  # the quantiles 0 and 1 are infinite
 

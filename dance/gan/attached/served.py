@@ -12,7 +12,7 @@ from torch import Tensor, nn
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
 
-from dance.distributed.exchange.pcie import are_finite
+from dance.distributed.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached import trees
 from dance.gan.attached.modes import Modes

@@ -19,7 +19,7 @@ from dance.codecs import Codec, Uncompressed
 from dance.codecs.coding import decode, encode
 from dance.codecs.packet import Packet
 from dance.distributed.device_packets import coding_device
-from dance.distributed.exchange.pcie import Downloads, move_packet, upload_tensor
+from dance.distributed.pcie import Downloads, move_packet, upload_tensor
 
 _NAMES = "float64 float32 float16 bfloat16 int64 int32 int16 int8 uint8 bool complex64 complex128"
 DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _NAMES.split()}

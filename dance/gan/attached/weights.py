@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from dance.distributed.device_packets import coding_device
-from dance.distributed.exchange.pcie import are_finite
+from dance.distributed.pcie import are_finite
 from dance.gan.attached.role import LOG, Side
 
 

@@ -22,8 +22,8 @@ from dance.codecs import Codec, Lossless
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.device_packets import coding_device
 from dance.distributed.exchange import Exchange, Expected, Message
-from dance.distributed.exchange.pcie import move_packet
 from dance.distributed.members import OutlierError, outliers, size_of
+from dance.distributed.pcie import move_packet
 from dance.gan.config import POINT, RunConfig, codec_text
 from dance.gan.config.process import node_device
 from dance.policy import Auto, Send

@@ -18,7 +18,7 @@ import torch
 from torch import Tensor, nn
 
 from dance.codecs.packet import derive_seed
-from dance.distributed.exchange.pcie import upload_tensor
+from dance.distributed.pcie import upload_tensor
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of, model_of
 from dance.gan.config.process import node_device

@@ -21,7 +21,7 @@ from torch import Tensor
 import dance
 from dance.codecs.packet import Packet, derive_seed
 from dance.distributed.exchange import Message
-from dance.distributed.exchange.pcie import move_packet
+from dance.distributed.pcie import move_packet
 from dance.distributed.pieces import divide_exactly
 from dance.gan.algorithms.acgan.gossip import MOMENT
 from dance.gan.nodes.network import HUB, Edge, Network, addressed, content
