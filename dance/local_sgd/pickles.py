@@ -54,6 +54,7 @@ _OPTIONS_KEYS = {
 _SHARED_KEYS = {
     "origin": "_origin",
     "landed": "_landed",
+    "has_unapplied": "_has_unapplied",
     "skipped": "_skipped",
     "folded": "_folded",
     "resumed": "_resumed",

@@ -65,15 +65,11 @@ class LocalReplica:
         self._world = len(recovery.roster.nodes)
         self._timeout_s = _FIRST_TIMEOUT_S
         self._applied_timeout: object = None  # the group and timeout that were last applied
-        self._broken = False  # whether a message was sent but not applied at this node
-        self._missed: Message | None = None  # that message, if it had a delay
+        self._missed: Message | None = None  # a delayed message that failed at this node
         self._loaded = False  # whether a snapshot was loaded since the last regrouping
         self._num_resets = 0
         self._landed_at_reset = 0
         self._num_errors = 0  # errors since a message was last applied
-        feedback = self._shared.options.feedback
-        if feedback is not None and rounds.pending is None:
-            feedback.begin_step()  # `rebuild` reverts a step, also after a failure before the first message
 
     def step(self) -> bool:
         """Counts an inner step; returns whether a round has ended."""
@@ -111,6 +107,7 @@ class LocalReplica:
             rank, world = rank_and_world(self._placement.group)
             state = {**restored(state), "rank": rank, "world": world}
         snapshot.load(self._rounds, state)
+        self._shared.has_unapplied = False
 
     def meet(self) -> None:
         """Applies the pending message, then regroups to compare the start with the other nodes'."""
@@ -147,8 +144,9 @@ class LocalReplica:
             failure = None if isinstance(error, ValueError) else error
             if failure is None:
                 self._count_error(error, max_errors=1)
-            self._broken = True
-            self._missed = pending
+            # The failure may have come after the pending message was applied or refused.
+            if pending is not None and not pending.refused and self._shared.landed == landed_before:
+                self._missed = pending
             self._rounds.pending = None
         else:
             if self._shared.landed > landed_before:
@@ -226,9 +224,9 @@ class LocalReplica:
         if state is not None:
             missed = self._missed if self._is_one_message_behind(source, roster) else None
             self._import_state(state, missed)
-        elif self._broken and shared.options.feedback is not None:
+        elif shared.has_unapplied and shared.options.feedback is not None:
             shared.options.feedback.forget_step()
-        self._broken = False
+        shared.has_unapplied = False
         self._missed = None
         self._loaded = False
         shared.resumed = None

@@ -66,6 +66,7 @@ class SharedModel:
         origin: A sample of the first start, to measure how far training has moved.
         weight: The factor of this rank's change in the mean; those of all ranks have a mean of 1.
         landed: The number of messages applied.
+        has_unapplied: Whether the latest message was sent but not applied; its residuals are provisional.
         skipped: Whether the outer optimizer skipped its last step.
         folded: Whether the weights may hold encoding errors.
         resumed: Digest and step of a loaded start, until the ranks have compared them.
@@ -78,6 +79,7 @@ class SharedModel:
         self.options = options
         self.weight = 1.0
         self.landed = 0
+        self.has_unapplied = False
         self.skipped = False
         self.folded = False
         self.warned = False
@@ -234,6 +236,7 @@ class SharedModel:
             if self.options.owns_feedback:
                 feedback.undo = defers_outer_step  # only such a step can be skipped
             feedback.begin_step()
+        self.has_unapplied = True
 
     def _copy_weights(self, update: Update, spans: Spans) -> Vector:
         """Returns a copy of ``spans`` of the weights, in a buffer that all messages reuse."""
@@ -390,6 +393,7 @@ class SharedModel:
 
         self.skipped = False
         self.landed += 1
+        self.has_unapplied = False
         if message.is_new:
             self.resumed = None
         if self.options.feedback is not None:
@@ -407,7 +411,10 @@ class SharedModel:
 
     def _take_outer_step(self, update: Update, means: Vector) -> None:
         """Takes the outer step of a message whose ``means`` were kept until it was complete."""
-        update.means = None  # so that a segment now applies what it is given
+        # Without these a segment applies what it is given, and leaves the error feedback as it is.
+        update.means = None
+        update.residuals = None
+        update.velocities = None
         if not update.outer:
             self._call_outer_optimizer(means)
             if update.before is None:

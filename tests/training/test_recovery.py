@@ -294,3 +294,56 @@ def _lose_peer_at_once(rank: int, port: int) -> tuple[int, ...]:
 def test_local_sgd_survives_a_loss_before_its_first_message() -> None:
     store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
     assert run_ranks(_lose_peer_at_once, 2, store.port)[0] == (0,)
+
+
+def _lose_peer_between_messages(rank: int, port: int) -> list[list[float]]:
+    """Returns rank 0's residual after a message, and after the recovery from a later failure."""
+    members = Members(torch.distributed.TCPStore("127.0.0.1", port), rank, range(2), timeout_s=30.0)
+    weights = torch.zeros(3000)
+    local = LocalSGD({"w": weights}, members=members, every=2, delay=1, extra_steps=1)
+    weights += torch.linspace(0.0, 1.0, len(weights))
+    local.sync()
+    residuals = [local.feedback.residual("w").tolist()]
+    torch.distributed.barrier()
+    if rank == 0:
+        rebuild = local._replica.rebuild
+
+        def rebuild_and_record(roster: Any) -> None:
+            rebuild(roster)
+            residuals.append(local.feedback.residual("w").tolist())
+
+        local._replica.rebuild = rebuild_and_record
+        local._replica.recovery.changed = lambda: False  # the loss shows only when an operation fails
+        local.sync()  # with extra_steps it first asks the others whether they have stopped
+    local.close()
+    return residuals
+
+
+def test_a_failure_between_messages_keeps_the_residuals_of_the_applied_one() -> None:
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    before, after = run_ranks(_lose_peer_between_messages, 2, store.port)[0]
+    assert any(before)
+    assert after == [value / 2 for value in before]  # the mean now divides by one node, not two
+
+
+def _train_with_and_without_members(rank: int, port: int) -> list[list[float]]:
+    members = Members(torch.distributed.TCPStore("127.0.0.1", port), rank, range(2), timeout_s=30.0)
+    results = []
+    for options in ({}, {"members": members}):
+        torch.manual_seed(rank)
+        weights = torch.zeros(3000)
+        local = LocalSGD({"w": weights}, every=2, delay=1, codec="eden:bits=1", sync_codec="int8", **options)
+        for _ in range(6):
+            weights += torch.randn_like(weights)
+            local.step()
+        local.sync()
+        results.append(weights.tolist())
+    torch.distributed.barrier()
+    members.close()
+    return results
+
+
+def test_members_without_a_failure_give_the_bits_of_a_process_group() -> None:
+    store = torch.distributed.TCPStore("127.0.0.1", 0, is_master=True, wait_for_workers=False)
+    in_group, with_members = run_ranks(_train_with_and_without_members, 2, store.port)[0]
+    assert with_members == in_group
