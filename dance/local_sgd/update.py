@@ -242,7 +242,8 @@ class Segment(EncodeBuffer):
 
     def _encode(self, span: Span, packet: Packet, codec: Codec, seed: int, *, feedback: bool = True) -> None:
         """Encodes the pseudo-gradient of ``span`` into ``packet``, in one pass if possible."""
-        if not self._is_fused or self.update.infinite or self.update.factor != 1.0:
+        rounds_start = self._weight_dtypes != {torch.float32}
+        if not self._is_fused or rounds_start or self.update.infinite or self.update.factor != 1.0:
             super()._encode(span, packet, codec, seed, feedback=feedback)
             return
         residual = self.residual_of(span) if feedback else None
