@@ -98,7 +98,9 @@ class DeviceCall:
         routines = _ROUTINES.setdefault(execution.state, {})
         routine = routines.setdefault(self.is_sharded, Routine())
         kind = digest_of((note.kind, execution.request.two_hops))
-        if execution.request.async_op and execution.device.type == "cuda" and routine.expects(kind):
+        is_delayed_on_gpu = execution.request.async_op and execution.device.type == "cuda"
+        has_known_sizes = all(bundle.codec.fixed_size for bundle in execution.bundles)
+        if is_delayed_on_gpu and has_known_sizes and routine.expects(kind):
             self._send_ahead(note, transport, routine)
         else:
             self._send_after_notes(note, transport, routine, kind)

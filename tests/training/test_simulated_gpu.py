@@ -230,6 +230,7 @@ JOBS: dict[str, Callable[[int, torch.device, Any], Found]] = {
         for name, options in {
             "int8": {},
             "topk": {"codec": "topk:ratio=0.1"},
+            "lossless": {"codec": "lossless"},
             "low memory": {"low_memory": True},
             "diloco": {"outer_optimizer": diloco},
             "torch's optimizer": {"outer_optimizer": partial(torch.optim.SGD, lr=1.0)},
