@@ -78,7 +78,7 @@ def check_extra_steps(extra_steps: object, every: int | str, delay: int | None) 
     if extra_steps and (every == "auto" or not delay):
         raise ValueError(
             f"local_sgd: extra_steps needs a number as every, and a delay, got every={every!r} and "
-            f"delay={delay}; pass every=20, delay=5, say"
+            f"delay={delay}; pass every=5, delay=1, say"
         )
 
 

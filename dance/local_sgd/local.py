@@ -67,7 +67,7 @@ class LocalSGD(HasRankState):
     """Averages a model over the ranks of ``group`` every ``every`` steps.
 
     Example:
-        >>> local = dance.local_sgd.LocalSGD(model, every=20, codec="int8")
+        >>> local = LocalSGD(model, every=5, delay=1, codec="eden:bits=1", scale_lr=optimizer)
         >>> for batch in data:
         ...     loss(model, batch).backward(); optimizer.step(); optimizer.zero_grad()
         ...     local.step()
