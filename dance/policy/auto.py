@@ -9,32 +9,31 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from functools import partial
 from typing import Any, Literal
 
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, link_cost, packet_nbytes, shape_of
-from dance.policy.candidates import CandidateCodecs, Lists, explanation, link_uncertainty, relative_error
+from dance.policy.candidates import CandidateCodecs, Lists, link_uncertainty, make_explanation, relative_error
 from dance.policy.consensus import ConsensusPolicy
 
 _HEADROOM = 0.8  # a less lossy codec must leave a fifth of the budget, so that noise does not cause changes
 _DWELL_ROUNDS = 20
 _NONE = Uncompressed()
 SETTLING_CALLS = 3  # in these calls the best candidate is taken at once, and uncertain ones are tried
-_GAIN = 0.04  # least predicted saving for a change, so that noise does not cause changes
+_MIN_GAIN = 0.04  # least predicted saving for a change, so that noise does not cause changes
 _DWELL_CALLS = 8  # in this many calls after a change, unless the link has changed, ...
 _DWELL_GAIN = 0.25  # ... the next change needs this much
-_NEARLY = 1.1  # an excess up to this multiple of the budget may be noise
-_MOST_PATIENCE = 8  # largest multiple of the dwell time
+_NOISY_EXCESS = 1.1  # an excess up to this multiple of the budget may be noise
+_MAX_PATIENCE = 8  # largest multiple of the dwell time
 _COLD_SHARE = 0.8  # expected time of later calls, relative to the cold first one
-_TRIALS = 2  # trials per candidate until the link changes ...
-_CLOSE = 1.3  # ... but no limit for codec none if it is within this factor: its trials cost little
+_MAX_TRIALS = 2  # trials per candidate until the link changes ...
+_CLOSE_FACTOR = 1.3  # ... but no limit for codec none if it is within this factor: its trials cost little
 _TRIAL_SHARE = 0.01  # share of the time that trials may take
 _TRIAL_FACTOR = 1.5  # no first trial for a candidate whose best case is slower by this factor
 # BBR throttles each connection briefly every ten seconds. Among many, that often stalls messages larger than
 # those of int8, by this share of the latency on average; medians do not show it.
-_STALLS = 0.3
+_STALL_SHARE = 0.3
 _FINE_ERROR = 0.004  # between bf16 and int8
 _COARSE_ERROR = 0.02  # between int8 and int4
 _COARSE_SAVING = 0.5  # share of a distant call's latency that a coarse codec must save
@@ -90,14 +89,14 @@ class Auto(ConsensusPolicy):
         self.budget_s = budget_s
         self.headroom = headroom
         self.dwell_rounds = dwell_rounds
-        self._states: dict[tuple[Any, ...], DecisionState] = {}  # by `decision_key`
+        self._states: dict[tuple[object, ...], DecisionState] = {}  # by `decision_key`
 
     def __repr__(self) -> str:
         link = self.link_estimate()
-        known = "" if link is None else f", link {link.rate_mbps:.3g} Mbit/s"
+        link_text = "" if link is None else f", link {link.rate_mbps:.3g} Mbit/s"
         return (
             f"Auto(objective={self.objective!r}, budget_s={self.budget_s}, "
-            f"max_error={self.candidates.max_error}; {self.round} collectives{known})"
+            f"max_error={self.candidates.max_error}; {self.round} collectives{link_text})"
         )
 
     def _decide(self, send: Send) -> Codec:
@@ -107,22 +106,27 @@ class Auto(ConsensusPolicy):
         if not send.is_collective:
             state.at = send.round
             return self._select_and_record(send, state, regime=0).codec
-        seen, agreed = self._count_call(send)
-        settled = (shape_of(send), send.numel, send.budget_s)
-        codec, changed = self._settled.get(settled), False
-        if codec is None:
-            self._history.add_codecs(self.candidates.of(send), send)
-            state.at, state.agreed, before = seen, agreed, state.codec
-            selection = self._select_and_record(send, state, self._model.regime)
-            codec, changed = selection.codec, selection.codec != before
-            if not selection.trial:
-                self._settled[settled] = codec
-        self._record_choice(send, codec, changed=changed)
-        return codec
+
+        num_calls, num_agreed = self._count_call(send)
+        cache_key = (shape_of(send), send.numel, send.budget_s)
+        cached_codec = self._settled.get(cache_key)  # valid until new measurements arrive
+        if cached_codec is not None:
+            self._record_choice(send, cached_codec, changed=False)
+            return cached_codec
+
+        self._history.add_codecs(self.candidates.of(send), send)
+        state.at = num_calls
+        state.agreed = num_agreed
+        previous_codec = state.codec
+        selection = self._select_and_record(send, state, self._model.regime)
+        if not selection.trial:
+            self._settled[cache_key] = selection.codec
+        self._record_choice(send, selection.codec, changed=selection.codec != previous_codec)
+        return selection.codec
 
     def _select_and_record(self, send: Send, state: DecisionState, regime: int) -> Selection:
         selection, costs = self._select(send, state)
-        measured = next(iter(costs.values())) is not None
+        measured = all(cost is not None for cost in costs.values())
         state.record(selection, tuple(costs), dwell=self.dwell_rounds, regime=regime, measured=measured)
         return selection
 
@@ -133,16 +137,22 @@ class Auto(ConsensusPolicy):
         codecs = self.candidates.of(send)
         costs = {codec: self._cost(send, codec, explaining=explaining) for codec in codecs}
         budget_s = self._budget_s(send)
-        objective = self.objective or ("time" if send.is_collective and budget_s is None else "error")
+        objective = self.objective
+        if objective is None:
+            objective = "time" if send.is_collective and budget_s is None else "error"
         if objective == "error" and budget_s is None:
             reason = "no time budget is set, so nothing needs to be compressed"
             return Selection(codec=codecs[0], reason=reason), costs
-        candidates = [self._candidate(send, codec, cost) for codec, cost in costs.items() if cost is not None]
+        candidates = [
+            self._make_candidate(send, codec, cost) for codec, cost in costs.items() if cost is not None
+        ]
         if len(candidates) < len(costs):
-            return _unmeasured(send, codecs), dict.fromkeys(codecs)
+            return _select_unmeasured(send, codecs), dict.fromkeys(codecs)
         if objective == "time" or budget_s is None:
-            return least_time(candidates, state, self._model.regime), costs
-        selection = least_error(candidates, state, budget_s, dwell=self.dwell_rounds, headroom=self.headroom)
+            return select_least_time(candidates, state, self._model.regime), costs
+        selection = select_least_error(
+            candidates, state, budget_s, dwell=self.dwell_rounds, headroom=self.headroom
+        )
         return selection, costs
 
     def _cost(self, send: Send, codec: Codec, *, explaining: bool = False) -> Cost | None:
@@ -150,12 +160,15 @@ class Auto(ConsensusPolicy):
 
         It uses this rank's own codec speeds only where the ranks need not make the same choice.
         """
+        uses_local_speed = explaining if send.is_collective else self.objective == "time"
         speed = None
-        if explaining if send.is_collective else self.objective == "time":
+        if uses_local_speed:
             speed = self._speeds.of(codec, feedback=send.feedback, device=send.device)
-        return (self._model.cost if send.is_collective else link_cost)(send, codec, speed)
+        if send.is_collective:
+            return self._model.cost(send, codec, speed)
+        return link_cost(send, codec, speed)
 
-    def _candidate(self, send: Send, codec: Codec, cost: Cost) -> Candidate:
+    def _make_candidate(self, send: Send, codec: Codec, cost: Cost) -> Candidate:
         if not send.is_collective:
             deviation_s, least_s = link_uncertainty(send, codec)
             return Candidate(codec=codec, seconds=cost.total_s, deviation_s=deviation_s, least_s=least_s)
@@ -177,8 +190,8 @@ class Auto(ConsensusPolicy):
         if error > _COARSE_ERROR:
             return latency_s * (_RAMP_SAVING if self._calls <= _RAMP_CALLS else _COARSE_SAVING)
         if send.world > 2:
-            return _STALLS * latency_s if error < _FINE_ERROR else 0.0
-        return 2 * _GAIN * latency_s if error else 0.0
+            return _STALL_SHARE * latency_s if error < _FINE_ERROR else 0.0
+        return 2 * _MIN_GAIN * latency_s if error else 0.0
 
     def _budget_s(self, send: Send) -> float | None:
         return self.budget_s if send.budget_s is None else send.budget_s
@@ -186,11 +199,11 @@ class Auto(ConsensusPolicy):
     def explain(self, send: Send) -> Explanation:
         """Returns what `choose` would choose for ``send`` now, with the cost of every candidate."""
         if send.is_alone:
-            return explanation(send, {_NONE: None}, _NONE, ALONE, self._budget_s(send))
+            return make_explanation(send, {_NONE: None}, _NONE, ALONE, self._budget_s(send))
         state = self._states.get(decision_key(send), DecisionState())
         state = replace(state, at=state.at + 1 if send.is_collective else send.round)
         selection, costs = self._select(send, state, explaining=True)
-        return explanation(send, costs, selection.codec, selection.reason, self._budget_s(send))
+        return make_explanation(send, costs, selection.codec, selection.reason, self._budget_s(send))
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state for a resumed run, without measurements that are not agreed on yet."""
@@ -199,14 +212,18 @@ class Auto(ConsensusPolicy):
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         super().load_state_dict(state)
-        self._states = {tuple(key): DecisionState.from_state(each) for key, each in state["courses"]}
+        self._states = {tuple(key): DecisionState.from_state(saved) for key, saved in state["courses"]}
 
 
-def _unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
-    int8 = next((each for each in codecs if each.name == "int8"), None)
-    if send.is_collective and int8 is not None:
-        return Selection(codec=int8, reason="nothing is measured yet: int8 is cheap while it measures")
-    smallest = min(codecs, key=lambda each: packet_nbytes(each, send))
+def _select_unmeasured(send: Send, codecs: tuple[Codec, ...]) -> Selection:
+    """Selects the codec to begin with, while the link is not measured."""
+    if send.is_collective:
+        for codec in codecs:
+            if codec.name == "int8":
+                return Selection(
+                    codec=codec, reason="nothing is measured yet: int8 is cheap while it measures"
+                )
+    smallest = min(codecs, key=lambda codec: packet_nbytes(codec, send))
     return Selection(codec=smallest, reason="a link is not measured yet: the smallest packet")
 
 
@@ -251,6 +268,7 @@ class DecisionState:
 
     codec: Codec | None = None
     at: int = 0
+    """The present call or round."""
     since: int = 0
     """When the codec was selected."""
     measured: bool = False
@@ -281,14 +299,16 @@ class DecisionState:
             self.regime = regime
             return
         if self.codec in order and self.measured and measured:
-            lossier = order.index(selection.codec) > order.index(self.codec)
-            soon = self.at - self.since < 2 * dwell * self.patience
-            if lossier and self.switched_to_finer:
-                self.patience = min(2 * self.patience, _MOST_PATIENCE) if soon else 1
-            self.switched_to_finer = not lossier
+            is_lossier = order.index(selection.codec) > order.index(self.codec)
+            is_undone_soon = self.at - self.since < 2 * dwell * self.patience
+            if is_lossier and self.switched_to_finer:
+                self.patience = min(2 * self.patience, _MAX_PATIENCE) if is_undone_soon else 1
+            self.switched_to_finer = not is_lossier
             self.trials.clear()
         self.since = self.tried_at = self.at
-        self.codec, self.measured, self.regime = selection.codec, measured, regime
+        self.codec = selection.codec
+        self.measured = measured
+        self.regime = regime
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -307,26 +327,41 @@ class DecisionState:
         return DecisionState(**values)
 
 
-def least_time(candidates: Sequence[Candidate], state: DecisionState, regime: int) -> Selection:
+def select_least_time(candidates: Sequence[Candidate], state: DecisionState, regime: int) -> Selection:
     """Selects the candidate of least time, or the one in use unless another is predicted to save 4 %.
 
     First calls are cold, so at the start a codec must save a fifth compared with none.
     """
     candidates = [candidate.handicapped() for candidate in candidates]
-    best = min(candidates, key=lambda each: each.warm_s)
-    current = next((each for each in candidates if each.codec == state.codec), None)
-    chosen, reason = best, "the least time"
-    if current is not None and current is not best and state.measured and state.at > SETTLING_CALLS:
-        dwells = state.at - state.since < _DWELL_CALLS and state.regime == regime
-        dwells &= not (best.direct and best.measured == 1)  # a first trial of none counts at once
-        gain = _DWELL_GAIN if dwells else _GAIN
-        if best.warm_s > (1.0 - gain) * current.warm_s:
-            soon = f", {_DWELL_CALLS} calls after its last change" if dwells else ""
-            chosen, reason = current, f"{best.codec} would save less than {gain:.0%}{soon}"
-    return _trial(candidates, state, chosen) or Selection(codec=chosen.codec, reason=reason)
+    fastest = min(candidates, key=lambda candidate: candidate.warm_s)
+    current = _find_current(candidates, state)
+    chosen = fastest
+    reason = "the least time"
+    if current is not None and current is not fastest and state.at > SETTLING_CALLS:
+        is_dwelling = state.at - state.since < _DWELL_CALLS and state.regime == regime
+        if fastest.direct and fastest.measured == 1:
+            is_dwelling = False  # a first trial of none counts at once
+        min_gain = _DWELL_GAIN if is_dwelling else _MIN_GAIN
+        if fastest.warm_s > (1.0 - min_gain) * current.warm_s:
+            chosen = current
+            reason = f"{fastest.codec} would save less than {min_gain:.0%}"
+            if is_dwelling:
+                reason += f", {_DWELL_CALLS} calls after its last change"
+    return _select_trial(candidates, state, chosen) or Selection(codec=chosen.codec, reason=reason)
 
 
-def _trial(candidates: Sequence[Candidate], state: DecisionState, chosen: Candidate) -> Selection | None:
+def _find_current(candidates: Sequence[Candidate], state: DecisionState) -> Candidate | None:
+    """Returns the candidate in use; None if there is none, or if it was selected without measurements."""
+    if state.measured:
+        for candidate in candidates:
+            if candidate.codec == state.codec:
+                return candidate
+    return None
+
+
+def _select_trial(
+    candidates: Sequence[Candidate], state: DecisionState, chosen: Candidate
+) -> Selection | None:
     """Selects a candidate to try for one call, or None.
 
     Codec none is tried once early, unless it is clearly slower. Later, a candidate that may be faster than
@@ -337,29 +372,29 @@ def _trial(candidates: Sequence[Candidate], state: DecisionState, chosen: Candid
     if state.codec not in (None, chosen.codec) and state.measured:
         return None  # one change at a time
     budget_s = _TRIAL_SHARE * (state.at - state.tried_at) * chosen.seconds
-    for each in sorted(candidates, key=lambda each: each.least_s):
-        tried = state.trials.get(each.codec, 0)
-        close = each.direct and each.seconds < _CLOSE * chosen.seconds
-        if each.codec == chosen.codec or (tried >= _TRIALS and not close):
+    for candidate in sorted(candidates, key=lambda candidate: candidate.least_s):
+        num_trials = state.trials.get(candidate.codec, 0)
+        is_cheap = candidate.direct and candidate.seconds < _CLOSE_FACTOR * chosen.seconds
+        if candidate.codec == chosen.codec or (num_trials >= _MAX_TRIALS and not is_cheap):
             continue
-        unknown = each.direct and not each.measured and not tried
-        if unknown and each.least_s < _TRIAL_FACTOR * chosen.seconds:
-            return _first_trial(each)
-        expected_s = 0.25 * each.seconds + 0.75 * each.least_s
-        more_s = max(expected_s - chosen.seconds, 0.05 * chosen.seconds)
-        promising = unknown or each.least_s < (1.0 - _GAIN) * chosen.seconds
-        if promising and more_s <= budget_s:
+        is_untried_direct = candidate.direct and not candidate.measured and not num_trials
+        if is_untried_direct and candidate.least_s < _TRIAL_FACTOR * chosen.seconds:
+            return _make_first_trial(candidate)
+        expected_s = 0.25 * candidate.seconds + 0.75 * candidate.least_s
+        extra_s = max(expected_s - chosen.seconds, 0.05 * chosen.seconds)
+        is_promising = is_untried_direct or candidate.least_s < (1.0 - _MIN_GAIN) * chosen.seconds
+        if is_promising and extra_s <= budget_s:
             reason = f"tried: {_TRIAL_SHARE:.0%} of the time pays for trials"
-            return Selection(codec=each.codec, reason=reason, trial=True)
+            return Selection(codec=candidate.codec, reason=reason, trial=True)
     return None
 
 
-def _first_trial(candidate: Candidate) -> Selection:
+def _make_first_trial(candidate: Candidate) -> Selection:
     reason = "tried once: it may take less than predicted"
     return Selection(codec=candidate.codec, reason=reason, trial=True)
 
 
-def least_error(
+def select_least_error(
     candidates: Sequence[Candidate], state: DecisionState, budget_s: float, *, dwell: int, headroom: float
 ) -> Selection:
     """Selects the least lossy candidate that takes at most ``budget_s``; they are in order of error.
@@ -369,29 +404,47 @@ def least_error(
     undone. A candidate that fits only in the best case then gets a trial, because the measured time may be
     latency, which does not depend on the number of bytes.
     """
-    best = next((k for k, each in enumerate(candidates) if each.seconds <= budget_s), None)
-    now = next((k for k, each in enumerate(candidates) if each.codec == state.codec), None)
-    budget, room_s = f"{budget_s:.6g} s", headroom * budget_s
-    if now is not None and state.measured:
-        current = candidates[now]
-        keep = partial(Selection, codec=current.codec)
-        if best is None or best > now:
-            if current.seconds - current.deviation_s <= budget_s and current.seconds < _NEARLY * budget_s:
-                return keep(reason=f"may still fit {budget}: the excess is within the noise")
-        elif best < now:
-            waits = dwell * state.patience
-            if state.at - state.since < waits:
-                return keep(reason=f"stays for {waits} rounds after its last change")
-            sure = (k for k in range(now) if candidates[k].seconds + candidates[k].deviation_s <= room_s)
-            best = next(sure, None)
-            if best is None:
-                return keep(reason=f"nothing less lossy fits {headroom:g} of {budget}")
-        elif now:
-            waits = dwell * min(2 ** sum(state.trials.values()), _MOST_PATIENCE)
-            waited = state.at - max(state.since, state.tried_at) >= waits
-            if waited and current.seconds <= room_s and candidates[now - 1].least_s <= room_s:
-                return _first_trial(candidates[now - 1])
+    best = next((candidate for candidate in candidates if candidate.seconds <= budget_s), None)
+    current = _find_current(candidates, state)
+    if current is not None:
+        finer = candidates[: candidates.index(current)]
+        if best in finer:
+            return _select_finer(finer, current, state, budget_s, dwell=dwell, headroom=headroom)
+        if best is current:
+            safe_budget_s = headroom * budget_s
+            has_room = current.seconds <= safe_budget_s
+            if finer and has_room and finer[-1].least_s <= safe_budget_s and _is_trial_due(state, dwell):
+                return _make_first_trial(finer[-1])
+        elif current.seconds - current.deviation_s <= budget_s and current.seconds < _NOISY_EXCESS * budget_s:
+            reason = f"may still fit {budget_s:.6g} s: the excess is within the noise"
+            return Selection(codec=current.codec, reason=reason)
     if best is None:
         fastest = min(candidates, key=lambda candidate: candidate.handicapped().seconds)
-        return Selection(codec=fastest.codec, reason=f"nothing fits {budget}: the fastest")
-    return Selection(codec=candidates[best].codec, reason=f"the least lossy that fits {budget}")
+        return Selection(codec=fastest.codec, reason=f"nothing fits {budget_s:.6g} s: the fastest")
+    return Selection(codec=best.codec, reason=f"the least lossy that fits {budget_s:.6g} s")
+
+
+def _select_finer(
+    finer: Sequence[Candidate],
+    current: Candidate,
+    state: DecisionState,
+    budget_s: float,
+    *,
+    dwell: int,
+    headroom: float,
+) -> Selection:
+    """Selects the first of ``finer`` that fits safely, once the dwell time is over; else ``current``."""
+    wait_rounds = dwell * state.patience
+    if state.at - state.since < wait_rounds:
+        return Selection(codec=current.codec, reason=f"stays for {wait_rounds} rounds after its last change")
+    for candidate in finer:
+        if candidate.seconds + candidate.deviation_s <= headroom * budget_s:
+            return Selection(codec=candidate.codec, reason=f"the least lossy that fits {budget_s:.6g} s")
+    return Selection(codec=current.codec, reason=f"nothing less lossy fits {headroom:g} of {budget_s:.6g} s")
+
+
+def _is_trial_due(state: DecisionState, dwell: int) -> bool:
+    """Returns whether the wait since the last change or trial is over; each trial doubles it."""
+    num_trials = sum(state.trials.values())
+    wait_rounds = dwell * min(1 << num_trials, _MAX_PATIENCE)
+    return state.at - max(state.since, state.tried_at) >= wait_rounds

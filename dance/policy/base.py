@@ -60,10 +60,10 @@ class Send:
     two_hops: bool = False
 
     def __post_init__(self) -> None:
-        for name, least in (("numel", 0), ("world", 1)):
+        for name, minimum in (("numel", 0), ("world", 1)):
             value = getattr(self, name)
-            if not hasattr(value, "__index__") or value < least:
-                raise ValueError(f"Send: expected {name} to be a number of at least {least}, got {value!r}")
+            if not hasattr(value, "__index__") or value < minimum:
+                raise ValueError(f"Send: expected {name} to be a number of at least {minimum}, got {value!r}")
 
     @property
     def is_collective(self) -> bool:
@@ -91,17 +91,17 @@ def shape_of(send: Send) -> Shape:
     return Shape(send.kind, send.world, send.dtype, send.feedback, send.numel.bit_length(), send.two_hops)
 
 
-def decision_key(send: Send) -> tuple[Any, ...]:
+def decision_key(send: Send) -> tuple[object, ...]:
     """Returns the key of a decision: the shape of a collective, or the kind and target of a packet."""
     return shape_of(send) if send.is_collective else (send.kind, send.target)
 
 
 def plan_of(send: Send, codec: Codec) -> Plan:
     """Returns the plan of a collective, with the bytes that it is expected to send."""
-    parts = plan(send.kind, codec, send.numel, send.world, dtype=send.dtype, two_hops=send.two_hops)
+    call_plan = plan(send.kind, codec, send.numel, send.world, dtype=send.dtype, two_hops=send.two_hops)
     if type(codec) is not Lossless:
-        return parts
-    return replace(parts, bytes_sent=round(parts.bytes_sent * _LOSSLESS_SHARES[send.dtype]))
+        return call_plan
+    return replace(call_plan, bytes_sent=round(call_plan.bytes_sent * _LOSSLESS_SHARES[send.dtype]))
 
 
 def packet_nbytes(codec: Codec, send: Send) -> int:
@@ -157,12 +157,17 @@ def link_cost(send: Send, codec: Codec, speed: Speed | None = None) -> Cost | No
 
     ``speed`` is that of the codec; with None only the transfer counts.
     """
-    num_bytes = packet_nbytes(codec, send)
-    times = [seconds for link in send.links if (seconds := link.predict_s(num_bytes)) is not None]
-    if not times or len(times) < len(send.links):
+    if not send.links:
         return None
-    wire_s = max(times)
-    encode_s, decode_s = (speed.encode_s * send.numel, speed.decode_s * send.numel) if speed else (0.0, 0.0)
+    num_bytes = packet_nbytes(codec, send)
+    link_times_s = [link.predict_s(num_bytes) for link in send.links]
+    if None in link_times_s:
+        return None
+    wire_s = max(seconds for seconds in link_times_s if seconds is not None)
+    if speed is None:
+        return Cost(encode_s=0.0, wire_s=wire_s, decode_s=0.0, total_s=wire_s)
+    encode_s = speed.encode_s * send.numel
+    decode_s = speed.decode_s * send.numel
     return Cost(encode_s=encode_s, wire_s=wire_s, decode_s=decode_s, total_s=encode_s + wire_s + decode_s)
 
 
@@ -213,24 +218,38 @@ class Explanation:
         return next(row for row in self.rows if row.chosen)
 
     def __str__(self) -> str:
-        titles = ("bytes", "encode", "wire", "decode", "total", "error")
-        lines = [f"{'codec':<20}" + "".join(f"{title:>11}" for title in titles) + "  fits"]
-        for row in self.rows:
-            times = map(_readable, asdict(row.cost).values()) if row.cost else ("unknown",) * 4
-            cells = (f"{row.num_bytes}", *times, f"{row.error:.1e}")
-            mark = "  <- chosen" if row.chosen else f"  ({row.note})" if row.note else ""
-            fits = "yes" if row.fits else "no"
-            lines.append(f"{row.codec:<20}" + "".join(f"{cell:>11}" for cell in cells) + f"  {fits:<4}{mark}")
-        send = self.send
-        return "\n".join((*lines, f"{send.kind} of {send.numel}, round {send.round}: {self.reason}"))
+        lines = [_align("codec", ("bytes", "encode", "wire", "decode", "total", "error"), "fits")]
+        lines.extend(_format_row(row) for row in self.rows)
+        lines.append(f"{self.send.kind} of {self.send.numel}, round {self.send.round}: {self.reason}")
+        return "\n".join(lines)
 
 
-def _readable(seconds: float | None) -> str:
+def _format_row(row: CandidateCost) -> str:
+    times = ["unknown"] * 4
+    if row.cost is not None:
+        times = [_format_seconds(seconds) for seconds in asdict(row.cost).values()]
+    line = _align(row.codec, [str(row.num_bytes), *times, f"{row.error:.1e}"], "yes" if row.fits else "no")
+    if row.chosen:
+        return f"{line}  <- chosen"
+    if row.note:
+        return f"{line}  ({row.note})"
+    return line
+
+
+def _align(codec: str, numbers: Sequence[str], fits: str) -> str:
+    columns = "".join(f"{number:>11}" for number in numbers)
+    return f"{codec:<20}{columns}  {fits:<4}"
+
+
+def _format_seconds(seconds: float | None) -> str:
     """Returns seconds with a suitable unit: 12.3 us, 4.56 ms, 1.2 s."""
     if seconds is None:
         return ""
-    size, unit = next((each for each in ((1.0, "s"), (1e-3, "ms")) if seconds >= each[0]), (1e-6, "us"))
-    return f"{seconds / size:.3g} {unit}"
+    if seconds >= 1.0:
+        return f"{seconds:.3g} s"
+    if seconds >= 1e-3:
+        return f"{seconds / 1e-3:.3g} ms"
+    return f"{seconds / 1e-6:.3g} us"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -272,6 +291,7 @@ class Policy:
         self._latest: dict[tuple[str, str], Codec] = {}
 
     def _decide(self, send: Send) -> Codec:
+        """Returns the codec for ``send``; subclasses implement it, and `choose` does the logging."""
         raise NotImplementedError
 
     def _cost(self, send: Send, codec: Codec) -> Cost | None:
@@ -301,6 +321,7 @@ class Policy:
         return codec
 
     def explain(self, send: Send) -> Explanation:
+        """Returns what `choose` would choose for ``send`` now, with the cost of every candidate."""
         raise NotImplementedError
 
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
@@ -327,4 +348,4 @@ class Policy:
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.log = [Decision(**entry) for entry in state["log"]]
         self.round = int(state.get("round", 0))
-        self._latest = {(each.kind, each.target): to_codec(each.codec) for each in self.log}
+        self._latest = {(decision.kind, decision.target): to_codec(decision.codec) for decision in self.log}

@@ -46,52 +46,64 @@ class CandidateCodecs:
         if max_error is not None and not max_error >= 0.0:
             raise ValueError(f"auto: expected max_error of at least 0, got {max_error}")
         self.max_error = max_error
-        by_kind = lists if lists is None or isinstance(lists, Mapping) else {"": lists}
-        self._lists: dict[str, tuple[Codec, ...]] | None = None
-        if by_kind is not None:
-            self._lists = {kind: tuple(map(to_codec, codecs)) for kind, codecs in by_kind.items()}
-        for kind, codecs in (self._lists or {}).items():
-            if not codecs:
-                raise ValueError(f"auto: expected at least one candidate for kind {kind!r}, got none")
-        self._allowed: dict[tuple[str, bool, bool, str], tuple[Codec, ...]] = {}
+        self._allowed: dict[tuple[str, bool, bool, str], tuple[Codec, ...]] = {}  # the cache of `of`
+        self._lists = None if lists is None else _parse_lists(lists)
 
     def of(self, send: Send) -> tuple[Codec, ...]:
         """Returns the candidates of a send. Raises ValueError if there are none."""
         key = (send.kind, send.is_collective, send.feedback, send.device)
         if key not in self._allowed:
-            self._allowed[key] = self._within_bound(send)
+            self._allowed[key] = self._filter_by_error(send)
         return self._allowed[key]
 
-    def _within_bound(self, send: Send) -> tuple[Codec, ...]:
-        codecs = self._listed(send)
+    def _filter_by_error(self, send: Send) -> tuple[Codec, ...]:
+        codecs = self._list_codecs(send)
         if self.max_error is None and not send.is_collective:
             return codecs
         bound = _MAX_ERROR[send.feedback] if self.max_error is None else self.max_error
-        within = tuple(
-            each for each in codecs if relative_error(each) <= bound and (each.bounded or not send.feedback)
-        )
-        if not within:
-            listed = ", ".join(f"{each} ({relative_error(each):.2g})" for each in codecs)
+        allowed = [codec for codec in codecs if relative_error(codec) <= bound]
+        if send.feedback:
+            allowed = [codec for codec in allowed if codec.bounded]
+        if not allowed:
+            listing = ", ".join(f"{codec} ({relative_error(codec):.2g})" for codec in codecs)
             remedy = "add none to the candidates, or raise max_error"
-            raise ValueError(f"auto: none of {listed} has an error of at most {bound:g}; {remedy}")
-        return within
+            raise ValueError(f"auto: none of {listing} has an error of at most {bound:g}; {remedy}")
+        return tuple(allowed)
 
-    def _listed(self, send: Send) -> tuple[Codec, ...]:
-        if self._lists is None and self.max_error == 0.0:
-            # The lossless kernels of a GPU make the host wait, and beside gloo the CPU would encode.
-            return tuple(map(to_codec, EXACT if send.device == "cpu" else EXACT[:1]))
+    def _list_codecs(self, send: Send) -> tuple[Codec, ...]:
         if self._lists is None:
-            texts = WITH_FEEDBACK if send.feedback else WITHOUT_FEEDBACK
-            return tuple(map(to_codec, texts if send.is_collective else CANDIDATES))
-        found = self._lists.get(send.kind) or self._lists.get("")
-        if found is None:
-            known = ", ".join(sorted(self._lists))
-            raise ValueError(f"auto: no candidates for kind {send.kind!r}; known kinds: {known}")
-        return found
+            return tuple(map(to_codec, _get_default_candidates(send, self.max_error)))
+        codecs = self._lists.get(send.kind) or self._lists.get("")
+        if codecs is None:
+            kinds = ", ".join(sorted(self._lists))
+            raise ValueError(f"auto: no candidates for kind {send.kind!r}; known kinds: {kinds}")
+        return codecs
 
     def __str__(self) -> str:
-        lists = None if self._lists is None else {k: [*map(str, v)] for k, v in sorted(self._lists.items())}
-        return f"{lists} {self.max_error}"
+        if self._lists is None:
+            return f"None {self.max_error}"
+        texts = {kind: list(map(str, codecs)) for kind, codecs in sorted(self._lists.items())}
+        return f"{texts} {self.max_error}"
+
+
+def _parse_lists(lists: Lists) -> dict[str, tuple[Codec, ...]]:
+    if not isinstance(lists, Mapping):
+        lists = {"": lists}
+    codecs_by_kind = {}
+    for kind, codecs in lists.items():
+        codecs_by_kind[kind] = tuple(map(to_codec, codecs))
+        if not codecs_by_kind[kind]:
+            raise ValueError(f"auto: expected at least one candidate for kind {kind!r}, got none")
+    return codecs_by_kind
+
+
+def _get_default_candidates(send: Send, max_error: float | None) -> Sequence[str]:
+    if max_error == 0.0:
+        # The lossless kernels of a GPU make the host wait.
+        return EXACT if send.device == "cpu" else ("none",)
+    if not send.is_collective:
+        return CANDIDATES
+    return WITH_FEEDBACK if send.feedback else WITHOUT_FEEDBACK
 
 
 @lru_cache(maxsize=256)
@@ -105,20 +117,22 @@ def relative_error(codec: Codec) -> float:
     normal = NormalDist()
     quantiles = np.array([normal.inv_cdf((k + 0.5) / _NUMEL) for k in range(_NUMEL)])
     x = quantiles[order].astype(np.float32)
-    lost = decode(encode(x, codec)).astype(np.float64) - x
-    return float(f"{np.linalg.norm(lost) / np.linalg.norm(x.astype(np.float64)):.2e}")
+    error = decode(encode(x, codec)).astype(np.float64) - x
+    return float(f"{np.linalg.norm(error) / np.linalg.norm(x.astype(np.float64)):.2e}")
 
 
-def call_cost(parts: Plan, speed: Speed, wire_s: float) -> Cost:
+def call_cost(call_plan: Plan, speed: Speed, wire_s: float) -> Cost:
     """Returns the cost of a collective whose messages take ``wire_s``.
 
     Coding overlaps the wire except for the first and the last chunk. A direct call takes ``wire_s``.
     """
-    if parts.algorithm == "direct":
+    if call_plan.algorithm == "direct":
         return Cost(encode_s=0.0, wire_s=wire_s, decode_s=0.0, total_s=wire_s)
-    encode_s, decode_s = parts.encoded * speed.encode_s, parts.decoded * speed.decode_s
-    longer, shorter = max(wire_s, encode_s + decode_s), min(wire_s, encode_s + decode_s)
-    total_s = CALL_S + longer + shorter / parts.chunks
+    encode_s = call_plan.encoded * speed.encode_s
+    decode_s = call_plan.decoded * speed.decode_s
+    longer_s = max(wire_s, encode_s + decode_s)
+    shorter_s = min(wire_s, encode_s + decode_s)
+    total_s = CALL_S + longer_s + shorter_s / call_plan.chunks
     return Cost(encode_s=encode_s, wire_s=wire_s, decode_s=decode_s, total_s=total_s)
 
 
@@ -131,11 +145,11 @@ def link_uncertainty(send: Send, codec: Codec) -> tuple[float, float]:
     num_bytes = packet_nbytes(codec, send)
     estimates = [estimate for link in send.links if (estimate := link.estimate()) is not None]
     slowest = max(estimates, key=lambda estimate: estimate.predict_s(num_bytes))
-    at = num_bytes if slowest.latency_s else min(num_bytes, round(slowest.center_bytes))
-    return slowest.predict_deviation_s(num_bytes), slowest.predict_s(at)
+    best_case_nbytes = num_bytes if slowest.latency_s else min(num_bytes, round(slowest.center_bytes))
+    return slowest.predict_deviation_s(num_bytes), slowest.predict_s(best_case_nbytes)
 
 
-def explanation(
+def make_explanation(
     send: Send, costs: Mapping[Codec, Cost | None], chosen: Codec, reason: str, budget_s: float | None = None
 ) -> Explanation:
     """Returns the table of candidates; ``costs`` has all of them, with None if the link is not measured."""

@@ -36,20 +36,33 @@ from dance.policy.model import AgreedCall, GroupModel
 
 # Calls that are remembered: more than occur from one exchange until the result of the next one is delivered.
 # Outcomes of older calls are ignored.
-_CALLS = 64
+_CALL_SLOTS = 64
 _MEAN_CALLS = 8  # calls averaged to estimate a call's cost
-_STALL = 4.0  # a call counts for at most this many times the fastest one in the mean
+_MAX_STALL = 4.0  # a call counts for at most this many times the fastest one in the mean
 _MISSING = -1e30  # less than any measurement, and finite, so that sums do not overflow
-_CODECS = 24  # slots for codec speeds: candidates with and without feedback
+_CODEC_SLOTS = 24  # slots for codec speeds: candidates with and without feedback
+
+# Rows of the table of calls, which has one column per slot.
 _ROWS = 4
-_PATH = slice(-7, -3)
-_LENGTH = _ROWS * _CALLS + 2 * _CODECS + 7  # fixed (2,488 bytes): the all-reduce works even if ranks disagree
+_MINUS_SECONDS, _MINUS_MEAN_S, _PARTS_S, _WIRE_S_PER_BYTE = range(_ROWS)
+
+# Fields of the vector. Its length is fixed (2,488 bytes), so the all-reduce works even if ranks disagree.
+_CALLS = slice(0, _ROWS * _CALL_SLOTS)
+_SPEEDS = slice(_CALLS.stop, _CALLS.stop + 2 * _CODEC_SLOTS)
+_PATH = slice(_SPEEDS.stop, _SPEEDS.stop + 4)
+_LATEST_CALL = _PATH.stop
+_DIGEST = _LATEST_CALL + 1
+_MINUS_DIGEST = _DIGEST + 1
+_LENGTH = _MINUS_DIGEST + 1
+
 _DIGEST_NBYTES = 6  # exact in a float64
 _LEARNING_CALLS = 3  # measurements are exchanged after each of the first calls of a shape ...
 _PATIENCE_CALLS = 16  # ... and up to this one if their outcomes arrive late
 _EXCHANGE_S = 3e-4  # estimated time of an exchange and a new decision, without the wire
 _EXCHANGE_SHARE = 0.01  # share of the calls' time that exchanges may take
-_GAPS = (8, 32)  # least and most calls between exchanges while nothing is unexpected
+# Calls between exchanges while nothing is unexpected.
+_MIN_INTERVAL = 8
+_MAX_INTERVAL = 32
 
 
 class CallHistory(Copyable):
@@ -64,8 +77,8 @@ class CallHistory(Copyable):
         self.speeds = CodecSpeeds() if speeds is None else speeds
         self.agreed_speeds: dict[tuple[Codec, bool, str], Speed] = {}
         self._codecs: list[tuple[Codec, bool, str]] = []  # whose speeds are exchanged, in this order
-        self._calls: list[tuple[Send, Codec] | None] = [None] * _CALLS
-        self._figures = np.full((_ROWS, _CALLS), _MISSING)  # rows as in the module docstring
+        self._calls: list[tuple[Send, Codec] | None] = [None] * _CALL_SLOTS
+        self._figures = np.full((_ROWS, _CALL_SLOTS), _MISSING)  # the table of calls
         self._seconds: dict[tuple[Shape, Codec], deque[float]] = {}  # of the latest calls
         self.digest = ""
         """Digest of all decisions so far."""
@@ -82,16 +95,16 @@ class CallHistory(Copyable):
         for codec in codecs:
             key = (codec, send.feedback, send.device)
             if key not in self._codecs:
-                if len(self._codecs) == _CODECS:
+                if len(self._codecs) == _CODEC_SLOTS:
                     raise ValueError(
-                        f"policy: expected at most {_CODECS} candidates, with and without feedback "
+                        f"policy: expected at most {_CODEC_SLOTS} candidates, with and without feedback "
                         f"together; {codec} is one more"
                     )
                 self._codecs.append(key)
 
     def begin(self, send: Send, codec: Codec) -> None:
         """Reserves a slot for the outcome of a call whose codec has just been chosen."""
-        slot = send.round % _CALLS
+        slot = send.round % _CALL_SLOTS
         with self._lock:
             self._calls[slot] = (send, codec)
             self._figures[:, slot] = _MISSING
@@ -99,54 +112,64 @@ class CallHistory(Copyable):
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
         """Adds a call's outcome at this rank, unless the call was agreed on or dropped meanwhile."""
-        slot = send.round % _CALLS
+        slot = send.round % _CALL_SLOTS
         with self._lock:
             if self._calls[slot] != (send, codec):
                 return
             self._path = outcome.path
-            parts = plan_of(send, codec)
-            self._figures[0, slot] = -outcome.seconds
-            self._figures[1, slot] = -self._mean_s(send, codec, outcome.seconds)
-            if parts.algorithm == "direct":
+            call_plan = plan_of(send, codec)
+            self._figures[_MINUS_SECONDS, slot] = -outcome.seconds
+            self._figures[_MINUS_MEAN_S, slot] = -self._update_mean_s(send, codec, outcome.seconds)
+            if call_plan.algorithm == "direct":
                 return
             if outcome.wire_s is not None:
                 parts_s = CALL_S + outcome.encode_s + outcome.wire_s + outcome.decode_s
-                self._figures[2, slot] = min(outcome.seconds, parts_s)
-                self._figures[3, slot] = outcome.wire_s / max(1, outcome.wire_bytes)
-            if (codec, send.feedback, send.device) in self._codecs and parts.encoded and parts.decoded:
-                encode_s, decode_s = outcome.encode_s / parts.encoded, outcome.decode_s / parts.decoded
+                self._figures[_PARTS_S, slot] = min(outcome.seconds, parts_s)
+                self._figures[_WIRE_S_PER_BYTE, slot] = outcome.wire_s / max(1, outcome.wire_bytes)
+            if (
+                (codec, send.feedback, send.device) in self._codecs
+                and call_plan.encoded
+                and call_plan.decoded
+            ):
+                encode_s = outcome.encode_s / call_plan.encoded
+                decode_s = outcome.decode_s / call_plan.decoded
                 speed = Speed(encode_s=encode_s, decode_s=decode_s)
                 self.speeds.observe(codec, speed, feedback=send.feedback, device=send.device)
 
-    def _mean_s(self, send: Send, codec: Codec, seconds: float) -> float:
-        """Returns the mean of the latest calls of this shape and codec, without the first, which was cold."""
+    def _update_mean_s(self, send: Send, codec: Codec, seconds: float) -> float:
+        """Adds a call, and returns the mean of the latest ones of its shape and codec.
+
+        The first one was cold, and is left out of later means.
+        """
         key = (shape_of(send), codec)
         if key not in self._seconds:
             self._seconds[key] = deque(maxlen=_MEAN_CALLS)
             return seconds
-        latest = self._seconds[key]
-        latest.append(seconds)
-        most_s = _STALL * min(latest)
-        return sum(min(each, most_s) for each in latest) / len(latest)
+        durations_s = self._seconds[key]
+        durations_s.append(seconds)
+        limit_s = _MAX_STALL * min(durations_s)
+        return sum(min(duration_s, limit_s) for duration_s in durations_s) / len(durations_s)
 
     def forget_costs(self) -> None:
         """Drops the seconds of earlier calls, because the link has changed."""
         with self._lock:
-            for latest in self._seconds.values():
-                latest.clear()
+            for durations_s in self._seconds.values():
+                durations_s.clear()
 
     def figures(self) -> Figures:
         """Returns this rank's vector; measures the speeds of new codecs."""
         vector = np.zeros(_LENGTH)
+        speed_rows = vector[_SPEEDS].reshape(_CODEC_SLOTS, 2)
         with self._lock:
-            vector[: _ROWS * _CALLS] = self._figures.ravel()
-            for k, (codec, feedback, device) in enumerate(self._codecs):
+            vector[_CALLS] = self._figures.ravel()
+            for slot, (codec, feedback, device) in enumerate(self._codecs):
                 speed = self.speeds.of(codec, feedback=feedback, device=device)
-                vector[_ROWS * _CALLS + 2 * k :][:2] = speed.encode_s, speed.decode_s
-        vector[_PATH] = _path_figures(self._path)
-        vector[-3] = 0 if self._latest is None else self._latest.round
-        vector[-2] = number = self._digest_number()
-        vector[-1] = -number
+                speed_rows[slot] = (speed.encode_s, speed.decode_s)
+        vector[_PATH] = _encode_path(self._path)
+        vector[_LATEST_CALL] = 0 if self._latest is None else self._latest.round
+        digest = self._digest_number()
+        vector[_DIGEST] = digest
+        vector[_MINUS_DIGEST] = -digest
         return vector
 
     def read(self, figures: Figures) -> list[AgreedCall]:
@@ -154,37 +177,47 @@ class CallHistory(Copyable):
 
         Raises ValueError if ranks have decided differently.
         """
-        if figures.shape != (_LENGTH,) or figures[-2] != -figures[-1]:  # largest and smallest digest
+        if figures.shape != (_LENGTH,) or figures[_DIGEST] != -figures[_MINUS_DIGEST]:  # largest and smallest
             raise ValueError(
                 "policy: the ranks of this group have decided differently; give all of them a policy with "
-                "the same arguments and state, one policy a group, and the same calls in the same order"
+                "the same arguments and state, one policy per group, and the same calls in the same order"
             )
-        speeds = figures[_ROWS * _CALLS : _PATH.start].reshape(-1, 2).tolist()
-        for key, (encode_s, decode_s) in zip(self._codecs, speeds, strict=False):
-            if encode_s == decode_s == 0.0 and not isinstance(key[0], Uncompressed):
-                continue  # the codec was added after this exchange began
-            self.agreed_speeds[key] = Speed(encode_s=encode_s, decode_s=decode_s)
-        calls: list[AgreedCall] = []
+        self._read_speeds(figures)
         with self._lock:
-            agreed = figures[: _ROWS * _CALLS].reshape(_ROWS, _CALLS)
-            for slot in np.flatnonzero(agreed[0] > _MISSING).tolist():
-                call = self._calls[slot]
-                # Already read (this exchange began before the last one had ended), or a later call's slot.
-                if call is None or call[0].round > figures[-3]:
-                    continue
-                seconds, mean_s, parts_s, wire_s = agreed[:, slot].tolist()
-                calls.append(
-                    AgreedCall(
-                        send=call[0],
-                        codec=call[1],
-                        seconds=-seconds,
-                        cost_s=max(-mean_s, parts_s),
-                        wire_s_per_byte=wire_s if wire_s > _MISSING else None,
-                    )
-                )
-                self._calls[slot] = None
-                self._figures[:, slot] = _MISSING
+            calls = self._pop_agreed_calls(figures)
         return sorted(calls, key=lambda call: call.send.round)
+
+    def _read_speeds(self, figures: Figures) -> None:
+        speed_rows = figures[_SPEEDS].reshape(_CODEC_SLOTS, 2).tolist()
+        for slot, (codec, feedback, device) in enumerate(self._codecs):
+            encode_s, decode_s = speed_rows[slot]
+            if encode_s == decode_s == 0.0 and not isinstance(codec, Uncompressed):
+                continue  # the codec was added after this exchange began
+            self.agreed_speeds[codec, feedback, device] = Speed(encode_s=encode_s, decode_s=decode_s)
+
+    def _pop_agreed_calls(self, figures: Figures) -> list[AgreedCall]:
+        """Returns the calls that some rank has measured, and frees their slots."""
+        table = figures[_CALLS].reshape(_ROWS, _CALL_SLOTS)
+        calls = []
+        for slot in np.flatnonzero(table[_MINUS_SECONDS] > _MISSING).tolist():
+            entry = self._calls[slot]
+            if entry is None:
+                continue  # already read: this exchange began before the last one had ended
+            send, codec = entry
+            if send.round > figures[_LATEST_CALL]:
+                continue  # a later call has taken the slot
+            minus_seconds, minus_mean_s, parts_s, wire_s_per_byte = table[:, slot].tolist()
+            call = AgreedCall(
+                send=send,
+                codec=codec,
+                seconds=-minus_seconds,
+                cost_s=max(-minus_mean_s, parts_s),
+                wire_s_per_byte=wire_s_per_byte if wire_s_per_byte > _MISSING else None,
+            )
+            calls.append(call)
+            self._calls[slot] = None
+            self._figures[:, slot] = _MISSING
+        return calls
 
     def _digest_number(self) -> int:
         """Returns a digest of all decisions and the latest call that fits into a float64."""
@@ -203,19 +236,21 @@ class CallHistory(Copyable):
         self.digest = state["digest"]
         self._codecs = [(to_codec(text), feedback, device) for text, feedback, device in state["coded"]]
         self._latest = None
-        self._calls = [None] * _CALLS
+        self._calls = [None] * _CALL_SLOTS
         self._figures[:] = _MISSING
 
 
-def _path_figures(path: PathEstimate | None) -> tuple[float, float, float, float]:
+def _encode_path(path: PathEstimate | None) -> tuple[float, float, float, float]:
     """Returns numbers whose maximum over the ranks describes the worst link."""
     if path is None:
         return 0.0, 0.0, 0.0, 0.0
     megabit_s = 1.0 / path.rate_mbps if path.rate_mbps else 0.0
-    return path.round_trip_s, path.packet_loss, megabit_s, 0.0 if path.is_lower_bound else megabit_s
+    full_megabit_s = 0.0 if path.is_lower_bound else megabit_s  # only of links that the traffic has filled
+    return path.round_trip_s, path.packet_loss, megabit_s, full_megabit_s
 
 
-def _agreed_path(figures: Figures) -> PathEstimate | None:
+def _decode_path(figures: Figures) -> PathEstimate | None:
+    """Returns the worst link, from the maximum of `_encode_path` over the ranks; None within one machine."""
     round_trip_s, packet_loss, megabit_s, full_megabit_s = figures[_PATH].tolist()
     if not round_trip_s:
         return None
@@ -241,25 +276,30 @@ class ConsensusPolicy(Policy):
         self._history.add_to_digest(arguments)
         self._seen: dict[Shape, int] = {}  # calls
         self._agreed: dict[Shape, int] = {}  # calls whose outcome all ranks know
-        self._calls = self._shared_at = 0
-        self._shares = self._learning = False
-        self._gap = self._interval = 1  # calls between exchanges: now, and if nothing is unexpected
+        self._calls = 0
+        self._shared_at = 0  # the call after which measurements were last exchanged
+        self._shares = False  # whether they are exchanged after the latest call
+        self._learning = False  # whether that call was one of the first of its shape
+        self._gap = 1  # calls between exchanges, at present
+        self._interval = 1  # the gap while nothing is unexpected
         self._surprised = False  # whether the last exchange was unexpected although the link has not changed
-        self._settled: dict[Any, Codec] = {}  # cached choices, valid until the next exchange
+        self._settled: dict[tuple[object, ...], Codec] = {}  # cached choices, until the next exchange
 
     def _count_call(self, send: Send) -> tuple[int, int]:
         """Returns the number of calls of this shape, this one included, and of those agreed on."""
         shape = shape_of(send)
         self._calls += 1
-        seen = self._seen[shape] = self._seen.get(shape, 0) + 1
-        agreed = self._agreed.get(shape, 0)
-        self._learning = seen <= _LEARNING_CALLS or (agreed < _LEARNING_CALLS and seen <= _PATIENCE_CALLS)
-        return seen, agreed
+        num_calls = self._seen.get(shape, 0) + 1
+        self._seen[shape] = num_calls
+        num_agreed = self._agreed.get(shape, 0)
+        awaits_outcomes = num_agreed < _LEARNING_CALLS and num_calls <= _PATIENCE_CALLS
+        self._learning = num_calls <= _LEARNING_CALLS or awaits_outcomes
+        return num_calls, num_agreed
 
     def _record_choice(self, send: Send, codec: Codec, *, changed: bool) -> None:
         """Records the codec of the call, and whether measurements are exchanged after it."""
         if changed:
-            self._gap = max(1, self._interval // _GAPS[0])  # measure the new codec soon
+            self._gap = max(1, self._interval // _MIN_INTERVAL)  # measure the new codec soon
             self._history.add_to_digest(f"{send.kind} {send.numel} {send.round} {codec}")
         self._shares = self._learning or changed or self._calls - self._shared_at >= self._gap
         if self._shares:
@@ -270,6 +310,10 @@ class ConsensusPolicy(Policy):
         """Assumes this link for collectives until the first call measures it; pass the same at all ranks.
 
         `explain` and the first call then use it, with codec speeds measured here.
+
+        Args:
+            rate_mbps: What a rank can send, in Mbit/s.
+            latency_s: Seconds of a message without bytes.
         """
         if not 0.0 < rate_mbps < math.inf or not 0.0 <= latency_s < math.inf:
             raise ValueError(
@@ -320,7 +364,7 @@ class ConsensusPolicy(Policy):
         self._settled.clear()
         if not calls:
             return
-        self._model.path = _agreed_path(figures)
+        self._model.path = _decode_path(figures)
         for call in calls:
             shape = shape_of(call.send)
             self._agreed[shape] = self._agreed.get(shape, 0) + 1
@@ -331,11 +375,17 @@ class ConsensusPolicy(Policy):
             self._history.forget_costs()
         mean_s = sum(call.seconds for call in calls) / len(calls)
         exchange_s = _EXCHANGE_S + (self._model.link.predict_s(figures.nbytes) or 0.0)
-        self._interval = _GAPS[0]
-        while self._interval < _GAPS[1] and self._interval * mean_s * _EXCHANGE_SHARE < exchange_s:
+        self._schedule_exchanges(mean_s, exchange_s, unexpected=unexpected, link_changed=link_changed)
+
+    def _schedule_exchanges(
+        self, call_s: float, exchange_s: float, *, unexpected: bool, link_changed: bool
+    ) -> None:
+        """Sets the gap to the next exchange: short after news, then doubling until exchanges cost little."""
+        self._interval = _MIN_INTERVAL
+        while self._interval < _MAX_INTERVAL and self._interval * call_s * _EXCHANGE_SHARE < exchange_s:
             self._interval *= 2
         if link_changed or self._learning or (unexpected and not self._surprised):
-            self._gap = self._interval // _GAPS[0]
+            self._gap = self._interval // _MIN_INTERVAL
         else:  # a second surprise without a change of the link is noise
             self._gap = min(2 * self._gap, self._interval)
         self._surprised = unexpected and not link_changed
@@ -346,7 +396,10 @@ class ConsensusPolicy(Policy):
             **super().state_dict(),
             "model": self._model.state_dict(),
             "ledger": self._history.state_dict(),
-            "seen": [[list(shape), seen, self._agreed.get(shape, 0)] for shape, seen in self._seen.items()],
+            "seen": [
+                [list(shape), num_calls, self._agreed.get(shape, 0)]
+                for shape, num_calls in self._seen.items()
+            ],
             "calls": self._calls,
             "gaps": [self._gap, self._interval],
             "alarmed": self._surprised,
@@ -356,8 +409,8 @@ class ConsensusPolicy(Policy):
         super().load_state_dict(state)
         self._model.load_state_dict(state["model"])
         self._history.load_state_dict(state["ledger"])
-        self._seen = {Shape(*shape): seen for shape, seen, _ in state["seen"]}
-        self._agreed = {Shape(*shape): agreed for shape, _, agreed in state["seen"]}
+        self._seen = {Shape(*shape): num_calls for shape, num_calls, _ in state["seen"]}
+        self._agreed = {Shape(*shape): num_agreed for shape, _, num_agreed in state["seen"]}
         self._calls = self._shared_at = state["calls"]
         self._gap, self._interval = state["gaps"]
         self._surprised = state["alarmed"]

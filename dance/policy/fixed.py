@@ -7,7 +7,7 @@ from collections.abc import Iterable
 from dance.codecs import Codec, Like
 from dance.codecs import codec as to_codec
 from dance.policy.base import Decision, Explanation, Policy, Send, link_cost
-from dance.policy.candidates import explanation
+from dance.policy.candidates import make_explanation
 
 
 class Fixed(Policy):
@@ -35,7 +35,7 @@ class Fixed(Policy):
 
     def explain(self, send: Send) -> Explanation:
         costs = {self.codec: link_cost(send, self.codec)}
-        return explanation(send, costs, self.codec, "the codec is fixed", send.budget_s)
+        return make_explanation(send, costs, self.codec, "the codec is fixed", send.budget_s)
 
 
 class Schedule(Policy):
@@ -54,35 +54,37 @@ class Schedule(Policy):
     def __init__(self, decisions: Iterable[Decision]) -> None:
         super().__init__()
         self._codecs: dict[tuple[str, str], list[tuple[int, Codec]]] = {}
-        for decision in sorted(decisions, key=lambda each: each.round):
+        for decision in sorted(decisions, key=lambda decision: decision.round):
             entries = self._codecs.setdefault((decision.kind, decision.target), [])
             entries.append((decision.round, to_codec(decision.codec)))
 
     def __repr__(self) -> str:
-        return f"Schedule({sum(map(len, self._codecs.values()))} decisions for {self._known() or 'nothing'})"
+        count = sum(len(entries) for entries in self._codecs.values())
+        return f"Schedule({count} decisions for {self._list_kinds() or 'nothing'})"
 
-    def _known(self) -> str:
-        return ", ".join(sorted(_name(kind, target) for kind, target in self._codecs))
+    def _list_kinds(self) -> str:
+        return ", ".join(sorted(_describe_kind(kind, target) for kind, target in self._codecs))
 
-    def _logged(self, send: Send) -> tuple[int, Codec]:
+    def _find_entry(self, send: Send) -> tuple[int, Codec]:
         """Returns the codec to replay and the round in which it was logged."""
         entries = self._codecs.get((send.kind, send.target), ())
-        found = [entry for entry in entries if entry[0] <= send.round]
-        if not found:
+        earlier_entries = [(start, codec) for start, codec in entries if start <= send.round]
+        if not earlier_entries:
             raise ValueError(
-                f"schedule: no decision for {_name(send.kind, send.target)} up to round {send.round}; "
-                f"known kinds: {self._known() or 'none'}"
+                f"schedule: no decision for {_describe_kind(send.kind, send.target)} "
+                f"up to round {send.round}; known kinds: {self._list_kinds() or 'none'}"
             )
-        return found[-1]
+        return earlier_entries[-1]
 
     def _decide(self, send: Send) -> Codec:
-        return self._logged(send)[1]
+        _, codec = self._find_entry(send)
+        return codec
 
     def explain(self, send: Send) -> Explanation:
-        start, codec = self._logged(send)
+        start, codec = self._find_entry(send)
         reason = f"replayed from round {start}"
-        return explanation(send, {codec: link_cost(send, codec)}, codec, reason, send.budget_s)
+        return make_explanation(send, {codec: link_cost(send, codec)}, codec, reason, send.budget_s)
 
 
-def _name(kind: str, target: str) -> str:
+def _describe_kind(kind: str, target: str) -> str:
     return f"{kind!r} to {target}" if target else repr(kind)

@@ -38,8 +38,8 @@ class CallLog(Policy):
     def __init__(self, policy: Policy, path: str | Path) -> None:
         self.policy = policy
         self.path = Path(path)
-        self._predicted: dict[tuple[int, str, str], dict[str, Any]] = {}
-        self._parts: dict[int, CallLog] = {}  # by id of the policy in a rule, which it keeps alive
+        self._predictions: dict[tuple[int, str, str], dict[str, float | None]] = {}
+        self._nested_logs: dict[int, CallLog] = {}  # by id of the policy in a rule, which it keeps alive
         self._lock = threading.Lock()
         with writing(self.path):
             self.path.touch()  # so that a wrong path fails now and not during training
@@ -54,44 +54,47 @@ class CallLog(Policy):
         return self.policy.round
 
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
-        part, has_rule = for_tensor(self.policy, target)
-        return self._logged(part), has_rule
+        nested, has_rule = for_tensor(self.policy, target)
+        return self._wrap(nested), has_rule
 
     def rule_of(self, target: str) -> Codec | Policy | None:
         """Returns the codec or policy of a `PerLayer` rule for ``target``, None without one."""
-        part, has_rule = self.for_tensor(target)
-        return part if has_rule else None
+        nested, has_rule = self.for_tensor(target)
+        return nested if has_rule else None
 
     @property
     def default(self) -> Codec | Policy:
         """The codec or policy of tensors without a rule."""
-        return self._logged(getattr(self.policy, "default", self.policy))
+        return self._wrap(getattr(self.policy, "default", self.policy))
 
-    def _logged(self, part: Codec | Policy) -> Codec | Policy:
+    def _wrap(self, nested: Codec | Policy) -> Codec | Policy:
         """Returns a codec unchanged, and wraps a policy of a `PerLayer` to log to the same file."""
-        if isinstance(part, Codec):
-            return part
-        if part is self.policy:
+        if isinstance(nested, Codec):
+            return nested
+        if nested is self.policy:
             return self
-        if id(part) not in self._parts:
-            self._parts[id(part)] = CallLog(part, self.path)
-        return self._parts[id(part)]
+        if id(nested) not in self._nested_logs:
+            self._nested_logs[id(nested)] = CallLog(nested, self.path)
+        return self._nested_logs[id(nested)]
 
     def choose(self, send: Send) -> Codec:
         explanation = self.policy.explain(send)
         codec = self.policy.choose(send)
         # A trial may use a different codec than the one explained, but that also has a row.
         row = next((row for row in explanation.rows if row.codec == str(codec)), explanation.chosen)
-        cost = None if row.cost is None else asdict(row.cost)
-        predicted = {
+        cost = {} if row.cost is None else asdict(row.cost)
+        prediction = {
             "num_bytes": row.num_bytes,
             "predicted_s": row.predicted_s,
-            **{f"predicted_{part}": cost and cost[part] for part in ("encode_s", "wire_s", "decode_s")},
+            "predicted_encode_s": cost.get("encode_s"),
+            "predicted_wire_s": cost.get("wire_s"),
+            "predicted_decode_s": cost.get("decode_s"),
         }
         with self._lock:
-            if len(self._predicted) >= _UNFINISHED_CALLS:  # calls that failed
-                del self._predicted[next(iter(self._predicted))]
-            self._predicted[send.round, send.kind, send.target] = predicted
+            if len(self._predictions) >= _UNFINISHED_CALLS:  # calls that failed
+                oldest_call = next(iter(self._predictions))
+                del self._predictions[oldest_call]
+            self._predictions[send.round, send.kind, send.target] = prediction
         return codec
 
     def explain(self, send: Send) -> Explanation:
@@ -101,16 +104,16 @@ class CallLog(Policy):
         """Writes the call's line and passes the outcome to the policy; may be called on any thread."""
         self.policy.observe(send, codec, outcome)
         with self._lock:
-            values = {
+            record = {
                 "round": send.round,
                 "kind": send.kind,
                 "target": send.target,
                 "numel": send.numel,
                 "codec": str(codec),
-                **self._predicted.pop((send.round, send.kind, send.target), {}),
+                **self._predictions.pop((send.round, send.kind, send.target), {}),
                 **asdict(outcome),
             }
-            line = json.dumps(plain(values), allow_nan=False) + "\n"
+            line = json.dumps(plain(record), allow_nan=False) + "\n"
             with writing(self.path), open(self.path, "a", encoding="utf-8") as file:
                 file.write(line)
 

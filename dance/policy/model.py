@@ -4,6 +4,8 @@ A call's time is coding plus transfer, corrected by measured calls. The transfer
 separately. Torch's uncompressed (direct) collectives are timed as a whole, so they have their own meter. Both
 use one link: a meter without recent measurements is scaled by the change that the other saw meanwhile.
 
+A call consists of phases, in each of which every rank waits for the others once; the meters time phases.
+
 Between distant ranks the kernel knows the round trip. A call's round trips are taken off all measurements,
 and added to all predictions, so that they do not count as a low rate.
 """
@@ -12,7 +14,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Mapping, Sequence
-from dataclasses import asdict, dataclass, fields, replace
+from dataclasses import asdict, dataclass, replace
 from statistics import median
 from typing import Any
 
@@ -25,20 +27,24 @@ from dance.plan import Plan
 from dance.policy.base import Cost, Send, Shape, plan_of, shape_of
 from dance.policy.candidates import call_cost
 
+# Keys of the two transports, and values of the arguments named ``direct``.
+_DIRECT = True
+_COMPRESSED = False
+
 # Part of a phase's time that may be latency, while only one size has been measured.
 _LATENCY_S = 5e-4
-_STALLS = 1.5  # waiting for the next chunk may take this many times this rank's coding
-_CALM = 1.25  # times within this factor count as equal
-_ALIKE = 1.5  # sizes within this factor are too close to separate latency from rate
-_DRIFT = 3.0  # a prediction that moves by more than this factor shows a link change, not a poor fit
-_UNCERTAIN = 2  # measurements, the cold one included, up to which a prediction may be too high
-_LATEST = 5  # measurements whose median is the correction
-_COLD = 2.0  # a first call, slowed by page faults, counts for up to this factor of its prediction ...
-_COLDEST = 4.0  # ... and later ones may be faster by this factor
+_STALL_FACTOR = 1.5  # waiting for the next chunk may take this many times this rank's coding
+_EQUAL_FACTOR = 1.25  # times within this factor count as equal
+_SIMILAR_SIZE_FACTOR = 1.5  # sizes within this factor are too close to separate latency from rate
+_DRIFT_FACTOR = 3.0  # a prediction that moves by more than this factor shows a link change, not a poor fit
+_UNCERTAIN_COUNT = 2  # measurements, the cold one included, up to which a prediction may be too high
+_MEDIAN_COUNT = 5  # measurements whose median is the correction
+_COLD_FACTOR = 2.0  # a first call, slowed by page faults, counts for up to this factor of its prediction ...
+_MAX_COLD_FACTOR = 4.0  # ... and later ones may be faster by this factor
 _BELIEVED_NBYTES = (1 << 10, 1 << 14, 1 << 18, 1 << 22)  # sizes of the synthetic measurements in `believe`
-_UNRESOLVED = 0.05  # share of the latency below which a transfer cannot be timed
+_UNRESOLVED_SHARE = 0.05  # share of the latency below which a transfer cannot be timed
 _REDUCTIONS = ("all_reduce", "reduce_scatter")  # other collectives time a payload from the request for it
-_LEAST = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
+_MIN_CORRECTED_SHARE = 0.3  # lower bound on a corrected prediction, as a share of the uncorrected one
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -77,8 +83,11 @@ class _Transport:
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         self.meter.load_state_dict(state["meter"])
-        other = state["other"]
-        vars(self).update(state, meter=self.meter, other=None if other is None else tuple(other))
+        self.cold = state["cold"]
+        self.at = state["at"]
+        self.num_bytes = state["num_bytes"]
+        self.coding_s = state.get("coding_s", 0.0)
+        self.other = None if state["other"] is None else tuple(state["other"])
 
 
 @dataclass(kw_only=True)
@@ -101,21 +110,21 @@ class GroupModel:
 
     def __init__(self) -> None:
         self.speeds: dict[tuple[Codec, bool, str], Speed] = {}
-        self._transports = {True: _Transport(), False: _Transport()}  # direct, compressed
+        self._transports = {_DIRECT: _Transport(), _COMPRESSED: _Transport()}
         self._corrections: dict[tuple[Shape, Codec], Correction] = {}
-        self._time = 0
+        self._time = 0  # counts measurements
         self.regime = 0
         """Number of link changes detected."""
         self.path: PathEstimate | None = None
 
     @property
     def knows_link(self) -> bool:
-        return any(each.known for each in self._transports.values())
+        return any(transport.known for transport in self._transports.values())
 
     @property
     def link(self) -> LinkMeter:
         """The meter with the latest measurement."""
-        return max(self._transports.values(), key=lambda each: each.at).meter
+        return max(self._transports.values(), key=lambda transport: transport.at).meter
 
     def latency_s(self, send: Send) -> float:
         """Returns the time of a call between distant ranks that no codec saves; 0 between near ones."""
@@ -126,8 +135,8 @@ class GroupModel:
 
     def measured(self, send: Send, codec: Codec) -> int:
         """Returns the number of measurements of this shape and codec since the link changed."""
-        found = self._corrections.get((shape_of(send), codec))
-        return found.count if found is not None and found.regime == self.regime else 0
+        correction = self._corrections.get((shape_of(send), codec))
+        return correction.count if correction is not None and correction.regime == self.regime else 0
 
     def cost(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost | None:
         """Returns the predicted cost of a call, None while the link is not measured.
@@ -136,16 +145,19 @@ class GroupModel:
         """
         if not self.knows_link:
             return None
-        cost = self._corrected(send, codec, speed)
+        cost = self._predict_corrected(send, codec, speed)
         latency_s = self.latency_s(send)
         return replace(cost, wire_s=(cost.wire_s or 0.0) + latency_s, total_s=cost.total_s + latency_s)
 
-    def _corrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
-        cost = self._parts(send, codec, speed)
+    def _predict_corrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
+        """Returns the cost of coding and wire, plus what similar calls took beyond that."""
+        cost = self._predict_uncorrected(send, codec, speed)
+        correction = self._find_correction(send, codec)
+        if correction is None:
+            return cost
         base_s = cost.total_s
-        correction = self._nearest_correction(send, codec)
-        extra_s = 0.0 if correction is None else correction.extra_s * min(1.0, base_s / correction.base_s)
-        return replace(cost, total_s=max(base_s + extra_s, _LEAST * base_s))
+        extra_s = correction.extra_s * min(1.0, base_s / correction.base_s)
+        return replace(cost, total_s=max(base_s + extra_s, _MIN_CORRECTED_SHARE * base_s))
 
     def least_s(self, send: Send, codec: Codec, cost: Cost) -> float:
         """Returns the least time that a call of predicted ``cost`` may take.
@@ -156,57 +168,72 @@ class GroupModel:
         other's next chunk. After a few direct calls, the uncertainty follows from their spread.
         """
         latency_s = self.latency_s(send)
-        return latency_s + self._least_s(send, codec, replace(cost, total_s=cost.total_s - latency_s))
+        predicted_s = cost.total_s - latency_s
+        if plan_of(send, codec).algorithm == "direct":
+            return latency_s + self._least_direct_s(send, codec, predicted_s)
+        return latency_s + self._least_compressed_s(send, codec, predicted_s)
 
-    def _least_s(self, send: Send, codec: Codec, cost: Cost) -> float:
-        measured = self.measured(send, codec)
-        if plan_of(send, codec).algorithm != "direct":
-            if measured > _UNCERTAIN:
-                return cost.total_s
-            base_s = self._parts(send, codec).total_s
-            return min(cost.total_s, base_s / _CALM if measured == 1 else base_s)
-        compressed = self._transports[False]
-        if measured > 1:
-            return cost.total_s - self._uncertainty_s(send, codec)
-        least_s = cost.total_s / (_COLDEST if measured else _COLD)
+    def _least_compressed_s(self, send: Send, codec: Codec, predicted_s: float) -> float:
+        num_measured = self.measured(send, codec)
+        if num_measured > _UNCERTAIN_COUNT:
+            return predicted_s
+        base_s = self._predict_uncorrected(send, codec).total_s
+        if num_measured == 1:
+            base_s /= _EQUAL_FACTOR
+        return min(predicted_s, base_s)
+
+    def _least_direct_s(self, send: Send, codec: Codec, predicted_s: float) -> float:
+        num_measured = self.measured(send, codec)
+        if num_measured > 1:
+            return predicted_s - self._uncertainty_s(send, codec)
+        warm_s = predicted_s / (_MAX_COLD_FACTOR if num_measured else _COLD_FACTOR)
+        compressed = self._transports[_COMPRESSED]
         if not compressed.known or compressed.cold:
-            return least_s
-        parts = plan_of(send, codec)
-        seen_s = self._phase_s(False, compressed.num_bytes)
-        wire_s = parts.phases * self._phase_s(False, max(1, parts.bytes_sent // parts.phases))
-        wire_s *= max(0.0, 1.0 - _LATENCY_S / seen_s)
-        wire_s *= max(1.0 / _COLDEST, 1.0 - _STALLS * compressed.coding_s / seen_s)
-        return min(least_s, wire_s) if measured else wire_s
+            return warm_s
+
+        # Extrapolate from compressed calls, without what may have been latency or waiting for the codec.
+        call_plan = plan_of(send, codec)
+        measured_phase_s = self._predict_phase_s(_COMPRESSED, compressed.num_bytes)
+        wire_s = call_plan.phases * self._predict_phase_s(_COMPRESSED, _phase_nbytes(call_plan))
+        wire_s *= max(0.0, 1.0 - _LATENCY_S / measured_phase_s)
+        wire_s *= max(1.0 / _MAX_COLD_FACTOR, 1.0 - _STALL_FACTOR * compressed.coding_s / measured_phase_s)
+        return min(warm_s, wire_s) if num_measured else wire_s
 
     def _uncertainty_s(self, send: Send, codec: Codec) -> float:
-        found = self._corrections[shape_of(send), codec]
-        if len(found.extras_s) == 1:
-            return (found.base_s + found.extra_s) * (1.0 - 1.0 / _CALM)
-        return (max(found.extras_s) - min(found.extras_s)) / 2.0 / math.sqrt(len(found.extras_s))
+        """Returns a rough standard error of the correction, from the range of its measurements."""
+        correction = self._corrections[shape_of(send), codec]
+        if len(correction.extras_s) == 1:
+            return (correction.base_s + correction.extra_s) * (1.0 - 1.0 / _EQUAL_FACTOR)
+        return (
+            (max(correction.extras_s) - min(correction.extras_s)) / 2.0 / math.sqrt(len(correction.extras_s))
+        )
 
     def believe(self, rate_mbps: float, latency_s: float) -> None:
         """Assumes this link until a call has measured it."""
-        transport = self._transports[False] = _Transport()
+        transport = self._transports[_COMPRESSED] = _Transport()
         for num_bytes in _BELIEVED_NBYTES:
             transport.meter.observe(num_bytes, latency_s + num_bytes * 8e-6 / rate_mbps)
         self._time += 1
-        transport.cold, transport.at = True, self._time  # any call replaces it
+        transport.at = self._time
+        transport.cold = True  # any call replaces it
 
     def learn(self, calls: Sequence[AgreedCall]) -> float:
         """Learns from calls, in the order in which they took place.
 
         Returns their largest difference from the prediction, in units of what noise explains.
         """
-        groups: dict[tuple[Shape, Codec], list[AgreedCall]] = {}
+        similar_calls: dict[tuple[Shape, Codec], list[AgreedCall]] = {}
         for call in calls:
-            groups.setdefault((shape_of(call.send), call.codec), []).append(self._without_latency(call))
-        return max(map(self._learn, groups.values()), default=0.0)
+            similar_calls.setdefault((shape_of(call.send), call.codec), []).append(
+                self._subtract_latency(call)
+            )
+        return max(map(self._learn_from_similar, similar_calls.values()), default=0.0)
 
-    def _without_latency(self, call: AgreedCall) -> AgreedCall:
+    def _subtract_latency(self, call: AgreedCall) -> AgreedCall:
         latency_s = self.latency_s(call.send)
         if not latency_s:
             return call
-        least_s = _UNRESOLVED * latency_s
+        least_s = _UNRESOLVED_SHARE * latency_s
         byte_s = call.wire_s_per_byte
         if byte_s is not None and call.send.kind not in _REDUCTIONS:
             num_bytes = max(1, plan_of(call.send, call.codec).bytes_sent)
@@ -218,112 +245,142 @@ class GroupModel:
             wire_s_per_byte=byte_s,
         )
 
-    def _learn(self, calls: list[AgreedCall]) -> float:
+    def _learn_from_similar(self, calls: list[AgreedCall]) -> float:
         """Learns from calls of one shape and codec: their median if it is as predicted, else each of them."""
         latest = calls[-1]
-        parts = plan_of(latest.send, latest.codec)
-        direct, num_bytes = parts.algorithm == "direct", max(1, parts.bytes_sent // max(1, parts.phases))
-        phases_s = [self._measured_phase_s(call, parts) for call in calls]
-        surprise = 0.0
-        if self.knows_link:
-            factor = _factor(median(phases_s[-3:]), self._phase_s(direct, num_bytes))
-            surprise = math.log(factor) / math.log(_CALM)
-            if surprise >= 1.0 and (estimate := self.link.estimate()) is not None:
-                surprise = min(surprise, math.log(factor) / max(3.0 * estimate.deviation, 1e-9))
-        for seconds in phases_s if surprise >= 1.0 else [median(phases_s)]:
+        call_plan = plan_of(latest.send, latest.codec)
+        direct = call_plan.algorithm == "direct"
+        num_bytes = _phase_nbytes(call_plan)
+        phases_s = [self._measured_phase_s(call, call_plan) for call in calls]
+        surprise = self._compute_surprise(direct, num_bytes, median(phases_s[-3:]))
+        if surprise < 1.0:
+            phases_s = [median(phases_s)]
+        for seconds in phases_s:
             self._observe_phase(direct, num_bytes, seconds)
-        speed = self._speed(latest.send, latest.codec)
-        coding_s = parts.encoded * speed.encode_s + parts.decoded * speed.decode_s
-        self._transports[direct].coding_s = coding_s / max(1, parts.phases)
-        self._correct(latest)
+
+        speed = self._get_speed(latest.send, latest.codec)
+        coding_s = call_plan.encoded * speed.encode_s + call_plan.decoded * speed.decode_s
+        self._transports[direct].coding_s = coding_s / max(1, call_plan.phases)
+        self._update_correction(latest)
         return surprise
 
-    def _measured_phase_s(self, call: AgreedCall, parts: Plan) -> float:
+    def _compute_surprise(self, direct: bool, num_bytes: int, seconds: float) -> float:
+        """Returns how far a phase's ``seconds`` are from the prediction; noise explains up to 1."""
+        if not self.knows_link:
+            return 0.0
+        log_error = math.log(_factor_between(seconds, self._predict_phase_s(direct, num_bytes)))
+        surprise = log_error / math.log(_EQUAL_FACTOR)
+        if surprise >= 1.0 and (estimate := self.link.estimate()) is not None:
+            return min(surprise, log_error / max(3.0 * estimate.deviation, 1e-9))
+        return surprise
+
+    def _measured_phase_s(self, call: AgreedCall, call_plan: Plan) -> float:
         """Returns the wire time of one phase of the call."""
-        if parts.algorithm == "direct":
+        if call_plan.algorithm == "direct":
             seconds = call.seconds
         elif call.wire_s_per_byte is not None:
-            seconds = call.wire_s_per_byte * parts.bytes_sent
+            seconds = call.wire_s_per_byte * call_plan.bytes_sent
         else:  # the wire was not timed: take what remains without coding
-            cost = call_cost(parts, self._speed(call.send, call.codec), 0.0)
+            cost = call_cost(call_plan, self._get_speed(call.send, call.codec), 0.0)
             seconds = max(call.seconds - cost.total_s, 0.1 * call.seconds)
-        return seconds / max(1, parts.phases)
+        return seconds / max(1, call_plan.phases)
 
     def _observe_phase(self, direct: bool, num_bytes: int, seconds: float) -> None:
-        own, other = self._transports[direct], self._transports[not direct]
+        """Passes the measurement of a phase to the meter of its transport."""
+        transport = self._transports[direct]
+        counterpart = self._transports[not direct]
         # Drop a cold first call, and measurements from before a change of the link.
-        alike = not own.num_bytes or _factor(num_bytes, own.num_bytes) < _ALIKE
-        if (own.cold and alike) or self._scale(direct) != 1.0:
-            own.meter, other.other = LinkMeter(), None
-        own.cold = own.at == 0
-        self._time += 1
-        own.at, own.num_bytes = self._time, num_bytes
-        changes = own.meter.num_changes
-        own.meter.observe(num_bytes, seconds)
-        self.regime += own.meter.num_changes - changes
-        if other.known:
-            own.other = (self._phase_s(not direct, num_bytes), other.meter.num_changes)
-            if other.other is None:
-                other.other = (self._phase_s(direct, other.num_bytes), own.meter.num_changes)
+        size_factor = _factor_between(num_bytes, transport.num_bytes) if transport.num_bytes else 1.0
+        if (transport.cold and size_factor < _SIMILAR_SIZE_FACTOR) or self._estimate_slowdown(direct) != 1.0:
+            transport.meter = LinkMeter()
+            counterpart.other = None
 
-    def _correct(self, call: AgreedCall) -> None:
-        base_s = self._parts(call.send, call.codec).total_s
+        self._time += 1
+        transport.cold = transport.at == 0
+        transport.at = self._time
+        transport.num_bytes = num_bytes
+        previous_changes = transport.meter.num_changes
+        transport.meter.observe(num_bytes, seconds)
+        self.regime += transport.meter.num_changes - previous_changes
+
+        # Each notes what the other predicts now, as the baseline of `_estimate_slowdown`.
+        if counterpart.known:
+            baseline_s = self._predict_phase_s(not direct, num_bytes)
+            transport.other = (baseline_s, counterpart.meter.num_changes)
+            if counterpart.other is None:
+                baseline_s = self._predict_phase_s(direct, counterpart.num_bytes)
+                counterpart.other = (baseline_s, transport.meter.num_changes)
+
+    def _update_correction(self, call: AgreedCall) -> None:
+        """Records by how much ``call`` took longer than its coding and wire."""
+        base_s = self._predict_uncorrected(call.send, call.codec).total_s
         key = (shape_of(call.send), call.codec)
-        before = self._corrections.get(key)
-        seconds, count, earlier_s = call.cost_s, 1, []
-        if before is None:
-            expected = self._corrected(call.send, call.codec)  # includes corrections of similar calls
-            seconds = min(max(seconds, expected.total_s / _COLD), expected.total_s * _COLD)
-        elif before.regime == self.regime:
-            count = before.count + 1
-            earlier_s = before.extras_s[1 - _LATEST :] if before.count > 1 else []  # the first was cold
+        previous = self._corrections.get(key)
+        seconds = call.cost_s
+        count = 1
+        extras_s = []
+        if previous is None:
+            expected_s = self._predict_corrected(call.send, call.codec).total_s  # from similar calls
+            seconds = min(max(seconds, expected_s / _COLD_FACTOR), expected_s * _COLD_FACTOR)
+        elif previous.regime == self.regime:
+            count = previous.count + 1
+            if previous.count > 1:  # the first was cold
+                extras_s.extend(previous.extras_s)
+        extras_s.append(seconds - base_s)
         self._corrections[key] = Correction(
-            extras_s=[*earlier_s, seconds - base_s], base_s=base_s, count=count, regime=self.regime
+            extras_s=extras_s[-_MEDIAN_COUNT:], base_s=base_s, count=count, regime=self.regime
         )
 
-    def _parts(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
+    def _predict_uncorrected(self, send: Send, codec: Codec, speed: Speed | None = None) -> Cost:
         """Returns the cost of coding and wire, without correction."""
-        parts = plan_of(send, codec)
-        phases = max(1, parts.phases)
-        wire_s = phases * self._phase_s(parts.algorithm == "direct", max(1, parts.bytes_sent // phases))
-        return call_cost(parts, self._speed(send, codec, speed), wire_s)
+        call_plan = plan_of(send, codec)
+        phases = max(1, call_plan.phases)
+        wire_s = phases * self._predict_phase_s(call_plan.algorithm == "direct", _phase_nbytes(call_plan))
+        return call_cost(call_plan, self._get_speed(send, codec, speed), wire_s)
 
-    def _speed(self, send: Send, codec: Codec, speed: Speed | None = None) -> Speed:
+    def _get_speed(self, send: Send, codec: Codec, speed: Speed | None = None) -> Speed:
         agreed = self.speeds.get((codec, send.feedback, send.device), speed)
         return Speed(encode_s=0.0, decode_s=0.0) if agreed is None else agreed
 
-    def _phase_s(self, direct: bool, num_bytes: int) -> float:
-        own, other = self._transports[direct], self._transports[not direct]
-        if not own.known:
-            return _predicted_s(other.meter, num_bytes)
-        return _predicted_s(own.meter, num_bytes) * self._scale(direct)
+    def _predict_phase_s(self, direct: bool, num_bytes: int) -> float:
+        transport = self._transports[direct]
+        counterpart = self._transports[not direct]
+        if not transport.known:
+            return _predict_s(counterpart.meter, num_bytes)
+        return _predict_s(transport.meter, num_bytes) * self._estimate_slowdown(direct)
 
-    def _scale(self, direct: bool) -> float:
+    def _estimate_slowdown(self, direct: bool) -> float:
         """Returns how much slower the link became since this transport's latest measurement."""
-        own, other = self._transports[direct], self._transports[not direct]
-        if other.at < own.at or own.other is None:
+        transport = self._transports[direct]
+        counterpart = self._transports[not direct]
+        if counterpart.at < transport.at or transport.other is None:
             return 1.0
-        then_s, changes = own.other
-        now_s = _predicted_s(other.meter, own.num_bytes)
-        least = _CALM if other.meter.num_changes > changes else _DRIFT
-        return now_s / then_s if _factor(now_s, then_s) > least else 1.0
+        baseline_s, baseline_changes = transport.other
+        now_s = _predict_s(counterpart.meter, transport.num_bytes)
+        threshold = _EQUAL_FACTOR if counterpart.meter.num_changes > baseline_changes else _DRIFT_FACTOR
+        return now_s / baseline_s if _factor_between(now_s, baseline_s) > threshold else 1.0
 
-    def _nearest_correction(self, send: Send, codec: Codec) -> Correction | None:
+    def _find_correction(self, send: Send, codec: Codec) -> Correction | None:
         """Returns the correction of this shape and codec, or that of the most similar calls.
 
         Direct calls are similar to each other, and so are compressed ones of any codec; the nearest size is
         the most similar.
         """
         shape = shape_of(send)
-        if (found := self._corrections.get((shape, codec))) is not None:
-            return found
+        if (shape, codec) in self._corrections:
+            return self._corrections[shape, codec]
         direct = plan_of(send, codec).algorithm == "direct"
-        similar = [
-            (abs(other.octave - shape.octave), measured != codec, -correction.count, correction)
-            for (other, measured), correction in self._corrections.items()
-            if other._replace(octave=shape.octave) == shape and (measured.name == "none") == direct
-        ]
-        return min(similar, key=lambda each: each[:-1])[-1] if similar else None
+        nearest = None
+        min_distance = None
+        for (other_shape, other_codec), correction in self._corrections.items():
+            differs_only_in_size = other_shape._replace(octave=shape.octave) == shape
+            if not differs_only_in_size or (other_codec.name == "none") != direct:
+                continue
+            distance = (abs(other_shape.octave - shape.octave), other_codec != codec, -correction.count)
+            if min_distance is None or distance < min_distance:
+                nearest = correction
+                min_distance = distance
+        return nearest
 
     def state_dict(self) -> dict[str, Any]:
         return {
@@ -334,8 +391,8 @@ class GroupModel:
             "time": self._time,
             "regime": self.regime,
             "path": None if self.path is None else asdict(self.path),
-            "direct": self._transports[True].state_dict(),
-            "compressed": self._transports[False].state_dict(),
+            "direct": self._transports[_DIRECT].state_dict(),
+            "compressed": self._transports[_COMPRESSED].state_dict(),
             "cells": [
                 [list(shape), str(codec), *asdict(correction).values()]
                 for (shape, codec), correction in self._corrections.items()
@@ -347,22 +404,26 @@ class GroupModel:
             (to_codec(text), feedback, device): Speed(encode_s=encode_s, decode_s=decode_s)
             for text, feedback, device, encode_s, decode_s in state["speeds"]
         }
-        self._time, self.regime = state["time"], state["regime"]
+        self._time = state["time"]
+        self.regime = state["regime"]
         self.path = PathEstimate(**state["path"]) if state.get("path") else None
-        self._transports[True].load_state_dict(state["direct"])
-        self._transports[False].load_state_dict(state["compressed"])
-        names = [entry.name for entry in fields(Correction)]
-        self._corrections = {
-            (Shape(*shape), to_codec(text)): Correction(**dict(zip(names, values, strict=True)))
-            for shape, text, *values in state["cells"]
-        }
+        self._transports[_DIRECT].load_state_dict(state["direct"])
+        self._transports[_COMPRESSED].load_state_dict(state["compressed"])
+        self._corrections = {}
+        for shape, text, extras_s, base_s, count, regime in state["cells"]:
+            correction = Correction(extras_s=extras_s, base_s=base_s, count=count, regime=regime)
+            self._corrections[Shape(*shape), to_codec(text)] = correction
 
 
-def _predicted_s(meter: LinkMeter, num_bytes: int) -> float:
+def _phase_nbytes(call_plan: Plan) -> int:
+    return max(1, call_plan.bytes_sent // max(1, call_plan.phases))
+
+
+def _predict_s(meter: LinkMeter, num_bytes: int) -> float:
     seconds = meter.predict_s(num_bytes)
     assert seconds is not None
     return max(seconds, 1e-9)
 
 
-def _factor(a: float, b: float) -> float:
+def _factor_between(a: float, b: float) -> float:
     return max(a, b) / max(min(a, b), 1e-9)

@@ -13,12 +13,14 @@ from dance.policy.base import Decision, Explanation, Figures, Outcome, Policy, S
 from dance.policy.fixed import Fixed
 
 
-def for_tensor(like: Codec | Policy, target: str) -> tuple[Codec | Policy, bool]:
+def for_tensor(codec_or_policy: Codec | Policy, target: str) -> tuple[Codec | Policy, bool]:
     """Returns the codec or policy of the tensor ``target``, and whether a `PerLayer` rule matched.
 
-    That is ``like`` itself unless it is a policy with rules.
+    That is ``codec_or_policy`` itself unless it is a policy with rules.
     """
-    return like.for_tensor(target) if isinstance(like, Policy) else (like, False)
+    if isinstance(codec_or_policy, Policy):
+        return codec_or_policy.for_tensor(target)
+    return codec_or_policy, False
 
 
 class PerLayer(Policy):
@@ -40,50 +42,56 @@ class PerLayer(Policy):
     """
 
     def __init__(self, rules: Mapping[str, Like | Policy], default: Like | Policy) -> None:
-        self._rules = [(pattern, _policy(each)) for pattern, each in rules.items()]
-        self._default = _policy(default)
+        self._rules = [(pattern, _as_policy(codec_or_policy)) for pattern, codec_or_policy in rules.items()]
+        self._default = _as_policy(default)
         self._latest_asked = self._default
         # One policy may serve several patterns.
-        self._policies = list(dict.fromkeys([*(policy for _, policy in self._rules), self._default]))
-        self._lengths = [0] * len(self._policies)
+        rule_policies = [policy for _, policy in self._rules]
+        self._policies = list(dict.fromkeys([*rule_policies, self._default]))
+        self._lengths = [0] * len(self._policies)  # of their measurements, in the last call of `figures`
 
     def __repr__(self) -> str:
-        rules = ", ".join(f"{pattern!r}: {_shown(policy)}" for pattern, policy in self._rules)
-        return f"PerLayer({{{rules}}}, {_shown(self._default)})"
+        rules = ", ".join(f"{pattern!r}: {_format_policy(policy)}" for pattern, policy in self._rules)
+        return f"PerLayer({{{rules}}}, {_format_policy(self._default)})"
 
     def rule_of(self, target: str) -> Codec | Policy | None:
         """Returns the codec or policy of the first pattern that matches, None if none does."""
-        policy = self._matching(target)
-        return None if policy is None else _plain(policy)
+        policy = self._match_rule(target)
+        return None if policy is None else _unwrap_fixed(policy)
 
     @property
     def default(self) -> Codec | Policy:
         """The codec or policy of names that no pattern matches."""
-        return _plain(self._default)
+        return _unwrap_fixed(self._default)
 
     def for_tensor(self, target: str) -> tuple[Codec | Policy, bool]:
         rule = self.rule_of(target)
-        return for_tensor(self.default if rule is None else rule, target)[0], rule is not None
+        outer = self.default if rule is None else rule
+        innermost, _ = for_tensor(outer, target)  # it may have rules of its own
+        return innermost, rule is not None
 
     @property
     def log(self) -> list[Decision]:  # type: ignore[override]  # made of other logs, so it cannot be set
         return [decision for policy in self._policies for decision in policy.log]
 
-    def _matching(self, target: str) -> Policy | None:
-        return next((policy for pattern, policy in self._rules if fnmatchcase(target, pattern)), None)
+    def _match_rule(self, target: str) -> Policy | None:
+        for pattern, policy in self._rules:
+            if fnmatchcase(target, pattern):
+                return policy
+        return None
 
-    def _of(self, send: Send) -> Policy:
-        return self._matching(send.target) or self._default
+    def _get_policy(self, send: Send) -> Policy:
+        return self._match_rule(send.target) or self._default
 
     def choose(self, send: Send) -> Codec:
-        self._latest_asked = self._of(send)
+        self._latest_asked = self._get_policy(send)
         return self._latest_asked.choose(send)
 
     def explain(self, send: Send) -> Explanation:
-        return self._of(send).explain(send)
+        return self._get_policy(send).explain(send)
 
     def observe(self, send: Send, codec: Codec, outcome: Outcome) -> None:
-        self._of(send).observe(send, codec, outcome)
+        self._get_policy(send).observe(send, codec, outcome)
 
     def shares(self, call: int) -> bool:
         return self._latest_asked.shares(call)
@@ -91,7 +99,7 @@ class PerLayer(Policy):
     def figures(self) -> Figures:
         """Returns the concatenated measurements of all nested policies."""
         figures = [policy.figures() for policy in self._policies]
-        self._lengths = [each.size for each in figures]
+        self._lengths = [vector.size for vector in figures]
         return np.concatenate(figures)
 
     def agree(self, figures: Figures) -> None:
@@ -109,19 +117,20 @@ class PerLayer(Policy):
                 f"per-layer policy: expected the state of {len(self._policies)} policies, "
                 f"got {len(state['policies'])}; build it with the rules it was saved with"
             )
-        for policy, each in zip(self._policies, state["policies"], strict=True):
-            policy.load_state_dict(each)
+        for policy, policy_state in zip(self._policies, state["policies"], strict=True):
+            policy.load_state_dict(policy_state)
 
 
-def _policy(each: Like | Policy) -> Policy:
-    return Fixed(each) if isinstance(each, (str, Codec)) else each
+def _as_policy(codec_or_policy: Like | Policy) -> Policy:
+    return Fixed(codec_or_policy) if isinstance(codec_or_policy, (str, Codec)) else codec_or_policy
 
 
-def _shown(policy: Policy) -> str:
-    part = _plain(policy)
-    return repr(str(part) if isinstance(part, Codec) else part)
+def _format_policy(policy: Policy) -> str:
+    if type(policy) is Fixed:
+        return repr(str(policy.codec))
+    return repr(policy)
 
 
-def _plain(policy: Policy) -> Codec | Policy:
+def _unwrap_fixed(policy: Policy) -> Codec | Policy:
     """Returns the codec of a `Fixed`, so that collectives need not ask a policy."""
     return policy.codec if type(policy) is Fixed else policy

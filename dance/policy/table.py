@@ -10,9 +10,8 @@ import json
 import math
 from collections.abc import Callable, Mapping, Sequence, Sized
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any, Protocol, TypeAlias, TypeVar
 
 import numpy as np
 import numpy.typing as npt
@@ -22,15 +21,30 @@ from dance.base.read_text import located, read_json
 from dance.codecs import Codec, Uncompressed
 from dance.codecs import codec as to_codec
 from dance.policy.base import ALONE, Cost, Explanation, Send, decision_key, packet_nbytes
-from dance.policy.candidates import CandidateCodecs, explanation
+from dance.policy.candidates import CandidateCodecs, make_explanation
 from dance.policy.consensus import ConsensusPolicy
 
 FORMAT = "dance calibration"
 VERSION = 1
 Array = npt.NDArray[np.float64]
 T = TypeVar("T")
+# Converts an entry of a file; ``[f]`` applies f to each item of a list.
+Reader: TypeAlias = "Callable[[Any], object] | list[Callable[[Any], object]]"
 _AXES = ("numels", "mbps", "deviations")
-_GAIN = 0.04  # least predicted saving for a change of the codec
+_MIN_GAIN = 0.04  # least predicted saving for a change of the codec
+
+
+class TimingTable(Protocol):
+    """What a `Calibration` and the table of GAN recipes have in common."""
+
+    @property
+    def mbps(self) -> Sequence[float]: ...
+
+    @property
+    def seconds(self) -> Array: ...
+
+    @property
+    def about(self) -> Mapping[str, object]: ...
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -68,18 +82,20 @@ class Calibration:
         Interpolation is linear in the logarithms of size, rate and seconds, and in the deviation. Beyond the
         ends of an axis it takes the last entry, with seconds scaled by the size or the rate.
         """
-        table, scale = np.log(self.seconds), 0.0
-        for axis, value in ((self.numels, float(max(numel, 1))), (self.mbps, mbps)):
-            inside = min(max(value, axis[0]), axis[-1])
-            scale += math.log(value / inside) * (1.0 if axis is self.numels else -1.0)
-            table = interpolate(table, np.log(np.array(axis, dtype=np.float64)), math.log(inside))
-        table = interpolate(table, np.array(self.deviations), deviation)
-        return np.exp(table + scale)
+        numel = max(numel, 1)
+        clipped_numel = min(max(numel, self.numels[0]), self.numels[-1])
+        clipped_mbps = min(max(mbps, self.mbps[0]), self.mbps[-1])
+        log_seconds = np.log(self.seconds)
+        log_seconds = interpolate(log_seconds, np.log(self.numels), math.log(clipped_numel))
+        log_seconds = interpolate(log_seconds, np.log(self.mbps), math.log(clipped_mbps))
+        log_seconds = interpolate(log_seconds, np.array(self.deviations), deviation)
+        log_scale = math.log(numel / clipped_numel) - math.log(mbps / clipped_mbps)
+        return np.exp(log_seconds + log_scale)
 
     def to_json(self) -> str:
         """Returns the text of the file."""
         values = {name: getattr(self, name) for name in ("collective", "world", *_AXES)}
-        return table_json(FORMAT, self, **values, codecs=[str(each) for each in self.codecs])
+        return table_json(FORMAT, self, **values, codecs=[str(codec) for codec in self.codecs])
 
 
 def interpolate(table: Array, axis: Array, value: float) -> Array:
@@ -89,14 +105,14 @@ def interpolate(table: Array, axis: Array, value: float) -> Array:
         return np.asarray(table[0])
     if high == len(axis):
         return np.asarray(table[-1])
-    part = (value - axis[high - 1]) / (axis[high] - axis[high - 1])
-    return np.asarray((1.0 - part) * table[high - 1] + part * table[high])
+    weight = (value - axis[high - 1]) / (axis[high] - axis[high - 1])
+    return np.asarray((1.0 - weight) * table[high - 1] + weight * table[high])
 
 
-def checked_seconds(table: Any, axes: Sequence[str], choices: Sized) -> Array:
+def checked_seconds(table: TimingTable, axes: Sequence[str], choices: Sized) -> Array:
     """Returns ``table.seconds``. Raises ValueError unless they fit its ``axes`` and ``choices``."""
     for name in axes:
-        axis = [*getattr(table, name)]
+        axis = list(getattr(table, name))
         if not axis or axis != sorted(set(axis)) or axis[0] < 0 or not math.isfinite(axis[-1]):
             raise ValueError(f"expected rising {name}, got {axis}")
     if table.mbps[0] <= 0.0 or not len(choices):
@@ -108,40 +124,51 @@ def checked_seconds(table: Any, axes: Sequence[str], choices: Sized) -> Array:
     return seconds
 
 
-def table_json(form: str, table: Any, **values: Any) -> str:
-    """Returns the JSON text of a table of the format ``form``, with ``values`` as further entries."""
-    head = {"format": form, "version": VERSION, "about": dict(table.about)}
+def table_json(format_name: str, table: TimingTable, **values: object) -> str:
+    """Returns the JSON text of a table with its ``format_name``, and ``values`` as further entries."""
+    head = {"format": format_name, "version": VERSION, "about": dict(table.about)}
     return json.dumps({**head, **values, "seconds": table.seconds.tolist()}, indent=1)
 
 
-def read_table(path: str | Path, form: str, make: Callable[..., T], command: str, **readers: Any) -> T:
-    """Reads a file of `table_json`. ``readers`` convert further entries; ``[f]`` applies f to each item."""
+def read_table(
+    path: str | Path, format_name: str, make: Callable[..., T], command: str, **readers: Reader
+) -> T:
+    """Reads a file of `table_json`. ``readers`` convert further entries; ``command`` writes such files."""
     with located("", f"; no calibration can be read; make one: {command}"):
         values = read_json(path)
-    readers |= {"about": dict, "mbps": [_number], "deviations": [_number], "seconds": np.float64}
+    readers |= {"about": dict, "mbps": [_read_float], "deviations": [_read_float], "seconds": np.float64}
     with located(f"{path}: ", f"; make a new one: {command}"):
-        if not isinstance(values, dict) or values.pop("format", None) != form:
-            raise ValueError(f"expected an object of format {form!r}")
+        if not isinstance(values, dict) or values.pop("format", None) != format_name:
+            raise ValueError(f"expected an object of format {format_name!r}")
         if (version := values.pop("version", None)) != VERSION:
             raise ValueError(f"expected version {VERSION}, got {version!r}")
-        if odd := values.keys() ^ readers.keys():
-            raise ValueError(f"missing or unknown entries: {', '.join(sorted(odd))}")
-        return make(**{name: _entry(name, values[name], read) for name, read in readers.items()})
+        if mismatched := values.keys() ^ readers.keys():
+            raise ValueError(f"missing or unknown entries: {', '.join(sorted(mismatched))}")
+        return make(**{name: _read_entry(name, values[name], read) for name, read in readers.items()})
 
 
-def _entry(name: str, value: Any, read: Any) -> Any:
-    if isinstance(read, list) and not isinstance(value, list):
+def _read_entry(name: str, value: Any, reader: Reader) -> object:
+    if isinstance(reader, list) and not isinstance(value, list):
         raise ValueError(f"expected a list of {name}, got {type(value).__name__}")
     try:
-        return tuple(map(read[0], value)) if isinstance(read, list) else read(value)
+        if isinstance(reader, list):
+            [read_item] = reader
+            return tuple(read_item(item) for item in value)
+        return reader(value)
     except (TypeError, ValueError) as error:
         raise ValueError(f"{name}: {error}") from None
 
 
-def _number(value: Any, *, whole: bool = False) -> float:
-    if type(value) not in (int, float) or (whole and value % 1):
-        raise ValueError(f"expected a {'whole ' * whole}number, got {value!r}")
-    return int(value) if whole else float(value)
+def _read_float(value: object) -> float:
+    if isinstance(value, bool) or not isinstance(value, (int, float)):
+        raise ValueError(f"expected a number, got {value!r}")
+    return float(value)
+
+
+def _read_int(value: object) -> int:
+    if isinstance(value, bool) or not isinstance(value, (int, float)) or value % 1 != 0:
+        raise ValueError(f"expected a whole number, got {value!r}")
+    return int(value)
 
 
 def read_calibration(path: str | Path) -> Calibration:
@@ -159,9 +186,25 @@ def read_calibration(path: str | Path) -> Calibration:
     Example:
         >>> calibration = dance.policy.read_calibration("calibration.json")
     """
-    whole = partial(_number, whole=True)
-    entries = {"collective": str, "world": whole, "numels": [whole], "codecs": [to_codec]}
-    return read_table(path, FORMAT, Calibration, "dance calibrate", **entries)
+    return read_table(
+        path,
+        FORMAT,
+        Calibration,
+        "dance calibrate",
+        collective=str,
+        world=_read_int,
+        numels=[_read_int],
+        codecs=[to_codec],
+    )
+
+
+@dataclass
+class _Lookup:
+    """The codec to take, the cost of each candidate (None: the link is not measured), and the reason."""
+
+    codec: Codec
+    costs: Mapping[Codec, Cost | None]
+    reason: str
 
 
 class Table(ConsensusPolicy):
@@ -182,72 +225,78 @@ class Table(ConsensusPolicy):
     """
 
     def __init__(self, calibration: Calibration | str | Path, *, max_error: float | None = None) -> None:
-        self.calibration = (
-            calibration if isinstance(calibration, Calibration) else read_calibration(calibration)
-        )
+        if not isinstance(calibration, Calibration):
+            calibration = read_calibration(calibration)
+        self.calibration = calibration
         super().__init__(f"table {max_error} {self.calibration.to_json()}")
         self._candidates = CandidateCodecs({"": self.calibration.codecs}, max_error)
-        self._current: dict[tuple[Any, ...], Codec] = {}  # by `decision_key`
+        self._current: dict[tuple[object, ...], Codec] = {}  # by `decision_key`
 
     def __repr__(self) -> str:
-        made = self.calibration
-        return f"Table({made.collective} over {made.world} ranks, max_error={self._candidates.max_error})"
+        subject = f"{self.calibration.collective} over {self.calibration.world} ranks"
+        return f"Table({subject}, max_error={self._candidates.max_error})"
 
     def _decide(self, send: Send) -> Codec:
         key = decision_key(send)
         current = self._current.get(key)
         if not send.is_collective:
-            chosen = self._look_up(send, current)[0]
+            chosen = self._look_up(send, current).codec
         else:
             self._count_call(send)
-            settled = (send.kind, send.target, send.numel)
-            if settled not in self._settled:
-                self._settled[settled] = self._look_up(send, current)[0]
-            chosen = self._settled[settled]
+            cache_key = (send.kind, send.target, send.numel)
+            if cache_key not in self._settled:
+                self._settled[cache_key] = self._look_up(send, current).codec
+            chosen = self._settled[cache_key]
             self._record_choice(send, chosen, changed=chosen != current)
         self._current[key] = chosen
         return chosen
 
-    def _look_up(self, send: Send, current: Codec | None) -> tuple[Codec, dict[Codec, Cost | None], str]:
-        """Returns the codec to take, the cost of each candidate (None: link not measured), and the reason."""
+    def _look_up(self, send: Send, current: Codec | None) -> _Lookup:
+        """Selects the fastest codec, or keeps ``current`` if that is nearly as fast."""
         if send.is_alone:
-            return Uncompressed(), {Uncompressed(): None}, ALONE
-        made = (self.calibration.collective, self.calibration.world)
-        if made != ((send.kind, send.world) if send.is_collective else (made[0], 2)):
-            raise ValueError(
-                f"table: calibrated for {made[0]} over {made[1]} ranks, asked for {send.kind} over "
-                f"{send.world if send.is_collective else 2}; calibrate that: dance calibrate --help"
-            )
+            return _Lookup(Uncompressed(), {Uncompressed(): None}, ALONE)
+        self._check_calibrated(send)
         candidates = self._candidates.of(send)
-        link = self._link(send)
+        link = self._estimate_link(send)
         if link is None:
-            smallest = min(candidates, key=lambda each: packet_nbytes(each, send))
-            return smallest, dict.fromkeys(candidates), "the link is not measured yet: the smallest packet"
-        found = self.calibration.at(send.numel, link.rate_mbps, link.deviation).tolist()
-        seconds = dict(zip(self.calibration.codecs, found, strict=True))
-        costs: dict[Codec, Cost | None] = {each: Cost(total_s=seconds[each]) for each in candidates}
-        best = min(candidates, key=seconds.__getitem__)
-        state = f"a link of {link.rate_mbps:.3g} Mbit/s, deviation {link.deviation:.0%}"
-        if current is not None and current in costs and seconds[best] > (1.0 - _GAIN) * seconds[current]:
-            return current, costs, f"{best} would save less than {_GAIN:.0%} on {state}"
-        return best, costs, f"the least time calibrated for {state}"
+            smallest = min(candidates, key=lambda codec: packet_nbytes(codec, send))
+            reason = "the link is not measured yet: the smallest packet"
+            return _Lookup(smallest, dict.fromkeys(candidates), reason)
 
-    def _link(self, send: Send) -> LinkEstimate | None:
+        row = self.calibration.at(send.numel, link.rate_mbps, link.deviation).tolist()
+        seconds = dict(zip(self.calibration.codecs, row, strict=True))
+        costs = {codec: Cost(total_s=seconds[codec]) for codec in candidates}
+        fastest = min(candidates, key=lambda codec: seconds[codec])
+        link_text = f"a link of {link.rate_mbps:.3g} Mbit/s, deviation {link.deviation:.0%}"
+        if current in costs and seconds[fastest] > (1.0 - _MIN_GAIN) * seconds[current]:
+            return _Lookup(current, costs, f"{fastest} would save less than {_MIN_GAIN:.0%} on {link_text}")
+        return _Lookup(fastest, costs, f"the least time calibrated for {link_text}")
+
+    def _check_calibrated(self, send: Send) -> None:
+        calibration = self.calibration
+        world = send.world if send.is_collective else 2
+        if world != calibration.world or (send.is_collective and send.kind != calibration.collective):
+            raise ValueError(
+                f"table: calibrated for {calibration.collective} over {calibration.world} ranks, "
+                f"asked for {send.kind} over {world}; calibrate that: dance calibrate --help"
+            )
+
+    def _estimate_link(self, send: Send) -> LinkEstimate | None:
         """Returns the agreed link of a collective or the slowest one of a packet, None if not measured."""
         if send.is_collective:
             return self._model.link.estimate()  # without the round trips, which no codec saves
-        estimates = [link.estimate() for link in send.links]
-        known = [each for each in estimates if each is not None]
-        complete = known and len(known) == len(estimates)
-        return min(known, key=lambda each: each.rate_mbps) if complete else None
+        estimates = [estimate for link in send.links if (estimate := link.estimate()) is not None]
+        if len(estimates) < len(send.links):
+            return None
+        return min(estimates, key=lambda estimate: estimate.rate_mbps, default=None)
 
     def _cost(self, send: Send, codec: Codec) -> Cost | None:
-        return self._look_up(send, codec)[1][codec]
+        return self._look_up(send, codec).costs[codec]
 
     def explain(self, send: Send) -> Explanation:
         """Returns what `choose` would choose for ``send`` now, with the calibrated time of each candidate."""
-        chosen, costs, reason = self._look_up(send, self._current.get(decision_key(send)))
-        return explanation(send, costs, chosen, reason, send.budget_s)
+        lookup = self._look_up(send, self._current.get(decision_key(send)))
+        return make_explanation(send, lookup.costs, lookup.codec, lookup.reason, send.budget_s)
 
     def state_dict(self) -> dict[str, Any]:
         current = [[list(key), str(codec)] for key, codec in self._current.items()]

@@ -7,6 +7,7 @@ to uint16 on the way to NumPy, to bfloat16 on the way back.
 from __future__ import annotations
 
 import ctypes
+from typing import Any
 
 import numpy as np
 
