@@ -17,17 +17,21 @@ import numpy.typing as npt
 _HAZARD = 1.0 / 250.0
 _OUTLIERS = 0.05  # share of outliers among observations: stalls of the scheduler, losses
 # Density of an outlier and of a new level: uniform over ten units, a factor of 150 either way in logarithms.
-_WIDE = 0.1
+_UNIFORM_DENSITY = 0.1
 # Prior of a level's noise: inverse gamma of shape 2 around a deviation of 0.15 (a Student t of 4 degrees).
 _SHAPE = 2.0
 _SCALE = _SHAPE * 0.15**2
-_SURE = 0.9  # probability at which a change is declared
-_MOST = 40  # most hypotheses; beyond this the less likely half is dropped
+_CHANGE_PROBABILITY = 0.9  # probability at which a change is declared
+_MAX_RUNS = 40  # most hypotheses; beyond this the less likely half is dropped
+
+# Rows of the table of runs. A weight counts observations without outliers; squares are those around the mean.
+_ROWS = 5
+_LENGTH, _PROBABILITY, _WEIGHT, _MEAN, _SQUARES = range(_ROWS)
 
 _GAINS = (0.2, 0.5)  # of the exponential smoothing
-_FEW = 4  # least number of values for a drift
-_BETTER = 0.95  # smoothing must reduce the errors by this factor, so that noise is not mistaken for drift
-_MOST_ERROR = 0.3  # errors are clipped to this, which limits the effect of outliers
+_MIN_VALUES = 4  # least number of values for a drift
+_MAX_ERROR_RATIO = 0.95  # of smoothing to no smoothing, so that noise is not mistaken for drift
+_MAX_ERROR = 0.3  # errors are clipped to this, which limits the effect of outliers
 
 
 class ChangeDetector:
@@ -39,9 +43,7 @@ class ChangeDetector:
     """
 
     def __init__(self) -> None:
-        # Rows: length, probability, weight (number of observations without outliers), mean, squared
-        # differences.
-        self._runs: npt.NDArray[np.float64] = np.zeros((5, 0))
+        self._runs: npt.NDArray[np.float64] = np.zeros((_ROWS, 0))  # one column per run, longest first
         self.length = 0
         """Length of the present level, in observations."""
 
@@ -59,42 +61,46 @@ class ChangeDetector:
         density = np.sqrt((shape - 0.25 + 0.03125 / shape) / (np.pi * spread))
         density *= np.exp(-(shape + 0.5) * np.log1p(difference * difference / spread))
         density *= 1.0 - _OUTLIERS
-        mixed = density + _OUTLIERS * _WIDE
-        counts = density / mixed
-        runs = np.empty((5, length.size + 1))
-        runs[0, :-1] = length + 1.0
-        runs[1, :-1] = probability * mixed * (1.0 - _HAZARD)
-        runs[2, :-1] = weight + counts
-        step = difference * counts / runs[2, :-1]
-        runs[3, :-1] = mean + step
-        runs[4, :-1] = squares + step * weight * difference
-        runs[:, -1] = (1.0, _HAZARD * _WIDE if length.size else 1.0, 1.0, value, 0.0)
-        runs[1] /= runs[1].sum()
+        likelihood = density + _OUTLIERS * _UNIFORM_DENSITY
+        inlier_probability = density / likelihood
+
+        # Each run grows by this observation, and a new one begins with it.
+        runs = np.empty((_ROWS, length.size + 1))
+        runs[_LENGTH, :-1] = length + 1.0
+        runs[_PROBABILITY, :-1] = probability * likelihood * (1.0 - _HAZARD)
+        runs[_WEIGHT, :-1] = weight + inlier_probability
+        step = difference * inlier_probability / runs[_WEIGHT, :-1]
+        runs[_MEAN, :-1] = mean + step
+        runs[_SQUARES, :-1] = squares + step * weight * difference
+        new_probability = _HAZARD * _UNIFORM_DENSITY if length.size else 1.0
+        runs[:, -1] = (1.0, new_probability, 1.0, value, 0.0)
+        runs[_PROBABILITY] /= runs[_PROBABILITY].sum()
         self._runs = runs
         self.length += 1
-        self._decide()
+        self._prune_runs()
         return self.length
 
-    def _decide(self) -> None:
-        """Declares a change if a newer run is almost certainly the present level."""
-        length, probability = self._runs[0], self._runs[1]
-        if probability[0] < 1.0 - _SURE:  # the first and longest run is the present level
+    def _prune_runs(self) -> None:
+        """Declares a change if a newer run is almost surely the present level, or drops unlikely runs."""
+        length = self._runs[_LENGTH]
+        probability = self._runs[_PROBABILITY]
+        if probability[0] < 1.0 - _CHANGE_PROBABILITY:  # the first and longest run is the present level
             self.length = int(length[1 + probability[1:].argmax()])
-            self._keep(length <= self.length)
-        elif length.size > _MOST:
-            likely = probability >= np.partition(probability, -_MOST // 2)[-_MOST // 2]
+            self._keep_runs(length <= self.length)
+        elif length.size > _MAX_RUNS:
+            likely = probability >= np.partition(probability, -_MAX_RUNS // 2)[-_MAX_RUNS // 2]
             likely[0] = True
-            self._keep(likely)
+            self._keep_runs(likely)
 
-    def _keep(self, which: npt.NDArray[np.bool_]) -> None:
-        self._runs = self._runs[:, which]
-        self._runs[1] /= self._runs[1].sum()
+    def _keep_runs(self, mask: npt.NDArray[np.bool_]) -> None:
+        self._runs = self._runs[:, mask]
+        self._runs[_PROBABILITY] /= self._runs[_PROBABILITY].sum()
 
     def state_dict(self) -> dict[str, Any]:
         return {"runs": self._runs.tolist(), "length": self.length}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
-        self._runs = np.array(state["runs"], dtype=np.float64).reshape(5, -1)
+        self._runs = np.array(state["runs"], dtype=np.float64).reshape(_ROWS, -1)
         self.length = int(state["length"])
 
 
@@ -104,25 +110,28 @@ def drift(values: Sequence[float]) -> float:
     It is the last level of the exponential smoothing with the smallest sum of one-step prediction errors,
     each clipped to 0.3, provided that smoothing predicts better than the constant 0.
     """
-    if len(values) < _FEW:
+    if len(values) < _MIN_VALUES:
         return 0.0
-    least, now = _BETTER * _errors(values, 0.0)[0], 0.0
+    constant_error, _ = _smooth(values, gain=0.0)
+    best_error = _MAX_ERROR_RATIO * constant_error
+    best_level = 0.0
     for gain in _GAINS:
-        errors, level = _errors(values, gain)
-        if errors < least:
-            least, now = errors, level
-    return now
+        error, level = _smooth(values, gain)
+        if error < best_error:
+            best_error = error
+            best_level = level
+    return best_level
 
 
-def _errors(values: Sequence[float], gain: float) -> tuple[float, float]:
+def _smooth(values: Sequence[float], gain: float) -> tuple[float, float]:
     """Returns the sum of the absolute errors of a smoothing, and its last level."""
-    errors = level = 0.0
+    total_error = level = 0.0
     for value in values:
         error = value - level
-        if error > _MOST_ERROR:  # comparisons are several times as fast as min and max
-            error = _MOST_ERROR
-        elif error < -_MOST_ERROR:
-            error = -_MOST_ERROR
-        errors += error if error > 0.0 else -error
+        if error > _MAX_ERROR:  # comparisons are several times as fast as min and max
+            error = _MAX_ERROR
+        elif error < -_MAX_ERROR:
+            error = -_MAX_ERROR
+        total_error += error if error > 0.0 else -error
         level += gain * error
-    return errors, level
+    return total_error, level

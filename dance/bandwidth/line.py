@@ -25,7 +25,7 @@ import numpy as np
 import numpy.typing as npt
 
 _EFFICIENCY = 2.0  # variance of these medians, relative to that of least squares
-_BURST = 0.7  # a negative intercept must reduce the errors by this factor
+_BURST_ERROR_RATIO = 0.7  # a negative intercept must reduce the errors by this factor
 
 Floats = npt.NDArray[np.float64]
 
@@ -56,48 +56,53 @@ class LinearTimeModel:
 
 def fit(sizes: Sequence[int], times: Sequence[float], latency_s: float = 0.0) -> LinearTimeModel:
     """Fits deliveries of ``sizes`` bytes in ``times`` seconds, all above 0; ``latency_s`` is the prior."""
-    ratios = [seconds / num_bytes for num_bytes, seconds in zip(sizes, times, strict=True)]
-    least_s = min(ratios)
+    times_per_byte = [seconds / num_bytes for num_bytes, seconds in zip(sizes, times, strict=True)]
+    least_s = min(times_per_byte)
     latency_s = min(latency_s, 0.5 * min(times))
     if len(set(sizes)) == 1:
         slope = (median(times) - latency_s) / sizes[0]
         return LinearTimeModel(intercept_s=latency_s, slope_s=slope, least_s=least_s)
-    x, t = np.array((0, *sizes), dtype=np.float64), np.array((latency_s, *times))
-    slope = _slope(x, t)
+    # The prior is a delivery of 0 bytes.
+    all_sizes = np.array((0, *sizes), dtype=np.float64)
+    all_times = np.array((latency_s, *times))
+    slope = _fit_slope(all_sizes, all_times)
     if slope <= 0.0:
-        return LinearTimeModel(intercept_s=0.0, slope_s=median(ratios), least_s=least_s)
-    weights = 1.0 / t[1:]
-    residuals = t - slope * x
+        return LinearTimeModel(intercept_s=0.0, slope_s=median(times_per_byte), least_s=least_s)
+    weights = 1.0 / all_times[1:]
+    residuals = all_times - slope * all_sizes
     intercept = _weighted_median(residuals, np.concatenate(((weights.max(),), weights)))
     line = LinearTimeModel(intercept_s=intercept, slope_s=slope, least_s=least_s)
     if intercept >= 0.0:
         return line
     # Assume a burst only if it explains much of the error of a line without it.
-    plain = LinearTimeModel(intercept_s=0.0, slope_s=median(ratios), least_s=least_s)
-    return line if _missed(sizes, times, line) < _BURST * _missed(sizes, times, plain) else plain
+    without_burst = LinearTimeModel(intercept_s=0.0, slope_s=median(times_per_byte), least_s=least_s)
+    if _sum_errors(sizes, times, line) < _BURST_ERROR_RATIO * _sum_errors(sizes, times, without_burst):
+        return line
+    return without_burst
 
 
-def _missed(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> float:
+def _sum_errors(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> float:
     """Returns the errors |log(seconds / predicted)|, each up to 1, summed with the sizes as weights."""
-    misses = _misses(sizes, times, line)
-    return sum(min(miss, 1.0) * x for x, miss in zip(sizes, misses, strict=True))
+    errors = _log_errors(sizes, times, line)
+    return sum(min(error, 1.0) * size for size, error in zip(sizes, errors, strict=True))
 
 
-def _misses(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> list[float]:
-    return [abs(math.log(t / line.seconds(x))) for x, t in zip(sizes, times, strict=True)]
+def _log_errors(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> list[float]:
+    return [abs(math.log(seconds / line.seconds(size))) for size, seconds in zip(sizes, times, strict=True)]
 
 
-def _slope(x: Floats, t: Floats) -> float:
-    first, second = _pairs(x.size)
-    across = x.take(second) - x.take(first)
-    roots = np.sqrt(x)
-    weights = np.abs(across) / np.maximum(roots.take(first), roots.take(second))
-    across[across == 0.0] = 1.0  # their weight is 0
-    return _weighted_median((t.take(second) - t.take(first)) / across, weights)
+def _fit_slope(sizes: Floats, times: Floats) -> float:
+    """Returns the weighted median of the slopes between all pairs of deliveries."""
+    first, second = _index_pairs(sizes.size)
+    size_gaps = sizes.take(second) - sizes.take(first)
+    roots = np.sqrt(sizes)
+    weights = np.abs(size_gaps) / np.maximum(roots.take(first), roots.take(second))
+    size_gaps[size_gaps == 0.0] = 1.0  # their weight is 0
+    return _weighted_median((times.take(second) - times.take(first)) / size_gaps, weights)
 
 
 @cache
-def _pairs(size: int) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.intp]]:
+def _index_pairs(size: int) -> tuple[npt.NDArray[np.intp], npt.NDArray[np.intp]]:
     return np.triu_indices(size, k=1)
 
 
@@ -107,23 +112,36 @@ def _weighted_median(values: Floats, weights: Floats) -> float:
     return float(values[order[total.searchsorted(0.5 * total[-1])]])
 
 
-def deviations(
-    sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel
-) -> tuple[float, float, float, float]:
-    """Returns the uncertainty of a fitted ``line`` by the formulas of least squares, with robust noise.
+@dataclass(kw_only=True)
+class Uncertainty:
+    """Standard deviations of a fitted line."""
 
-    Standard deviations: of one delivery, relative to its predicted seconds, and of the line's slope. Then the
-    size in bytes at which the line is most certain, and the standard deviation of its seconds there.
-    """
-    expected = [line.seconds(num_bytes) for num_bytes in sizes]
-    misses = _misses(sizes, times, line)
+    delivery: float  # of one delivery, relative to its predicted seconds
+    slope_s: float
+    center_s: float  # of the line's seconds at ``center_bytes``, where it is most certain
+    center_bytes: float
+
+
+def estimate_uncertainty(sizes: Sequence[int], times: Sequence[float], line: LinearTimeModel) -> Uncertainty:
+    """Returns the uncertainty of a fitted ``line`` by the formulas of least squares, with robust noise."""
+    count = len(sizes)
+    noise = 1.4826 * median(_log_errors(sizes, times, line))  # the standard deviation, if errors are normal
     # The prior is a noise of 15 %, with the weight of four deliveries; the fit used up two.
-    variance = (len(misses) * (1.4826 * median(misses)) ** 2 + 4 * 0.15**2) / (len(misses) + 2)
+    variance = (count * noise**2 + 4 * 0.15**2) / (count + 2)
+
+    predictions_s = [line.seconds(size) for size in sizes]
+    weights = [1.0 / (seconds * seconds) for seconds in predictions_s]
     # Include the delivery of 0 bytes, whose weight grows with the number of deliveries.
-    weights = [1.0 / (p * p) for p in expected]
-    total = sum(weights)
-    root = math.sqrt(len(weights)) * max(weights)
-    center = sum(w * x for w, x in zip(weights, sizes, strict=True)) / (total + root)
-    across = sum(w * (x - center) ** 2 for w, x in zip(weights, sizes, strict=True)) + root * center * center
-    of_medians = _EFFICIENCY * variance
-    return math.sqrt(variance), math.sqrt(of_medians / across), center, math.sqrt(of_medians / (total + root))
+    origin_weight = math.sqrt(count) * max(weights)
+    total_weight = sum(weights) + origin_weight
+    center = sum(weight * size for weight, size in zip(weights, sizes, strict=True)) / total_weight
+    spread = sum(weight * (size - center) ** 2 for weight, size in zip(weights, sizes, strict=True))
+    spread += origin_weight * center * center
+
+    fit_variance = _EFFICIENCY * variance
+    return Uncertainty(
+        delivery=math.sqrt(variance),
+        slope_s=math.sqrt(fit_variance / spread),
+        center_s=math.sqrt(fit_variance / total_weight),
+        center_bytes=center,
+    )

@@ -17,10 +17,10 @@ from dance.base.read_text import located, read_text
 T = TypeVar("T")
 
 _BETWEEN_RATES = re.compile(r"/(?!\s*s(?:ec|$|/))")  # not the slash in Mbit/s
-_SOME = r"\d+\s*(?:-\s*\d*\s*)?"
-_CLAUSE = re.compile(rf"(?P<nodes>{_SOME}(?:,\s*{_SOME})*):(?P<value>.*)")
-_HERE = "{node}"
-_LARGEST = 10**6  # size limit of a file of clauses, in bytes
+_NODE_RANGE = r"\d+\s*(?:-\s*\d*\s*)?"
+_CLAUSE = re.compile(rf"(?P<nodes>{_NODE_RANGE}(?:,\s*{_NODE_RANGE})*):(?P<value>.*)")
+_NODE_PLACEHOLDER = "{node}"
+_MAX_FILE_NBYTES = 10**6  # size limit of a file of clauses, in bytes
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -45,9 +45,9 @@ class Link:
     trace: Trace | None = None
 
     def __post_init__(self) -> None:
-        for what, rate in (("rate_mbps", self.rate_mbps), ("down_mbps", self.down_mbps)):
+        for name, rate in (("rate_mbps", self.rate_mbps), ("down_mbps", self.down_mbps)):
             if rate is not None and not rate > 0.0:
-                raise ValueError(f"link: expected {what} above 0, got {rate}")
+                raise ValueError(f"link: expected {name} above 0, got {rate}")
         if not 0.0 <= self.delay_s < math.inf:
             raise ValueError(f"link: expected a finite delay_s of at least 0, got {self.delay_s}")
 
@@ -84,15 +84,13 @@ def parse_link(text: str) -> Link:
         >>> dance.bandwidth.parse_link("10mbit,5ms").rate_mbps
         10.0
     """
-    head, comma, last = text.strip().rpartition(",")
-    delay_s = parse_seconds(last) if comma else None
-    rates = text.strip() if delay_s is None else head
-    delay_s = delay_s or 0.0
+    rates, delay_s = _split_off_delay(text.strip())
     if is_synthetic(rates):
         return Link(trace=parse_trace(rates), delay_s=delay_s)
     with located(f"link {text[:200]!r}: "):
         mbps = [parse_mbps(rate) for rate in _BETWEEN_RATES.split(rates)]
-    up, down = mbps[0], mbps[-1]
+    up = mbps[0]
+    down = mbps[-1]
     if len(mbps) <= 2 and up is not None and down is not None:
         return Link(rate_mbps=up, down_mbps=down if len(mbps) == 2 else None, delay_s=delay_s)
     if isfile(expanduser(rates)):
@@ -102,6 +100,15 @@ def parse_link(text: str) -> Link:
         f"link {text[:200]!r}: expected 10mbit,5ms or 10mbit/50mbit,5ms (up/down), a trace's path, or a "
         "synthetic trace such as steps:100,10@30s"
     )
+
+
+def _split_off_delay(text: str) -> tuple[str, float]:
+    """Returns ``text`` without a final delay such as ",5ms", and its seconds; 0 without one."""
+    rates, comma, last_item = text.rpartition(",")
+    delay_s = parse_seconds(last_item)
+    if not comma or delay_s is None:
+        return text, 0.0
+    return rates, delay_s
 
 
 @dataclass(frozen=True, kw_only=True, eq=False)
@@ -144,6 +151,12 @@ def parse_links(text: str | None, num_nodes: int | None = None) -> Links:
     return Links(nodes=of_nodes(text, num_nodes, parse_link))
 
 
+@dataclass
+class _Clause:
+    text: str
+    location: str = ""  # file and line, as a prefix for error messages
+
+
 def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, T]:
     """Returns the value of each node in ``text``, converted by ``parse``.
 
@@ -153,48 +166,65 @@ def of_nodes(text: str, num_nodes: int, parse: Callable[[str], T]) -> dict[int, 
     the clauses from the lines of a file, where # begins a comment. Nodes with equal strings share one value.
     Raises ValueError for nodes that do not exist, and for a value that ``parse`` rejects.
     """
-    texts: dict[int, tuple[str, str]] = {}  # place for error messages, and value
-    for place, clause in _clauses(text):
-        match = _CLAUSE.fullmatch(clause)
-        with located(place):
-            nodes = range(num_nodes) if match is None else _numbers(match["nodes"], num_nodes)
-        value = (clause if match is None else match["value"]).strip()
-        texts.update({node: (place, value.replace(_HERE, str(node))) for node in nodes})
-    parsed: dict[str, T] = {}
-    for place, value in texts.values():
-        if value not in parsed:
-            with located(place):
-                parsed[value] = parse(value)
-    return {node: parsed[value] for node, (_, value) in sorted(texts.items())}
+    clause_by_node: dict[int, _Clause] = {}
+    for clause in _split_clauses(text):
+        match = _CLAUSE.fullmatch(clause.text)
+        if match is None:
+            nodes = list(range(num_nodes))
+            value = clause.text
+        else:
+            with located(clause.location):
+                nodes = _parse_node_numbers(match["nodes"], num_nodes)
+            value = match["value"].strip()
+        for node in nodes:
+            clause_by_node[node] = _Clause(value.replace(_NODE_PLACEHOLDER, str(node)), clause.location)
+
+    value_by_text: dict[str, T] = {}
+    for clause in clause_by_node.values():
+        if clause.text not in value_by_text:
+            with located(clause.location):
+                value_by_text[clause.text] = parse(clause.text)
+    return {node: value_by_text[clause_by_node[node].text] for node in sorted(clause_by_node)}
 
 
-def _clauses(text: str) -> list[tuple[str, str]]:
-    """Returns the clauses, each with its location as a prefix for error messages."""
+def _split_clauses(text: str) -> list[_Clause]:
+    """Returns the clauses of ``text``, or those of the file that it names as @FILE."""
     text = text.strip()
-    parts = [("", part) for part in text.split(";")]
-    if text.startswith("@"):
-        path = text[1:].strip()
-        with located("", "; expected a file of lines such as '0: 1gbit'"):
-            lines = read_text(path, _LARGEST).split("\n")
-        parts = [
-            (f"{path}, line {number}: ", part)
-            for number, line in enumerate(lines, start=1)
-            for part in line.split("#", 1)[0].strip().strip('"').split(";")
-        ]
-    clauses = [(place, part.strip()) for place, part in parts if part.strip()]
+    clauses = _read_clauses(text[1:].strip()) if text.startswith("@") else _split_line(text)
     if not clauses:
         raise ValueError(f"{text!r}: found no value; expected one for all nodes or some such as '0: 1gbit'")
     return clauses
 
 
-def _numbers(text: str, num_nodes: int) -> list[int]:
+def _read_clauses(path: str) -> list[_Clause]:
+    with located("", "; expected a file of lines such as '0: 1gbit'"):
+        lines = read_text(path, _MAX_FILE_NBYTES).split("\n")
+    clauses = []
+    for number, line in enumerate(lines, start=1):
+        content, _, _ = line.partition("#")
+        clauses.extend(_split_line(content.strip().strip('"'), f"{path}, line {number}: "))
+    return clauses
+
+
+def _split_line(line: str, location: str = "") -> list[_Clause]:
+    return [_Clause(part.strip(), location) for part in line.split(";") if part.strip()]
+
+
+def _parse_node_numbers(text: str, num_nodes: int) -> list[int]:
     """Returns the numbers in a text such as ``3,5-7,9-``."""
-    numbers: list[int] = []
+    nodes: list[int] = []
     for item in text.split(","):
-        first, dash, last = (word.strip() for word in item.partition("-"))
-        begin, end = int(first), int(last) if last else num_nodes - 1 if dash else int(first)
-        if not begin <= end < num_nodes:
-            there = f"there are nodes 0 to {num_nodes - 1}; G-Nodes come first"
-            raise ValueError(f"nodes {text.strip()!r}: {there}")
-        numbers += range(begin, end + 1)
-    return numbers
+        first_text, dash, last_text = item.strip().partition("-")
+        first = int(first_text)
+        if last_text:
+            last = int(last_text)
+        elif dash:
+            last = num_nodes - 1
+        else:
+            last = first
+        if not first <= last < num_nodes:
+            raise ValueError(
+                f"nodes {text.strip()!r}: there are nodes 0 to {num_nodes - 1}; G-Nodes come first"
+            )
+        nodes.extend(range(first, last + 1))
+    return nodes

@@ -10,20 +10,20 @@ from statistics import median
 from typing import Any, Protocol
 
 from dance.bandwidth.changes import ChangeDetector, drift
-from dance.bandwidth.line import LinearTimeModel, deviations, fit
+from dance.bandwidth.line import LinearTimeModel, estimate_uncertainty, fit
 from dance.bandwidth.units import mbps_of, seconds_per_byte
 from dance.base.tcp.meter import PathEstimate
 
 _WINDOW = 24  # deliveries in a fit: more would add little accuracy, and follow drift more slowly
 # The reference line is refitted every 8 deliveries, and at these counts after a change, as sizes may be new.
-_REVIEW = 8
-_REVIEWS = (2, 3, 4, 6)
-_CHANGE = 7.0  # minus the log odds of a change, as in dance.bandwidth.changes
-_OUTLIER = 5.0  # the same for an outlier
+_REFIT_INTERVAL = 8
+_REFIT_COUNTS = (2, 3, 4, 6)
+_CHANGE_PENALTY = 7.0  # minus the log odds of a change, as in dance.bandwidth.changes
+_OUTLIER_PENALTY = 5.0  # the same for an outlier
 _TICK_S = 1e-9  # least time of a delivery
 _GRAIN_S = 1e-4  # shorter differences come from the scheduler, not from the link
-_AGREES = 0.15  # relative difference between a timed rate and the kernel's
-_BENT = 0.1  # if the new line's shape differs by this log ratio, change detection is rerun
+_RATE_TOLERANCE = 0.15  # relative difference between a timed rate and the kernel's
+_MAX_BEND = 0.1  # if the new line's shape differs by this log ratio, change detection is rerun
 
 
 class LinkInfo(Protocol):
@@ -97,7 +97,7 @@ class TcpEstimate(LinkEstimate):
 
 def add_path(estimate: LinkEstimate, path: PathEstimate) -> TcpEstimate:
     """Returns both as one. The rate is a lower bound unless the kernel has found the link full at it."""
-    agrees = math.isclose(estimate.rate_mbps, path.rate_mbps or 0.0, rel_tol=_AGREES)
+    agrees = math.isclose(estimate.rate_mbps, path.rate_mbps or 0.0, rel_tol=_RATE_TOLERANCE)
     return TcpEstimate(
         **asdict(estimate),
         round_trip_s=path.round_trip_s,
@@ -152,18 +152,18 @@ class LinkMeter:
     @property
     def num_observations(self) -> int:
         """Number of deliveries that were processed."""
-        self._catch_up()
+        self._process_backlog()
         return self._num_observations
 
     @property
     def num_changes(self) -> int:
-        self._catch_up()
+        self._process_backlog()
         return self._num_changes
 
     @property
     def changed_at(self) -> int:
         """Index of the first observation since the last change."""
-        self._catch_up()
+        self._process_backlog()
         return self._changed_at
 
     def observe(self, num_bytes: int, seconds: float) -> None:
@@ -175,13 +175,14 @@ class LinkMeter:
         if self._backlog:
             self._waiting.append((num_bytes, seconds))
         else:
-            self._judge(num_bytes, seconds)
+            self._process(num_bytes, seconds)
 
-    def _catch_up(self) -> None:
+    def _process_backlog(self) -> None:
         while self._waiting:
-            self._judge(*self._waiting.popleft())
+            self._process(*self._waiting.popleft())
 
-    def _judge(self, num_bytes: int, seconds: float) -> None:
+    def _process(self, num_bytes: int, seconds: float) -> None:
+        """Adds a delivery to the window, and drops those before it if the link has changed."""
         # A simulated link without limit takes 0 s; count it as 1 ns, so that the link has a rate.
         seconds = max(seconds, _TICK_S)
         self._sizes.append(num_bytes)
@@ -189,117 +190,129 @@ class LinkMeter:
         self._line = self._now = None
         self._num_observations += 1
         if self._reference is None:
-            self._reference = self._fitted()
-        before = self._detector.length
-        kept = self._detector.observe(_surprise(num_bytes, seconds, self._reference))
-        changed = kept <= before
-        if changed or len(self._sizes) in _REVIEWS or self._num_observations % _REVIEW == 0:
-            line = self._fitted()
-            if self._bends(line) and self._explains(line, kept if changed else 0):
-                kept = self._replay(line)
-                changed = kept < len(self._sizes)
-            if changed:
-                self._change(kept)
+            self._reference = self._fit_line()
+
+        previous_length = self._detector.length
+        level_length = self._detector.observe(_log_ratio(num_bytes, seconds, self._reference))
+        has_changed = level_length <= previous_length
+        is_refit_due = len(self._sizes) in _REFIT_COUNTS or self._num_observations % _REFIT_INTERVAL == 0
+        if has_changed or is_refit_due:
+            # What looks like a change may be the fault of a poor reference line.
+            line = self._fit_line()
+            num_after_change = level_length if has_changed else 0
+            if self._differs_in_shape(line) and self._fits_better(line, num_after_change):
+                level_length = self._replay(line)
+                has_changed = level_length < len(self._sizes)
+        if has_changed:
+            self._begin_new_level(level_length)
 
     def estimate(self) -> LinkEstimate | None:
         """Returns the present estimate, or None before the first delivery."""
-        self._catch_up()
+        self._process_backlog()
         if not self._sizes:
             return None
-        line = self._present()
-        deviation, slope_s, center_bytes, center_s = deviations(self._sizes, self._times, line)
+        line = self._fit_current_line()
+        uncertainty = estimate_uncertainty(self._sizes, self._times, line)
         rate_mbps = mbps_of(line.slope_s)
         estimate = LinkEstimate(
             rate_mbps=rate_mbps,
             latency_s=max(0.0, line.intercept_s),
-            rate_deviation_mbps=rate_mbps * slope_s / line.slope_s,
-            deviation=deviation,
+            rate_deviation_mbps=rate_mbps * uncertainty.slope_s / line.slope_s,
+            deviation=uncertainty.delivery,
             burst_bytes=max(0.0, -line.intercept_s / line.slope_s),
             peak_mbps=mbps_of(line.least_s),
-            center_bytes=center_bytes,
-            center_deviation_s=center_s,
+            center_bytes=uncertainty.center_bytes,
+            center_deviation_s=uncertainty.center_s,
         )
         return estimate if self.path is None else add_path(estimate, self.path)
 
     @property
     def rate_mbps(self) -> float | None:
         """The rate in 10^6 bits per second, or None before the first delivery."""
-        self._catch_up()
-        return mbps_of(self._present().slope_s) if self._sizes else None
+        self._process_backlog()
+        return mbps_of(self._fit_current_line().slope_s) if self._sizes else None
 
     @property
     def latency_s(self) -> float:
         """Time of a delivery of 0 bytes; 0 if it cannot be separated from the rate."""
-        self._catch_up()
-        return max(0.0, self._present().intercept_s) if self._sizes else 0.0
+        self._process_backlog()
+        return max(0.0, self._fit_current_line().intercept_s) if self._sizes else 0.0
 
     def predict_s(self, num_bytes: int) -> float | None:
         """Returns the predicted seconds of a delivery of ``num_bytes``, or None before the first delivery."""
-        self._catch_up()
-        return self._present().seconds(num_bytes) if self._sizes else None
+        self._process_backlog()
+        return self._fit_current_line().seconds(num_bytes) if self._sizes else None
 
-    def _fitted(self) -> LinearTimeModel:
+    def _fit_line(self) -> LinearTimeModel:
         if self._line is None:
             self._line = fit(self._sizes, self._times, self._latency_s)
         return self._line
 
-    def _present(self) -> LinearTimeModel:
+    def _fit_current_line(self) -> LinearTimeModel:
         """Returns the fitted line, corrected for the drift of the rate within the window."""
         if self._now is None:
-            line = self._fitted()
-            self._now = line.slower(math.exp(drift(self._surprises(line))))
+            line = self._fit_line()
+            self._now = line.slower(math.exp(drift(self._log_ratios(line))))
         if self.path is not None and self.path.is_distant and self._now.intercept_s < self.path.round_trip_s:
             return replace(self._now, intercept_s=self.path.round_trip_s)
         return self._now
 
-    def _bends(self, line: LinearTimeModel) -> bool:
+    def _differs_in_shape(self, line: LinearTimeModel) -> bool:
         """Returns whether ``line`` differs from the reference in how time grows with size."""
         assert self._reference is not None
-        small, large = min(self._sizes), max(self._sizes)
-        if 2.0 * line.intercept_s > line.seconds(large):
+        min_size = min(self._sizes)
+        max_size = max(self._sizes)
+        if 2.0 * line.intercept_s > line.seconds(max_size):
             return False  # this is more likely a change of rate together with a change of sizes
-        bend = _surprise(large, line.seconds(large), self._reference)
-        return abs(bend - _surprise(small, line.seconds(small), self._reference)) > _BENT
+        ratio_at_max = _log_ratio(max_size, line.seconds(max_size), self._reference)
+        ratio_at_min = _log_ratio(min_size, line.seconds(min_size), self._reference)
+        return abs(ratio_at_max - ratio_at_min) > _MAX_BEND
 
-    def _explains(self, line: LinearTimeModel, changed: int) -> bool:
+    def _fits_better(self, line: LinearTimeModel, num_after_change: int) -> bool:
         """Returns whether ``line`` fits all deliveries better than the reference and its change, if any.
 
         Deliveries of a new size look like a change until the line includes the latency.
         """
         assert self._reference is not None
-        values = self._surprises(self._reference)
-        split = max(len(values) - changed, 0)
-        levels = [values[:split], values[split:]]
-        misfit = sum(_misfit(level) for level in levels if level) + _CHANGE * (changed > 0)
-        return _misfit(self._surprises(line)) < misfit
+        log_ratios = self._log_ratios(self._reference)
+        split = max(len(log_ratios) - num_after_change, 0)
+        levels = [log_ratios[:split], log_ratios[split:]]
+        reference_misfit = sum(_misfit(level) for level in levels if level)
+        if num_after_change > 0:
+            reference_misfit += _CHANGE_PENALTY
+        return _misfit(self._log_ratios(line)) < reference_misfit
 
-    def _surprises(self, line: LinearTimeModel) -> list[float]:
-        return [_surprise(b, seconds, line) for b, seconds in zip(self._sizes, self._times, strict=True)]
+    def _log_ratios(self, line: LinearTimeModel) -> list[float]:
+        return [
+            _log_ratio(size, seconds, line) for size, seconds in zip(self._sizes, self._times, strict=True)
+        ]
 
     def _replay(self, line: LinearTimeModel) -> int:
         """Reruns change detection relative to ``line``; returns the deliveries since the last change."""
         self._reference = line
         self._detector = ChangeDetector()
-        for value in self._surprises(line):
+        for value in self._log_ratios(line):
             self._detector.observe(value)
         return self._detector.length
 
-    def _change(self, kept: int) -> None:
-        """Drops all but the last ``kept`` deliveries, and keeps the latency."""
+    def _begin_new_level(self, level_length: int) -> None:
+        """Drops all but the last ``level_length`` deliveries, and keeps the latency."""
         self._num_changes += 1
-        self._changed_at = self._num_observations - kept
-        sizes, times = list(self._sizes), list(self._times)
-        if kept >= len(sizes):
+        self._changed_at = self._num_observations - level_length
+        sizes = list(self._sizes)
+        times = list(self._times)
+        if level_length >= len(sizes):
             return  # a slow change: the deliveries before it have left the window
-        self._latency_s = max(fit(sizes[:-kept], times[:-kept], self._latency_s).intercept_s, 0.0)
-        self._sizes = deque(sizes[-kept:], self._sizes.maxlen)
-        self._times = deque(times[-kept:], self._times.maxlen)
+        old_line = fit(sizes[:-level_length], times[:-level_length], self._latency_s)
+        self._latency_s = max(old_line.intercept_s, 0.0)
+        self._sizes = deque(sizes[-level_length:], self._sizes.maxlen)
+        self._times = deque(times[-level_length:], self._times.maxlen)
         self._line = self._now = None
-        self._replay(self._fitted())
+        self._replay(self._fit_line())
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the state as numbers, lists and dictionaries."""
-        self._catch_up()
+        self._process_backlog()
         reference = self._reference
         return {
             "sizes": list(self._sizes),
@@ -326,7 +339,8 @@ class LinkMeter:
         self._changed_at = int(state["changed_at"])
 
 
-def _surprise(num_bytes: int, seconds: float, line: LinearTimeModel) -> float:
+def _log_ratio(num_bytes: int, seconds: float, line: LinearTimeModel) -> float:
+    """Returns log(seconds / predicted), damped for times that say nothing about the link."""
     # The time of a delivery within the burst of a token bucket depends on the bucket, not on the rate.
     grain_s = _GRAIN_S + max(-line.intercept_s, 0.0)
     return math.log((seconds + grain_s) / (line.seconds(num_bytes) + grain_s))
@@ -335,4 +349,4 @@ def _surprise(num_bytes: int, seconds: float, line: LinearTimeModel) -> float:
 def _misfit(values: list[float]) -> float:
     """Returns minus the log likelihood of one level, up to a constant: Student t of 4 degrees, outliers."""
     level = median(values)
-    return sum(min(2.5 * math.log1p((value - level) ** 2 / 0.09), _OUTLIER) for value in values)
+    return sum(min(2.5 * math.log1p((value - level) ** 2 / 0.09), _OUTLIER_PENALTY) for value in values)

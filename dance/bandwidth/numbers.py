@@ -24,15 +24,15 @@ _YEAR_LAST = re.compile(r"(\d{1,2})\.(\d{1,2})\.(\d{4})")
 _MONTHS = ("jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec")
 _NAMED = re.compile(rf"(\d{{1,2}})[ -]({'|'.join(_MONTHS)})[a-z]*[ -](\d{{4}})", re.IGNORECASE)
 _DAY_S = 86400.0
-_LONGEST = 60  # longest cell, in characters
+_MAX_CELL_LENGTH = 60  # longest cell, in characters
 
 
-class UnclearError(ValueError):
-    """A cell that cannot be parsed; ``at`` is its index, and the message is the reason or empty."""
+class CellError(ValueError):
+    """A cell that cannot be parsed; ``index`` is its index, and the message is the reason or empty."""
 
-    def __init__(self, at: int, why: str) -> None:
-        super().__init__(why)
-        self.at = at
+    def __init__(self, index: int, reason: str = "") -> None:
+        super().__init__(reason)
+        self.index = index
 
 
 class Numbers:
@@ -46,59 +46,67 @@ class Numbers:
         self._mark = ""
 
     def read(self, cells: Sequence[str]) -> Floats:
-        """Returns the numbers in the cells. Raises UnclearError for the first cell without one."""
+        """Returns the numbers in the cells. Raises CellError for the first cell without one."""
         joined = "\n".join(cells)
-        if len(joined) > _LONGEST * len(cells) and max(map(len, cells)) > _LONGEST:
-            raise UnclearError(next(k for k, cell in enumerate(cells) if len(cell) > _LONGEST), "")
+        if len(joined) > _MAX_CELL_LENGTH * len(cells) and max(map(len, cells)) > _MAX_CELL_LENGTH:
+            raise CellError(next(index for index, cell in enumerate(cells) if len(cell) > _MAX_CELL_LENGTH))
         if self._mark != "," and "," not in joined:
             with suppress(ValueError):
                 return np.array(list(map(float, cells)), dtype=np.float64)
         mark = self._mark or "."
-        group = re.escape(("." if mark == "," else ",") + _SPACES)
-        number = re.compile(
-            rf"[-+]?(?:\d+|\d{{1,3}}(?:[{group}]\d{{3}})+)?(?:{re.escape(mark)}\d+)?(?:[eE][-+]?\d+)?"
+        separators = re.escape(("." if mark == "," else ",") + _SPACES)
+        number_pattern = re.compile(
+            rf"[-+]?(?:\d+|\d{{1,3}}(?:[{separators}]\d{{3}})+)?(?:{re.escape(mark)}\d+)?(?:[eE][-+]?\d+)?"
         )
         values = np.empty(len(cells))
-        for k, cell in enumerate(cells):
+        for index, cell in enumerate(cells):
             text = cell.strip()
-            if number.fullmatch(text):
-                text = re.sub(f"[{group}]", "", text).replace(mark, ".")
+            if number_pattern.fullmatch(text):
+                text = re.sub(f"[{separators}]", "", text).replace(mark, ".")
             try:
-                values[k] = float(text)  # inf and nan are reported later
+                values[index] = float(text)  # inf and nan are reported later
             except ValueError:
-                raise UnclearError(k, "") from None
+                raise CellError(index) from None
         return values
 
     def find_decimal_mark(self, cells: Sequence[str]) -> None:
         """Finds the decimal mark: one that occurs once and not before three digits, or after the other mark.
 
-        Raises UnclearError for the first ambiguous number if no number shows the mark.
+        Raises CellError for the first ambiguous number if no number shows the mark.
         """
         if self._mark:
             return
         joined = "\n".join(cells)
         if "," not in joined and not (self._may_group and "." in joined):
             return
-        if max(map(len, cells)) > _LONGEST:
+        if max(map(len, cells)) > _MAX_CELL_LENGTH:
             return  # `read` reports the cell
-        for mark, other in ((".", ","), (",", ".")):
-            m, o = re.escape(mark), re.escape(other)
-            decimal = (
-                rf"^\s*[-+]?(?:\d*{m}(?!\d{{3}}\s*$)\d+|0*{m}\d+|\d{{4,}}{m}\d*|[\d{o}]*{o}\d*{m}\d*)\s*$"
-            )
-            grouped = rf"^\s*[-+]?\d{{1,3}}(?:{o}\d{{3}}){{2,}}\s*$"
-            if re.search(decimal, joined, re.MULTILINE) or re.search(grouped, joined, re.MULTILINE):
+        for mark, separator in ((".", ","), (",", ".")):
+            if _shows_decimal_mark(joined, mark, separator):
                 self._mark = mark
                 return
-        unclear = re.compile(r"\s*[-+]?\d{1,3}[.,]\d{3}\s*")
-        for k, cell in enumerate(cells):
-            if unclear.fullmatch(cell):
-                text = cell.strip()
-                raise UnclearError(
-                    k,
+        for index, cell in enumerate(cells):
+            text = cell.strip()
+            if re.fullmatch(r"[-+]?\d{1,3}[.,]\d{3}", text):
+                raise CellError(
+                    index,
                     f"{text!r} may be {text.replace(',', '.')} or {re.sub('[.,]', '', text)}, and no other "
                     "number in the file shows which; write a decimal point and no separators",
                 )
+
+
+def _shows_decimal_mark(lines: str, mark: str, separator: str) -> bool:
+    """Returns whether a line has a number that needs this decimal mark and thousands separator."""
+    mark = re.escape(mark)
+    separator = re.escape(separator)
+    forms = [
+        rf"\d*{mark}(?!\d{{3}}\s*$)\d+",  # 1.25
+        rf"0*{mark}\d+",  # 0.125
+        rf"\d{{4,}}{mark}\d*",  # 1000.125
+        rf"[\d{separator}]*{separator}\d*{mark}\d*",  # 1,000.125
+        rf"\d{{1,3}}(?:{separator}\d{{3}}){{2,}}",  # 1,000,125
+    ]
+    return re.search(rf"^\s*[-+]?(?:{'|'.join(forms)})\s*$", lines, re.MULTILINE) is not None
 
 
 class Clock:
@@ -106,62 +114,89 @@ class Clock:
 
     def __init__(self) -> None:
         self._days: dict[str, float] = {}
-        self._unclear = ""  # a date whose order of day and month is ambiguous
-        self._before, self._midnights = -1.0, 0
+        self._ambiguous_date = ""  # a date whose order of day and month is ambiguous
+        self._previous_s = -1.0
+        self._midnights = 0
 
     def read(self, cells: Sequence[str]) -> Floats:
-        """Returns seconds since a fixed time. Raises UnclearError for the first cell without a time."""
-        return np.array([self._seconds(k, cell.strip()) for k, cell in enumerate(cells)], dtype=np.float64)
+        """Returns seconds since a fixed time. Raises CellError for the first cell without a time."""
+        return np.array(
+            [self._parse_cell(index, cell.strip()) for index, cell in enumerate(cells)], dtype=np.float64
+        )
 
-    def _seconds(self, k: int, text: str) -> float:
+    def _parse_cell(self, index: int, text: str) -> float:
         text = _DOTTED.sub(r"\1 \2:\3:\4", text)
-        match = _CLOCK.fullmatch(text) if len(text) <= _LONGEST else None
+        match = _CLOCK.fullmatch(text) if len(text) <= _MAX_CELL_LENGTH else None
         if match is None:
-            raise UnclearError(k, "")
-        h, m, s = (int(match[name] or 0) for name in ("h", "m", "s"))
-        part = float(f"0.{match['part']}") if match["part"] else 0.0
-        if match["s"] is None and match["date"] is None:
-            if not match["part"]:
-                raise UnclearError(
-                    k, f"{text!r} may be hours or minutes; write hours:minutes:seconds, or seconds"
-                )
-            h, m, s = 0, h, m  # spreadsheets shorten 0:30:05.3 to 30:05.3
-        if match["half"]:
-            h = h % 12 + (12 if match["half"][0] in "pP" else 0)
-        if s > 59 or (m > 59 and match["s"] is not None):
-            raise UnclearError(k, f"{text!r} is not a time")
-        seconds = 3600.0 * h + 60.0 * m + s + part
-        if match["zone"] and match["zone"][0] in "+-":
-            zone = match["zone"].replace(":", "")
-            seconds -= (3600.0 * int(zone[1:3]) + 60.0 * int(zone[3:5])) * (-1 if zone[0] == "-" else 1)
+            raise CellError(index)
+        seconds = _parse_time_of_day(index, match) - _parse_zone_offset_s(match["zone"])
         if match["date"] is not None:
-            return seconds + self._day_s(k, match["date"].strip(" ,"))
-        if seconds < self._before - 0.5 * _DAY_S:
+            return seconds + self._parse_day_s(index, match["date"].strip(" ,"))
+        if seconds < self._previous_s - 0.5 * _DAY_S:
             self._midnights += 1
-        self._before = seconds
+        self._previous_s = seconds
         return seconds + self._midnights * _DAY_S
 
-    def _day_s(self, k: int, text: str) -> float:
+    def _parse_day_s(self, index: int, text: str) -> float:
+        """Returns the time at which the date ``text`` begins."""
         if text in self._days:
             return self._days[text]
-        first, last, named = (each.fullmatch(text) for each in (_YEAR_FIRST, _YEAR_LAST, _NAMED))
         try:
-            if first is not None:
-                day = date(int(first[1]), int(first[3]), int(first[4]))
-            elif last is not None:
-                day = date(int(last[3]), int(last[2]), int(last[1]))
-            elif named is not None:
-                day = date(int(named[3]), 1 + _MONTHS.index(named[2].lower()), int(named[1]))
-            else:  # any day will do while the date does not change
-                self._unclear, day = text, date(2000, 1, 1)
+            day = _parse_date(text)
         except ValueError:
-            raise UnclearError(k, f"{text!r} is not a date") from None
-        if self._unclear and self._days:
-            raise UnclearError(
-                k, f"the date changes, and {self._unclear!r} may be read in several ways; write 2024-05-31"
-            )
+            raise CellError(index, f"{text!r} is not a date") from None
+        if day is None:
+            self._ambiguous_date = text
+            day = date(2000, 1, 1)  # any day will do while the date does not change
+        if self._ambiguous_date and self._days:
+            problem = f"the date changes, and {self._ambiguous_date!r} may be read in several ways"
+            raise CellError(index, f"{problem}; write 2024-05-31")
         self._days[text] = day.toordinal() * _DAY_S
         return self._days[text]
+
+
+def _parse_time_of_day(index: int, match: re.Match[str]) -> float:
+    """Returns the seconds since midnight of a match of `_CLOCK` in cell ``index``."""
+    text = match.string
+    hours = int(match["h"])
+    minutes = int(match["m"])
+    seconds = int(match["s"] or 0)
+    fraction = float(f"0.{match['part']}") if match["part"] else 0.0
+    if match["s"] is None and match["date"] is None:
+        if not match["part"]:
+            raise CellError(
+                index, f"{text!r} may be hours or minutes; write hours:minutes:seconds, or seconds"
+            )
+        hours, minutes, seconds = 0, hours, minutes  # spreadsheets shorten 0:30:05.3 to 30:05.3
+    if match["half"]:
+        hours %= 12
+        if match["half"].lower().startswith("p"):
+            hours += 12
+    if seconds > 59 or (minutes > 59 and match["s"] is not None):
+        raise CellError(index, f"{text!r} is not a time")
+    return 3600.0 * hours + 60.0 * minutes + seconds + fraction
+
+
+def _parse_zone_offset_s(zone: str | None) -> float:
+    """Returns the seconds by which a zone such as +02:00 or -0530 is ahead of UTC."""
+    if zone is None or not zone.startswith(("+", "-")):
+        return 0.0
+    offset_s = 3600.0 * int(zone[1:3]) + 60.0 * int(zone[-2:])
+    return -offset_s if zone.startswith("-") else offset_s
+
+
+def _parse_date(text: str) -> date | None:
+    """Returns None if the order of day and month is unknown; ValueError for a day that does not exist."""
+    if match := _YEAR_FIRST.fullmatch(text):
+        year, _, month, day = match.groups()
+    elif match := _YEAR_LAST.fullmatch(text):
+        day, month, year = match.groups()
+    elif match := _NAMED.fullmatch(text):
+        day, month_name, year = match.groups()
+        month = 1 + _MONTHS.index(month_name.lower())
+    else:
+        return None
+    return date(int(year), int(month), int(day))
 
 
 def is_clock(cell: str) -> bool:
@@ -169,6 +204,9 @@ def is_clock(cell: str) -> bool:
     return ":" in cell or _DOTTED.match(cell.strip()) is not None
 
 
-def epoch_unit_s(first: float) -> float:
+def epoch_unit_s(timestamp: float) -> float:
     """Returns the seconds per unit of time stamps without a named unit: s, ms, us or ns since 1970."""
-    return next((unit for least, unit in ((1e17, 1e-9), (1e14, 1e-6), (1e11, 1e-3)) if first > least), 1.0)
+    for minimum, unit_s in ((1e17, 1e-9), (1e14, 1e-6), (1e11, 1e-3)):
+        if timestamp > minimum:
+            return unit_s
+    return 1.0

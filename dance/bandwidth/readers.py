@@ -10,18 +10,18 @@ from dataclasses import dataclass, replace
 from itertools import chain
 from pathlib import Path
 from typing import NoReturn
-from unicodedata import normalize
 
 import numpy as np
 import numpy.typing as npt
 
-from dance.bandwidth.numbers import Clock, Floats, Numbers, UnclearError, epoch_unit_s, is_clock
+from dance.bandwidth.columns import Columns, find_rate_without_unit, parse_header, split_header
+from dance.bandwidth.numbers import CellError, Clock, Floats, Numbers, epoch_unit_s, is_clock
 from dance.bandwidth.trace import Trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, rate_unit
 from dance.base.read_text import blocks_of_lines
 
 _FORMATS = (
-    "lines 'seconds mbps', Mahimahi (a millisecond a line) or CSV with a header such as seconds,mbps or "
+    "lines 'seconds mbps', Mahimahi (a millisecond per line) or CSV with a header such as seconds,mbps or "
     "ms,kbps"
 )
 _HEADER = "a header with a column of times and one of rates, such as seconds,mbps or ms,kbps"
@@ -30,25 +30,10 @@ _COMMENT = re.compile(r"#(?!N/A\b|NV\b|[^\W\d_]+(?:/0)?[!?])")
 _GAP = "a rate (delete the line, or write 0 where nothing came through)"
 _PACKET_NBYTES = 1500
 _BIN_S = 0.1
-_MOST_BINS = 10**7
-_HEAD = 60  # lines that are searched for a header
-_LONGEST_HEADER = 5000  # characters
-_NOTHING = ' \t,;|"\r\v\f\x85\xa0\u2028'  # a line of these characters is empty
-_TIMES_S = {
-    **dict.fromkeys(("s", "sec", "secs", "second", "seconds"), 1.0),
-    **dict.fromkeys(("ms", "msec", "msecs", "millisecond", "milliseconds", "millis"), 1e-3),
-    **dict.fromkeys(("us", "µs", "μs", "usec", "microsecond", "microseconds"), 1e-6),
-    **dict.fromkeys(("ns", "nsec", "nanosecond", "nanoseconds"), 1e-9),
-    **dict.fromkeys(("min", "mins", "minute", "minutes"), 60.0),
-    **dict.fromkeys(("h", "hour", "hours"), 3600.0),
-}
-_CLOCKS = frozenset(("time", "t", "timestamp", "elapsed", "epoch", "clock", "datetime", "date", "zeit"))
-# Columns with these words are times, but not the time of the row.
-_OTHER_TIMES = frozenset(
-    ("rtt", "latency", "delay", "ping", "jitter", "duration", "interval", "gap", "timeout", "lag")
-)
-_RATES = re.compile("rate|throughput|bandwidth", re.IGNORECASE)
-_SEPARATORS = ("\t", ";", ",", "|")
+_MAX_BINS = 10**7
+_HEADER_LINES = 60  # lines that are searched for a header
+_MAX_HEADER_LENGTH = 5000  # characters
+_BLANKS = ' \t,;|"\r\v\f\x85\xa0\u2028'  # a line of these characters is empty
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -59,8 +44,15 @@ class _Rows:
     texts: list[str]
     comments: Sequence[tuple[int, str]] = ()
 
-    def fail(self, k: int, expected: str) -> NoReturn:
-        raise _FileError(f", line {self.numbers[k]}: expected {expected}, got {self.texts[k].strip()[:80]!r}")
+    def fail(self, index: int, expected: str) -> NoReturn:
+        """Raises the error for the row ``index``."""
+        excerpt = self.texts[index].strip()[:80]
+        raise _FileError(f", line {self.numbers[index]}: expected {expected}, got {excerpt!r}")
+
+    def select(self, indices: Sequence[int]) -> _Rows:
+        numbers = [self.numbers[index] for index in indices]
+        texts = [self.texts[index] for index in indices]
+        return replace(self, numbers=numbers, texts=texts)
 
 
 def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
@@ -90,7 +82,7 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
         >>> trace = dance.bandwidth.read_trace("link.csv")
     """
     try:
-        return _read(_rows(path), bin_s)
+        return _read_any_format(_read_blocks(path), bin_s)
     except _FileError as error:
         raise ValueError(f"trace {path}{error}") from None
     except ValueError as error:
@@ -101,150 +93,213 @@ class _FileError(ValueError):
     """An error in the contents of a file; the message starts with ", line N" or with a colon."""
 
 
-def _rows(path: str | Path) -> Iterator[_Rows]:
-    first = 1
+def _read_blocks(path: str | Path) -> Iterator[_Rows]:
+    """Yields the rows of a file a block at a time, so that a large one is never in memory as text."""
+    first_number = 1
     for lines in blocks_of_lines(path):
-        numbers: Sequence[int] = range(first, first + len(lines))
-        comments: list[tuple[int, str]] = []
-        first += len(lines)
-        if any("#" in line for line in lines):
-            parts = [_COMMENT.split(line, maxsplit=1) for line in lines]
-            comments = [(n, part[1].strip("# ")) for n, part in zip(numbers, parts, strict=True) if part[1:]]
-            lines = [part[0] for part in parts]
-        kept = [k for k, line in enumerate(lines) if line.strip(_NOTHING)]
-        if len(kept) < len(lines):
-            numbers, lines = [numbers[k] for k in kept], [lines[k] for k in kept]
-        yield _Rows(numbers=numbers, texts=lines, comments=comments)
+        numbers = []
+        texts = []
+        comments = []
+        for number, text in enumerate(lines, start=first_number):
+            if "#" in text and (mark := _COMMENT.search(text)):
+                comments.append((number, text[mark.end() :].strip("# ")))
+                text = text[: mark.start()]
+            if text.strip(_BLANKS):
+                numbers.append(number)
+                texts.append(text)
+        first_number += len(lines)
+        yield _Rows(numbers=numbers, texts=texts, comments=comments)
 
 
-def _read(blocks: Iterator[_Rows], bin_s: float) -> Trace:
+def _read_any_format(blocks: Iterator[_Rows], bin_s: float) -> Trace:
+    """Recognizes the format by the first block that has rows, and reads all blocks in it."""
     comments: list[tuple[int, str]] = []
-    for first in blocks:
-        comments += first.comments
-        if first.texts:
+    for head in blocks:
+        comments.extend(head.comments)
+        if head.texts:
             break
     else:
         raise _FileError(f": found none; expected {_FORMATS}")
-    if (found := _header(first)) is not None:
-        at, columns = found
-        rest = _Rows(numbers=first.numbers[at + 1 :], texts=first.texts[at + 1 :])
-        return _table(columns, chain((rest,), blocks), headed=True)
-    before = [text for number, text in comments if number < first.numbers[0]]
-    for k, text in enumerate(first.texts[:5]):
-        if len(text) <= _LONGEST_HEADER and (name := _rate_without_unit(text)) is not None:
-            raise _FileError(
-                f", line {first.numbers[k]}: {name!r} names no unit; "
-                f"write {name} (Mbit/s), (kbit/s) or (MB/s)"
-            )
-    if not re.search(r"\d", first.texts[0]):
-        first.fail(0, _FORMATS)
-    if len(first.texts[0].split()) == 1 and not re.search("[,;\t|]", first.texts[0].strip()):
-        return _mahimahi(chain((first,), blocks), bin_s)
-    commented = _commented_header(first, before)
-    plain = Columns(separator=None, count=2, time_at=0, rate_at=1, to_s=None, to_mbps=1.0)
-    return _table(commented or plain, chain((first,), blocks), headed=commented is not None)
+    all_blocks = chain([head], blocks)
+
+    header = _find_header(head)
+    if header is not None:
+        header_index, columns = header
+        below_header = head.select(range(header_index + 1, len(head.texts)))
+        return _read_table(columns, chain([below_header], blocks), has_header=True)
+    _reject_rates_without_unit(head)
+    first_line = head.texts[0].strip()
+    if not re.search(r"\d", first_line):
+        head.fail(0, _FORMATS)
+    if not re.search(r"[\s,;|]", first_line):
+        return _read_mahimahi(all_blocks, bin_s)
+    leading_comments = [text for number, text in comments if number < head.numbers[0]]
+    commented_columns = _find_commented_header(head, leading_comments)
+    if commented_columns is not None:
+        return _read_table(commented_columns, all_blocks, has_header=True)
+    columns = Columns(separator=None, count=2, time_index=0, rate_index=1, unit_s=None, unit_mbps=1.0)
+    return _read_table(columns, all_blocks, has_header=False)
 
 
-def _header(rows: _Rows) -> tuple[int, Columns] | None:
-    """Returns index and columns of the header: the last of the first consecutive lines that may be one."""
-    found: tuple[int, Columns] | None = None
-    fault: tuple[int, str] | None = None
-    for k, text in enumerate(rows.texts[:_HEAD]):
-        if len(text) > _LONGEST_HEADER or not re.search("[^\\W\\d]", text):
-            if found is not None:
-                break
+def _reject_rates_without_unit(rows: _Rows) -> None:
+    """Raises if one of the first lines would be a header, had its column of rates a unit."""
+    for number, text in zip(rows.numbers[:5], rows.texts[:5], strict=True):
+        if len(text) > _MAX_HEADER_LENGTH:
             continue
+        name = find_rate_without_unit(text)
+        if name is not None:
+            raise _FileError(
+                f", line {number}: {name!r} names no unit; write {name} (Mbit/s), (kbit/s) or (MB/s)"
+            )
+
+
+def _find_header(rows: _Rows) -> tuple[int, Columns] | None:
+    """Returns index and columns of the header: the last of the first consecutive lines that may be one."""
+    header = None
+    header_index = 0
+    problem = None  # of a line that looks like a header, but is ambiguous
+    problem_index = 0
+    for index, text in enumerate(rows.texts[:_HEADER_LINES]):
+        may_be_header = len(text) <= _MAX_HEADER_LENGTH and re.search(r"[^\W\d]", text)  # has a letter
         try:
-            columns = _parse_header(text)
+            columns = parse_header(text) if may_be_header else None
         except ValueError as error:
-            fault = (k, str(error))
+            problem = str(error)
+            problem_index = index
             continue
         if columns is not None:
-            found, fault = (k, columns), None
-        elif found is not None:
+            header = columns
+            header_index = index
+            problem = None
+        elif header is not None:
             break
-    if fault is not None and (found is None or fault[0] == found[0] + 1):
-        raise _FileError(f", line {rows.numbers[fault[0]]}: {fault[1]}")
-    if found is None or found[0] + 1 >= len(rows.texts):
-        return found
-    at, columns = found
-    if columns.separator is not None and columns.separator not in rows.texts[at + 1]:
-        columns = replace(columns, separator=None)  # only the names have separators, numbers have spaces
-    return at, columns
+
+    next_index = header_index + 1
+    if problem is not None and (header is None or problem_index == next_index):
+        raise _FileError(f", line {rows.numbers[problem_index]}: {problem}")
+    if header is None:
+        return None
+    if header.separator and next_index < len(rows.texts) and header.separator not in rows.texts[next_index]:
+        header = replace(header, separator=None)  # only the names have separators, numbers have spaces
+    return header_index, header
 
 
-def _commented_header(rows: _Rows, comments: Sequence[str]) -> Columns | None:
+def _find_commented_header(rows: _Rows, comments: Sequence[str]) -> Columns | None:
     """Returns the columns that a comment above the first line describes, if the lines have no header."""
-    text = rows.texts[0].strip()
-    separator = next((each for each in (";", ",") if each in text), None)
-    words = text.split()
-    if separator == "," and len(words) > 1 and not any(word.endswith(",") for word in words):
-        separator = None  # decimal commas between spaces
-    count = len(_split_header(text, separator))
-    for comment in reversed(comments[-_HEAD:]):
-        if len(comment) > _LONGEST_HEADER:
+    first_line = rows.texts[0].strip()
+    separator = _guess_separator(first_line)
+    num_columns = len(split_header(first_line, separator))
+    for comment in reversed(comments[-_HEADER_LINES:]):
+        if len(comment) > _MAX_HEADER_LENGTH:
             continue
         try:
-            columns = _parse_header(comment)
+            columns = parse_header(comment)
         except ValueError as error:
             raise _FileError(f": {error}") from None
-        if columns is not None and columns.count == count:
+        if columns is not None and columns.count == num_columns:
             return replace(columns, separator=separator)
-        for word in re.split(r"[\s,;()\[\]]+", comment):
-            factor = None if "/" not in word and not word.lower().endswith("bps") else rate_unit(word)
-            if factor not in (None, 1.0):
-                raise _FileError(
-                    f": a comment contains {word!r}, but without a header rates are Mbit/s; "
-                    f"begin with {_HEADER}"
-                )
+        _reject_other_units(comment)
     return None
 
 
-def _table(columns: Columns, blocks: Iterable[_Rows], *, headed: bool) -> Trace:
+def _guess_separator(line: str) -> str | None:
+    """Returns the separator in a line of numbers; None for spaces."""
+    if ";" in line:
+        return ";"
+    words = line.split()
+    is_spaced = len(words) > 1 and not any(word.endswith(",") for word in words)
+    if "," in line and not is_spaced:  # between spaces they are decimal commas
+        return ","
+    return None
+
+
+def _reject_other_units(comment: str) -> None:
+    """Raises if a comment that is no header names another unit than Mbit/s."""
+    for word in re.split(r"[\s,;()\[\]]+", comment):
+        may_be_unit = "/" in word or word.lower().endswith("bps")
+        if may_be_unit and rate_unit(word) not in (None, 1.0):
+            raise _FileError(
+                f": a comment contains {word!r}, but without a header rates are Mbit/s; begin with {_HEADER}"
+            )
+
+
+def _read_table(columns: Columns, blocks: Iterable[_Rows], *, has_header: bool) -> Trace:
     numbers = Numbers(may_group=columns.separator == ";")
-    clock: Clock | None = None
-    to_s = columns.to_s
-    times: list[Floats] = []
-    mbps: list[Floats] = []
+    clock: Clock | None = None  # None: times are plain numbers
+    unit_s = columns.unit_s
+    time_blocks: list[Floats] = []
+    rate_blocks: list[Floats] = []
     last_s = -math.inf
     for rows in blocks:
         if not rows.texts:
             continue
-        rows, cells = _cells(rows, columns, headed)
-        time_cells = [row[columns.time_at] for row in cells]
-        rate_cells = [row[columns.rate_at] for row in cells]
-        expected = "numbers" if headed else "'seconds mbps'"
-        if not times and is_clock(time_cells[0]):
+        is_first_block = not time_blocks
+        rows, cells = _split_cells(rows, columns, has_header)
+        time_cells = [row[columns.time_index] for row in cells]
+        rate_cells = [row[columns.rate_index] for row in cells]
+        if is_first_block and is_clock(time_cells[0]):
             clock = Clock()
         try:
-            numbers.find_decimal_mark(rate_cells if clock is not None else [*time_cells, *rate_cells])
-            seconds = (clock or numbers).read(time_cells)
-            rates = numbers.read(rate_cells)
-        except UnclearError as error:
-            k = error.at % len(cells)
-            if str(error):
-                raise _FileError(f", line {rows.numbers[k]}: {error}") from None
-            rows.fail(k, expected if rate_cells[k].strip() else _GAP)
+            times, rates = _parse_cells(time_cells, rate_cells, numbers, clock)
+        except CellError as error:
+            _fail_at_cell(error, rows, rate_cells, has_header)
+
         if clock is None:
-            to_s = to_s or epoch_unit_s(float(seconds[0]))
-            seconds = seconds * to_s
-            if columns.to_s is None and headed and not times and _are_days(seconds):
+            unit_s = unit_s or epoch_unit_s(float(times[0]))
+            times = times * unit_s
+            if columns.unit_s is None and has_header and is_first_block and _are_days(times):
                 rows.fail(0, "seconds or a time of day (this looks like a spreadsheet's count of days)")
-        for k in np.flatnonzero(~(np.diff(seconds, prepend=last_s) > 0.0)).tolist():
-            before = last_s if k == 0 else float(seconds[k - 1])
-            above = f", above {before:g} s" if math.isfinite(before) else ""
-            rows.fail(k, f"strictly rising times{above}")
-        for k in np.flatnonzero(~((rates >= 0.0) & np.isfinite(rates))).tolist():
-            rows.fail(k, _GAP if np.isnan(rates[k]) else "a finite rate >= 0")
-        last_s = float(seconds[-1])
-        times.append(seconds)
-        mbps.append(rates * columns.to_mbps)
-    if not times:
+        _check_times(rows, times, last_s)
+        _check_rates(rows, rates)
+        last_s = float(times[-1])
+        time_blocks.append(times)
+        rate_blocks.append(rates * columns.unit_mbps)
+    if not time_blocks:
         raise _FileError(": found a header and no lines after it")
+    return _make_trace(np.concatenate(time_blocks), np.concatenate(rate_blocks))
+
+
+def _make_trace(times_s: Floats, mbps: Floats) -> Trace:
     try:
-        return Trace(times_s=np.concatenate(times), mbps=np.concatenate(mbps))
+        return Trace(times_s=times_s, mbps=mbps)
     except ValueError as error:
         raise _FileError(f": {error}") from None
+
+
+def _parse_cells(
+    time_cells: list[str], rate_cells: list[str], numbers: Numbers, clock: Clock | None
+) -> tuple[Floats, Floats]:
+    if clock is None:
+        numbers.find_decimal_mark(time_cells + rate_cells)
+        return numbers.read(time_cells), numbers.read(rate_cells)
+    numbers.find_decimal_mark(rate_cells)
+    return clock.read(time_cells), numbers.read(rate_cells)
+
+
+def _fail_at_cell(error: CellError, rows: _Rows, rate_cells: list[str], has_header: bool) -> NoReturn:
+    index = error.index % len(rate_cells)  # it may count through both columns
+    if str(error):
+        raise _FileError(f", line {rows.numbers[index]}: {error}") from None
+    if not rate_cells[index].strip():
+        rows.fail(index, _GAP)
+    rows.fail(index, "numbers" if has_header else "'seconds mbps'")
+
+
+def _check_times(rows: _Rows, times_s: Floats, last_s: float) -> None:
+    """Raises at the first time that does not rise; ``last_s`` is the end of the block before."""
+    is_rising = np.diff(times_s, prepend=last_s) > 0.0
+    if not is_rising.all():
+        index = int(is_rising.argmin())
+        previous_s = last_s if index == 0 else float(times_s[index - 1])
+        bound = f", above {previous_s:g} s" if math.isfinite(previous_s) else ""
+        rows.fail(index, f"strictly rising times{bound}")
+
+
+def _check_rates(rows: _Rows, rates: Floats) -> None:
+    is_valid = (rates >= 0.0) & np.isfinite(rates)
+    if not is_valid.all():
+        index = int(is_valid.argmin())
+        rows.fail(index, _GAP if np.isnan(rates[index]) else "a finite rate >= 0")
 
 
 def _are_days(times: Floats) -> bool:
@@ -252,11 +307,14 @@ def _are_days(times: Floats) -> bool:
     steps = np.diff(times[:20])
     if not steps.size or not 0.0 < float(np.median(steps)) < 0.01:
         return False
-    whole_s = np.abs(steps * 86400.0 - np.round(steps * 86400.0)) < 0.05
-    return 25_000.0 < times[0] < 80_000.0 or (0.0 <= times[0] < times[-1] < 1.0 and bool(whole_s.all()))
+    if 25_000.0 < times[0] < 80_000.0:  # the years 1968 to 2119
+        return True
+    steps_s = steps * 86400.0
+    are_whole_seconds = np.all(np.abs(steps_s - np.round(steps_s)) < 0.05)
+    return bool(0.0 <= times[0] < times[-1] < 1.0 and are_whole_seconds)
 
 
-def _cells(rows: _Rows, columns: Columns, headed: bool) -> tuple[_Rows, list[list[str]]]:
+def _split_cells(rows: _Rows, columns: Columns, has_header: bool) -> tuple[_Rows, list[list[str]]]:
     """Returns the rows and their cells; a quoted cell may have several lines, which then are one row."""
     count = columns.count
     if columns.separator is None:
@@ -265,171 +323,72 @@ def _cells(rows: _Rows, columns: Columns, headed: bool) -> tuple[_Rows, list[lis
             if len(row) == count + 1 and re.match(r"\d+[-/.]\d+[-/.]\d+$", row[0]):  # a date and a time
                 row[:2] = [" ".join(row[:2])]
     else:
-        reader = csv.reader(rows.texts, delimiter=columns.separator, skipinitialspace=True, strict=True)
-        cells, begins, begin = [], [], 0
-        try:
-            for row in reader:
-                cells.append(row)
-                begins.append(begin)
-                begin = reader.line_num
-        except csv.Error:
-            rows.fail(begin, "a quote at both ends of a cell or none")
-        if len(cells) < len(rows.texts):
-            rows = _Rows(numbers=[rows.numbers[k] for k in begins], texts=[rows.texts[k] for k in begins])
-    for k, row in enumerate(cells):
+        rows, cells = _split_csv(rows, columns.separator)
+
+    for index, row in enumerate(cells):
         while len(row) > count and not row[-1].strip():
             row.pop()
-        if len(row) != count:
-            plain = _HEADER if re.search("[,;|]", rows.texts[k]) else "'seconds mbps'" if k else _FORMATS
-            rows.fail(k, f"{count} columns, as in the header" if headed else plain)
+        if len(row) == count:
+            continue
+        if has_header:
+            rows.fail(index, f"{count} columns, as in the header")
+        if re.search("[,;|]", rows.texts[index]):
+            rows.fail(index, _HEADER)
+        rows.fail(index, _FORMATS if index == 0 else "'seconds mbps'")
     return rows, cells
 
 
-def _mahimahi(blocks: Iterable[_Rows], bin_s: float) -> Trace:
+def _split_csv(rows: _Rows, separator: str) -> tuple[_Rows, list[list[str]]]:
+    """Returns the first line of each record, and its cells."""
+    reader = csv.reader(rows.texts, delimiter=separator, skipinitialspace=True, strict=True)
+    records = []
+    starts = []
+    start = 0
+    try:
+        for record in reader:
+            records.append(record)
+            starts.append(start)
+            start = reader.line_num
+    except csv.Error:
+        rows.fail(start, "a quote at both ends of a cell or none")
+    return rows.select(starts), records
+
+
+def _read_mahimahi(blocks: Iterable[_Rows], bin_s: float) -> Trace:
     if not bin_s > 0.0:
         raise _FileError(f": expected bin_s above 0, got {bin_s}")
-    stamps: list[npt.NDArray[np.int64]] = []
+    stamp_blocks = []
     last_ms = 0
     for rows in blocks:
-        texts = [text.strip() for text in rows.texts]
-        if not all(texts) or not "".join(texts).isdecimal() or max(map(len, texts), default=0) > 15:
-            for k, text in enumerate(texts):
-                if not re.fullmatch("[0-9]{1,15}", text):
-                    rows.fail(k, "a whole millisecond (Mahimahi)")
-        found = np.array(list(map(int, texts)), dtype=np.int64)
-        for k in np.flatnonzero(np.diff(found, prepend=last_ms) < 0).tolist():
-            rows.fail(k, f"no millisecond before {found[k - 1] if k else last_ms} (Mahimahi)")
-        last_ms = int(found[-1]) if found.size else last_ms
-        stamps.append(found)
+        if rows.texts:
+            stamps_ms = _parse_milliseconds(rows, last_ms)
+            stamp_blocks.append(stamps_ms)
+            last_ms = int(stamps_ms[-1])
     if last_ms == 0:
         raise _FileError(": expected a last millisecond above 0 (Mahimahi), after which the trace repeats")
-    times_s = np.concatenate(stamps) / 1e3
-    if times_s[-1] > _MOST_BINS * bin_s:
-        raise _FileError(
-            f": expected at most {_MOST_BINS} bins of {bin_s:g} s, got {last_ms} ms; raise bin_s"
-        )
-    bins = max(2, round(times_s[-1] / bin_s))  # two, because the last one is as long as the one before
-    width_s = times_s[-1] / bins
+    times_s = np.concatenate(stamp_blocks) / 1e3
+    if times_s[-1] > _MAX_BINS * bin_s:
+        raise _FileError(f": expected at most {_MAX_BINS} bins of {bin_s:g} s, got {last_ms} ms; raise bin_s")
+
+    num_bins = max(2, round(times_s[-1] / bin_s))  # two, because the last one is as long as the one before
+    width_s = times_s[-1] / num_bins
     # An opportunity at the end of a bin belongs to it.
-    into = np.clip(np.ceil(times_s / width_s - 1e-9).astype(int) - 1, 0, bins - 1)
-    counts = np.bincount(into, minlength=bins)
+    bin_indices = np.ceil(times_s / width_s - 1e-9).astype(int) - 1
+    counts = np.bincount(np.clip(bin_indices, 0, num_bins - 1), minlength=num_bins)
     rates = counts * (_PACKET_NBYTES / BYTES_PER_MEGABIT) / width_s
-    return Trace(times_s=width_s * np.arange(bins, dtype=np.float64), mbps=rates)
+    return Trace(times_s=width_s * np.arange(num_bins, dtype=np.float64), mbps=rates)
 
 
-@dataclass(frozen=True, kw_only=True)
-class Columns:
-    """Positions and units of the times and rates in a table.
-
-    ``to_s`` None: clock times, or numbers whose magnitude implies their unit. ``separator`` None: spaces.
-    """
-
-    separator: str | None
-    count: int
-    time_at: int
-    rate_at: int
-    to_s: float | None
-    to_mbps: float
-
-
-def _separators(line: str) -> list[str | None]:
-    return [*(each for each in _SEPARATORS if each in line), None]
-
-
-def _split_header(line: str, separator: str | None) -> list[str]:
-    """Returns the names of a header; a unit in brackets belongs to the name before it."""
-    if separator is None:
-        return re.split(r"\s+(?![\[(])", line.strip())
-    cells = [cell.strip().strip("\"'").strip() for cell in line.split(separator)]
-    while cells and not cells[-1]:
-        cells.pop()
-    return cells
-
-
-def _parse_header(line: str) -> Columns | None:
-    """Returns the columns of a header; None if the line is not a header.
-
-    Raises ValueError for a header whose rates have an ambiguous unit, or with several columns of times or
-    rates.
-    """
-    fault: ValueError | None = None
-    line = normalize("NFKC", line.replace("\udcb5", "µ"))  # µ in Windows and Latin code pages
-    if line.isupper():  # databases write rate_mbps as RATE_MBPS; MB/S stays unclear
-        line = line.replace("BPS", "bps")
-    for separator in _separators(line):
-        try:
-            if (found := _columns(_split_header(line, separator), separator)) is not None:
-                return found
-        except ValueError as error:  # noqa: PERF203
-            fault = fault or error
-    if fault is not None:
-        raise fault
-    return None
-
-
-def _rate_without_unit(line: str) -> str | None:
-    """Returns the name of a column of rates that has no unit, if the line looks like a header."""
-    for separator in _separators(line):
-        names = _split_header(line, separator)
-        rates = [name for name in names if _RATES.search(name)]
-        if rates and any(_time_score(name) for name in names if name not in rates):
-            return rates[0]
-    return None
-
-
-def _columns(names: Sequence[str], separator: str | None) -> Columns | None:
-    rates: dict[int, float] = {}
-    unclear: dict[int, str] = {}
-    for k, name in enumerate(names):
-        try:
-            if (factor := _rate(name)) is not None:
-                rates[k] = factor
-        except ValueError as error:  # noqa: PERF203
-            unclear[k] = str(error)
-    scores = {k: _time_score(name) for k, name in enumerate(names) if k not in rates and k not in unclear}
-    most = max(scores.values(), default=0)
-    if not most or not (rates or unclear):
-        return None
-    if not rates:
-        raise ValueError(next(iter(unclear.values())))
-    times = [k for k, found in scores.items() if found == most]
-    for what, found in (("times", times), ("rates", list(rates))):
-        if len(found) > 1:
-            several = " and ".join(repr(names[k]) for k in found)
-            raise ValueError(f"expected a header with one column of {what}, got {several}; keep one of them")
-    ((rate_at, to_mbps),) = rates.items()
-    return Columns(
-        separator=separator,
-        count=len(names),
-        time_at=times[0],
-        rate_at=rate_at,
-        to_s=_TIMES_S.get(_words(names[times[0]])[-1]),  # a column of times has a word
-        to_mbps=to_mbps,
-    )
-
-
-def _time_score(name: str) -> int:
-    """Returns how likely a column is the time of its row, from 0 (it is not) to 3."""
-    words = _words(name)
-    if not words or _OTHER_TIMES & set(words):
-        return 0
-    if _CLOCKS & set(words):
-        return 1 if words == ["date"] else 3
-    return 2 if words[-1] in _TIMES_S else 0
-
-
-def _rate(name: str) -> float | None:
-    """Returns the Mbit/s of the unit at the end of a column's name, None without a unit of a rate."""
-    name = name.strip()
-    bracket = re.search(r"[(\[]([^()\[\]]*)[)\]]$", name)
-    if bracket is not None:
-        return rate_unit(bracket[1])
-    pieces = re.split(r"[\s_,:]+", name)
-    # The unit may be several words, as in 'MB / s', or part of one, as in 'throughputMbps'.
-    within = re.search(r"[a-z]((?:[KMGT]i?)[bB]\w*(?:/s)?)$", pieces[-1])
-    candidates = [" ".join(pieces[-count:]) for count in range(min(4, len(pieces)), 0, -1)]
-    return next(filter(None, map(rate_unit, (*candidates, *([within[1]] if within else [])))), None)
-
-
-def _words(name: str) -> list[str]:
-    return [word for word in re.split(r"[^a-zµμ]+", name.lower()) if word]
+def _parse_milliseconds(rows: _Rows, last_ms: int) -> npt.NDArray[np.int64]:
+    """Returns a block of Mahimahi's time stamps; ``last_ms`` is the end of the block before."""
+    texts = [text.strip() for text in rows.texts]
+    for index, text in enumerate(texts):
+        if not text.isdecimal() or len(text) > 15:
+            rows.fail(index, "a whole millisecond (Mahimahi)")
+    stamps_ms = np.array(list(map(int, texts)), dtype=np.int64)
+    is_falling = np.diff(stamps_ms, prepend=last_ms) < 0
+    if is_falling.any():
+        index = int(is_falling.argmax())
+        previous_ms = last_ms if index == 0 else stamps_ms[index - 1]
+        rows.fail(index, f"no millisecond before {previous_ms} (Mahimahi)")
+    return stamps_ms

@@ -4,11 +4,9 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
 from pathlib import Path
-from typing import Any
 
 import numpy as np
 import numpy.typing as npt
@@ -48,8 +46,8 @@ class Trace:
                 f"trace: expected rates >= 0 Mbit/s and one > 0, got {rates.min()}..{rates.max()}"
             )
         times = times - times[0]
-        last = float(np.diff(times)[-1]) if times.size > 1 else 1.0
-        edges = np.append(times, times[-1] + last)
+        last_step_s = float(np.diff(times)[-1]) if times.size > 1 else 1.0
+        edges = np.append(times, times[-1] + last_step_s)
         object.__setattr__(self, "times_s", edges)
         object.__setattr__(self, "mbps", rates)
         sent = np.concatenate(([0.0], np.cumsum(np.diff(edges) * rates * BYTES_PER_MEGABIT)))
@@ -61,7 +59,8 @@ class Trace:
 
     def rate_mbps(self, time_s: float) -> float:
         """Returns the rate at ``time_s`` in 10^6 bits per second."""
-        return float(self.mbps[self._at(time_s)[1]])
+        _, index, _ = self._locate(time_s)
+        return float(self.mbps[index])
 
     def mean_mbps(self, start_s: float, end_s: float) -> float:
         """Returns the mean rate from ``start_s`` to ``end_s``, which must be later."""
@@ -82,24 +81,26 @@ class Trace:
             return start_s
         sent = self._sent_until(start_s) + num_bytes
         periods = math.floor(sent / self._sent[-1])
-        rest = sent - periods * self._sent[-1]
-        if rest <= 0.0:  # exactly at the end of a period: take the last time with a rate above 0
-            periods, rest = periods - 1, float(self._sent[-1])
-        k = int(np.searchsorted(self._sent, rest, side="left")) - 1
-        seconds = (rest - float(self._sent[k])) / BYTES_PER_MEGABIT / float(self.mbps[k])
-        return float(max(start_s, periods * self.period_s + float(self.times_s[k]) + seconds))
+        remaining_bytes = sent - periods * self._sent[-1]
+        if remaining_bytes <= 0.0:  # exactly at the end of a period: take the last time with a rate above 0
+            periods = periods - 1
+            remaining_bytes = float(self._sent[-1])
+        index = int(np.searchsorted(self._sent, remaining_bytes, side="left")) - 1
+        seconds = (remaining_bytes - float(self._sent[index])) / BYTES_PER_MEGABIT / float(self.mbps[index])
+        return float(max(start_s, periods * self.period_s + float(self.times_s[index]) + seconds))
 
     def _sent_until(self, time_s: float) -> float:
-        periods, k, since_s = self._at(time_s)
-        part = since_s * float(self.mbps[k]) * BYTES_PER_MEGABIT
-        return periods * float(self._sent[-1]) + float(self._sent[k]) + part
+        """Returns the bytes that the link can carry from time 0 to ``time_s``."""
+        periods, index, since_s = self._locate(time_s)
+        partial_bytes = since_s * float(self.mbps[index]) * BYTES_PER_MEGABIT
+        return periods * float(self._sent[-1]) + float(self._sent[index]) + partial_bytes
 
-    def _at(self, time_s: float) -> tuple[int, int, float]:
+    def _locate(self, time_s: float) -> tuple[int, int, float]:
         """Returns the number of whole periods, the index of the rate, and the seconds since it began."""
         periods = math.floor(time_s / self.period_s)
-        within = time_s - periods * self.period_s
-        k = min(int(np.searchsorted(self.times_s, within, side="right")) - 1, len(self.mbps) - 1)
-        return periods, k, within - float(self.times_s[k])
+        offset_s = time_s - periods * self.period_s
+        index = min(int(np.searchsorted(self.times_s, offset_s, side="right")) - 1, len(self.mbps) - 1)
+        return periods, index, offset_s - float(self.times_s[index])
 
 
 def steps(mbps: Sequence[float], *, hold_s: float = 30.0) -> Trace:
@@ -118,8 +119,8 @@ def steps(mbps: Sequence[float], *, hold_s: float = 30.0) -> Trace:
     Example:
         >>> trace = dance.bandwidth.steps([100, 10], hold_s=30)
     """
-    _positive(hold_s=hold_s)
-    return _even(np.array(mbps, dtype=np.float64), hold_s)
+    _check_positive(hold_s=hold_s)
+    return _make_even_trace(np.array(mbps, dtype=np.float64), hold_s)
 
 
 def markov(
@@ -147,17 +148,18 @@ def markov(
     Example:
         >>> trace = dance.bandwidth.markov([100, 10], seed=1)
     """
-    count = _count(duration_s, step_s)
+    count = _count_steps(duration_s, step_s)
     if len(mbps) < 2 or not hold_s >= step_s:
         raise ValueError(
             f"markov: expected at least 2 rates and hold_s of at least step_s = {step_s:g}, "
             f"got {len(mbps)} and {hold_s:g}"
         )
     random = np.random.default_rng(seed)
-    leaves = random.random(count) < step_s / hold_s
-    moves = np.where(leaves, random.integers(1, len(mbps), count), 0)
+    leaves_state = random.random(count) < step_s / hold_s
+    moves = np.where(leaves_state, random.integers(1, len(mbps), count), 0)
     moves[0] = random.integers(len(mbps))
-    return _even(np.array(mbps, dtype=np.float64)[moves.cumsum() % len(mbps)], step_s)
+    states = moves.cumsum() % len(mbps)
+    return _make_even_trace(np.array(mbps, dtype=np.float64)[states], step_s)
 
 
 def walk(
@@ -187,15 +189,17 @@ def walk(
     Example:
         >>> trace = dance.bandwidth.walk(20, volatility=0.2)
     """
-    _positive(mbps=mbps, volatility=volatility)
+    _check_positive(mbps=mbps, volatility=volatility)
     if not 1.0 < span < math.inf:
         raise ValueError(f"walk: expected span above 1, got {span:g}")
-    count = _count(duration_s, step_s)
+    count = _count_steps(duration_s, step_s)
     moves = np.random.default_rng(seed).normal(0.0, volatility * math.sqrt(step_s), count)
     moves[0] = 0.0
-    wide = 2.0 * math.log(span)
-    folded = np.mod(moves.cumsum() + 0.5 * wide, 2.0 * wide)  # reflections unfolded
-    return _even(mbps * np.exp(np.minimum(folded, 2.0 * wide - folded) - 0.5 * wide), step_s)
+    # A triangle wave of the free walk reflects it into a corridor of this width.
+    width = 2.0 * math.log(span)
+    phases = np.mod(moves.cumsum() + 0.5 * width, 2.0 * width)
+    log_factors = np.minimum(phases, 2.0 * width - phases) - 0.5 * width
+    return _make_even_trace(mbps * np.exp(log_factors), step_s)
 
 
 def periodic(mbps: float, *, amplitude: float = 0.5, period_s: float = 60.0, step_s: float = 1.0) -> Trace:
@@ -215,14 +219,14 @@ def periodic(mbps: float, *, amplitude: float = 0.5, period_s: float = 60.0, ste
     Example:
         >>> trace = dance.bandwidth.periodic(50, amplitude=0.8)
     """
-    _positive(mbps=mbps)
+    _check_positive(mbps=mbps)
     if not 0.0 <= amplitude <= 1.0:
         raise ValueError(f"periodic: expected amplitude in [0, 1], got {amplitude:g}")
-    count = _count(period_s, step_s)
+    count = _count_steps(period_s, step_s)
     if count < 3:
         raise ValueError(f"periodic: expected period_s of at least 3 steps of {step_s:g} s, got {period_s:g}")
     phase = 2.0 * math.pi * (np.arange(count) + 0.5) / count
-    return _even(np.maximum(mbps * (1.0 + amplitude * np.sin(phase)), 0.0), period_s / count)
+    return _make_even_trace(np.maximum(mbps * (1.0 + amplitude * np.sin(phase)), 0.0), period_s / count)
 
 
 def cellular(
@@ -252,21 +256,29 @@ def cellular(
     Example:
         >>> trace = dance.bandwidth.cellular(20, seed=1)
     """
-    _positive(mbps=mbps, deviation=deviation, correlation_s=correlation_s)
-    noise = np.random.default_rng(seed).normal(size=_count(duration_s, step_s))
-    keep = math.exp(-step_s / correlation_s)
-    fresh = math.sqrt(1.0 - keep * keep)
-    levels = [*accumulate(noise.tolist(), lambda level, each: keep * level + fresh * each)]
+    _check_positive(mbps=mbps, deviation=deviation, correlation_s=correlation_s)
+    noise = np.random.default_rng(seed).normal(size=_count_steps(duration_s, step_s))
+    correlation = math.exp(-step_s / correlation_s)
+    noise_scale = math.sqrt(1.0 - correlation * correlation)
+    levels = [float(noise[0])]
+    for innovation in noise[1:].tolist():
+        levels.append(correlation * levels[-1] + noise_scale * innovation)
     variance = math.log1p(deviation * deviation)
-    return _even(mbps * np.exp(math.sqrt(variance) * np.array(levels) - 0.5 * variance), step_s)
+    return _make_even_trace(mbps * np.exp(math.sqrt(variance) * np.array(levels) - 0.5 * variance), step_s)
 
 
-_KINDS: dict[str, Any] = {each.__name__: each for each in (steps, markov, walk, periodic, cellular)}
+_GENERATORS: dict[str, Callable[..., Trace]] = {
+    "steps": steps,
+    "markov": markov,
+    "walk": walk,
+    "periodic": periodic,
+    "cellular": cellular,
+}
 
 
 def is_synthetic(text: str) -> bool:
     """Returns whether ``text`` describes a synthetic trace (`parse_trace`)."""
-    return text.partition(":")[0].strip() in _KINDS
+    return text.partition(":")[0].strip() in _GENERATORS
 
 
 def parse_trace(text: str) -> Trace:
@@ -287,31 +299,31 @@ def parse_trace(text: str) -> Trace:
         >>> trace = dance.bandwidth.parse_trace("periodic:50,amplitude=0.8,period=60s")
     """
     with located(f"trace {text!r}: "):
-        kind, _, rest = text.strip().partition(":")
-        make = _KINDS.get(kind.strip())
-        if make is None:
-            raise ValueError(f"unknown generator {kind!r}; expected one of {', '.join(_KINDS)}")
-        parameters = inspect.signature(make).parameters.values()
-        known = [each.name for each in parameters if each.kind is each.KEYWORD_ONLY]
+        kind, _, arguments = text.strip().partition(":")
+        generate = _GENERATORS.get(kind.strip())
+        if generate is None:
+            raise ValueError(f"unknown generator {kind!r}; expected one of {', '.join(_GENERATORS)}")
+        parameters = inspect.signature(generate).parameters.values()
+        keywords = [parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY]
         rates: list[float] = []
-        options: dict[str, Any] = {}
-        for item in rest.split(","):
+        options: dict[str, float] = {}
+        for item in arguments.split(","):
             name, equals, value = item.partition("=")
             if equals:
-                options.update(_option(name.strip(), value.strip(), known))
+                options.update(_parse_option(name.strip(), value.strip(), keywords))
                 continue
-            rate, at, hold = item.partition("@")
-            rates.append(_rate(rate.strip()))
-            if at:
-                options.update(_option("hold", hold.strip(), known))
-        takes_several = make in (steps, markov)
-        if len(rates) != 1 and not takes_several:
+            rate, at_sign, hold = item.partition("@")
+            rates.append(_parse_rate(rate.strip()))
+            if at_sign:
+                options.update(_parse_option("hold", hold.strip(), keywords))
+        if generate in (steps, markov):
+            return generate(rates, **options)
+        if len(rates) != 1:
             raise ValueError(f"expected one rate, got {len(rates)}")
-        trace: Trace = make(rates if takes_several else rates[0], **options)
-        return trace
+        return generate(rates[0], **options)
 
 
-def _rate(word: str) -> float:
+def _parse_rate(word: str) -> float:
     rate = parse_mbps(word)
     try:
         return float(word) if rate is None else rate
@@ -319,14 +331,15 @@ def _rate(word: str) -> float:
         raise ValueError(f"expected a rate in Mbit/s, got {word!r}") from None
 
 
-def _option(name: str, value: str, known: Sequence[str]) -> dict[str, Any]:
-    if f"{name}_s" in known:
+def _parse_option(name: str, value: str, keywords: Sequence[str]) -> dict[str, float]:
+    """Returns one of a generator's ``keywords`` with its value: hold=30s becomes {"hold_s": 30.0}."""
+    if f"{name}_s" in keywords:
         seconds = parse_seconds(value)
         if seconds is None:
             raise ValueError(f"expected {name} such as 30s or 500ms, got {value!r}")
         return {f"{name}_s": seconds}
-    if name not in known:
-        names = ", ".join(each.removesuffix("_s") for each in known)
+    if name not in keywords:
+        names = ", ".join(keyword.removesuffix("_s") for keyword in keywords)
         raise ValueError(f"unknown option {name!r}; expected one of {names}")
     try:
         return {name: int(value) if name == "seed" else float(value)}
@@ -334,18 +347,18 @@ def _option(name: str, value: str, known: Sequence[str]) -> dict[str, Any]:
         raise ValueError(f"expected a number for {name}, got {value!r}") from None
 
 
-def _positive(**values: float) -> None:
+def _check_positive(**values: float) -> None:
     for name, value in values.items():
         if not 0.0 < value < math.inf:
             raise ValueError(f"expected {name} above 0, got {value:g}")
 
 
-def _count(duration_s: float, step_s: float) -> int:
-    _positive(duration_s=duration_s, step_s=step_s)
+def _count_steps(duration_s: float, step_s: float) -> int:
+    _check_positive(duration_s=duration_s, step_s=step_s)
     if not 1 <= duration_s / step_s <= 1e7:
         raise ValueError(f"expected 1 to 10^7 steps, got {duration_s:g} s in steps of {step_s:g} s")
     return round(duration_s / step_s)
 
 
-def _even(mbps: npt.NDArray[np.float64], step_s: float) -> Trace:
+def _make_even_trace(mbps: npt.NDArray[np.float64], step_s: float) -> Trace:
     return Trace(times_s=step_s * np.arange(len(mbps), dtype=np.float64), mbps=mbps)

@@ -12,10 +12,18 @@ import re
 BYTES_PER_MEGABIT = 1e6 / 8.0
 
 _PREFIXES = {"": 1.0, "k": 1e3, "m": 1e6, "g": 1e9, "t": 1e12, "ki": 2.0**10, "mi": 2.0**20, "gi": 2.0**30}
-_WORDS = {"kilo": "k", "mega": "m", "giga": "g", "tera": "t", "kibi": "ki", "mebi": "mi", "gibi": "gi"}
+_PREFIX_SYMBOLS = {
+    "kilo": "k",
+    "mega": "m",
+    "giga": "g",
+    "tera": "t",
+    "kibi": "ki",
+    "mebi": "mi",
+    "gibi": "gi",
+}
 _RATE = re.compile(
     r"(?P<prefix>kilo|mega|giga|tera|kibi|mebi|gibi|[kmg]i?|t)?[ -]?"
-    r"(?P<what>bits?|bytes?|octets?|[bo])"
+    r"(?P<amount>bits?|bytes?|octets?|[bo])"
     r"(?P<per_second>\s?/\s?s(?:ec(?:ond)?s?)?|ps|\sper\ssec(?:ond)?s?|\s?s(?:\^)?-1)?",
     re.IGNORECASE,
 )
@@ -40,16 +48,18 @@ def rate_unit(text: str) -> float | None:
     match = _RATE.fullmatch(text.strip())
     if match is None:
         return None
-    prefix, what, per_second = match["prefix"] or "", match["what"], match["per_second"]
+    prefix = match["prefix"] or ""
+    amount = match["amount"]
+    per_second = match["per_second"]
     if not per_second:
-        if not prefix or what in ("b", "o"):  # a word such as "to", or a name
+        if not prefix or amount in ("b", "o"):  # a word such as "to", or a name
             return None
         raise ValueError(f"{text[:80]!r} is an amount, not a rate; write Mbit/s (bits) or MB/s (bytes)")
-    if what == "B" and text.upper() == text:
+    if amount == "B" and text.upper() == text:
         raise ValueError(f"{text!r} may mean bits or bytes; write Mbit/s (bits) or MB/s (bytes)")
-    bits = 1.0 if what == "b" or what.lower().startswith("bit") else 8.0
+    bits = 1.0 if amount == "b" or amount.lower().startswith("bit") else 8.0
     prefix = prefix.lower()
-    return bits * _PREFIXES[_WORDS.get(prefix, prefix)] / 1e6
+    return bits * _PREFIXES[_PREFIX_SYMBOLS.get(prefix, prefix)] / 1e6
 
 
 def parse_mbps(text: str) -> float | None:
@@ -70,5 +80,6 @@ def parse_mbps(text: str) -> float | None:
 def parse_seconds(text: str) -> float | None:
     """Returns the seconds in a text such as ``5ms`` or ``30s``; None if it is not a time."""
     match = _QUANTITY.fullmatch(text.strip())
-    unit = None if match is None else _UNITS_S.get(match["unit"])
-    return None if match is None or unit is None else float(match["number"]) * unit
+    if match is None or match["unit"] not in _UNITS_S:
+        return None
+    return float(match["number"]) * _UNITS_S[match["unit"]]
