@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
+import argparse
+import pickle
 import timeit
+import zipfile
+from collections import OrderedDict
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -21,6 +25,7 @@ from dance.errors import needed_by
 Vector = NDArray[np.float32]
 
 _YOURS = "your data"
+_SAVE_TENSORS = "save only tensors, as torch.save(model.state_dict(), path) does"
 _NUMEL = 1 << 20
 _SPEED_NUMEL = 1 << 22  # 16 MiB: beyond most caches
 # Relative error from which training loses accuracy without error feedback, as a rule of thumb.
@@ -32,8 +37,8 @@ class CodecsConfig:
     """The flags of `dance codecs`."""
 
     data: tuple[Path, ...] = ()
-    """Files with your own tensors, such as gradients (.npy, .npz, .pt, .safetensors): the floats of all are
-    encoded as one vector, as in a DDP bucket."""
+    """Files with your own tensors, such as gradients (.npy, .npz, .pt, .ckpt, .safetensors): the floats of
+    all are encoded as one vector, as in a DDP bucket."""
     codec: tuple[str, ...] = ()
     """Codecs, for example int8 eden:bits=2 topk:ratio=0.001; none given: every codec."""
     speed: bool = True
@@ -64,9 +69,10 @@ def compare(config: CodecsConfig, say: Callable[[str], None] = lambda _: None) -
         "heavy-tailed": np.random.default_rng(2).standard_t(3, _NUMEL).astype(np.float32),
     }
     if config.data:
-        data[_YOURS] = x = read_floats(config.data)
+        x = read_floats(config.data, say)
+        data[_YOURS] = x
         say(f"Your data has {x.size:,} elements, encoded from {'bfloat16' if x.dtype == BITS else x.dtype}.")
-    rows = [_row(codec, data, speed=config.speed) for codec in codecs]
+    rows = [_measure_codec(codec, data, speed=config.speed) for codec in codecs]
     return sorted(rows, key=lambda row: -row.bits)
 
 
@@ -74,49 +80,67 @@ def _every_codec() -> list[str]:
     return [*default_codecs(), "lossless", "eden:bits=3", "eden:bits=2", "eden:bits=1", "topk:ratio=0.1"]
 
 
-def _row(codec: Codec, data: Mapping[str, NDArray[Any]], *, speed: bool) -> Row:
-    found = {name: _bits_and_error(codec, x) for name, x in data.items()}
-    bits, error = found["normal"]
-    speeds: tuple[float, ...] = ()
-    if speed:
-        with _native.num_threads(1):
-            plain, fed = (measure_speed(codec, feedback=each, numel=_SPEED_NUMEL) for each in (False, True))
-        speeds = tuple(4e-9 / s if s else 0.0 for s in (plain.encode_s, fed.encode_s, plain.decode_s))
+def _measure_codec(codec: Codec, data: Mapping[str, NDArray[Any]], *, speed: bool) -> Row:
+    bits = {}
+    errors = {}
+    for name, x in data.items():
+        bits[name], errors[name] = _measure_bits_and_error(codec, x)
     return Row(
         codec=str(codec),
-        bits=bits,
-        errors={name: each for name, (_, each) in found.items()},
-        needs_feedback=error > _COARSE and not codec.unbiased,
-        speeds=speeds,
-        your_bits=found[_YOURS][0] if _YOURS in found else None,
+        bits=bits["normal"],
+        errors=errors,
+        needs_feedback=errors["normal"] > _COARSE and not codec.unbiased,
+        speeds=_measure_speeds(codec) if speed else (),
+        your_bits=bits.get(_YOURS),
     )
 
 
-def _bits_and_error(codec: Codec, given: NDArray[Any]) -> tuple[float, float]:
-    packet, x = dance.encode(given, codec, nonfinite="zero"), _widened(given)
-    lost = np.linalg.norm((dance.decode(packet, out=np.empty_like(x)) - x).astype(np.float64))
-    return 8 * packet.nbytes / x.size, float(lost / max(float(np.linalg.norm(x.astype(np.float64))), 1e-300))
+def _measure_bits_and_error(codec: Codec, x: NDArray[Any]) -> tuple[float, float]:
+    packet = dance.encode(x, codec, nonfinite="zero")
+    original = _as_float32(x)
+    decoded = dance.decode(packet, out=np.empty_like(original))
+    error_norm = float(np.linalg.norm((decoded - original).astype(np.float64)))
+    norm = float(np.linalg.norm(original.astype(np.float64)))
+    return 8 * packet.nbytes / x.size, error_norm / max(norm, 1e-300)
+
+
+def _measure_speeds(codec: Codec) -> tuple[float, ...]:
+    """Returns the speeds of a `Row`; 0 for a codec that does nothing."""
+    with _native.num_threads(1):
+        plain = measure_speed(codec, feedback=False, numel=_SPEED_NUMEL)
+        with_feedback = measure_speed(codec, feedback=True, numel=_SPEED_NUMEL)
+    times_s = (plain.encode_s, with_feedback.encode_s, plain.decode_s)
+    return tuple(4e-9 / seconds if seconds else 0.0 for seconds in times_s)
 
 
 def table(rows: Sequence[Row]) -> str:
     """Returns the rows as a Markdown table, aligned for a terminal."""
-    head = ["codec", "bits", *rows[0].errors, *["your bits"] * (rows[0].your_bits is not None), "feedback"]
-    if rows[0].speeds:
-        head += ["encode", "+ feedback", "decode"]
-    lines = []
-    for row in rows:
-        cells = [f"`{row.codec}`", f"{row.bits:.2f}", *(_error_text(error) for error in row.errors.values())]
-        cells += [] if row.your_bits is None else [f"{row.your_bits:.2f}"]
-        cells += ["yes" if row.needs_feedback else "", *(f"{s:.1f}" if s else "" for s in row.speeds)]
-        lines.append(cells)
-    widths = [max(len(line[i]) for line in [head, *lines]) for i in range(len(head))]
-    words = (0, head.index("feedback"))  # columns that hold no numbers
-    rule = ["-" * width if i in words else "-" * (width - 1) + ":" for i, width in enumerate(widths)]
-    pad = [str.rjust if mark.endswith(":") else str.ljust for mark in rule]
-    return "\n".join(
-        "| " + " | ".join(f(cell, width) for f, cell, width in zip(pad, line, widths, strict=True)) + " |"
-        for line in (head, rule, *lines)
-    )
+    cells_by_row = [_format_cells(row) for row in rows]
+    columns = []
+    for title in cells_by_row[0]:
+        texts = [title, *(cells[title] for cells in cells_by_row)]
+        width = max(map(len, texts))
+        if title in ("codec", "feedback"):
+            column = [text.ljust(width) for text in texts]
+            column.insert(1, "-" * width)
+        else:
+            column = [text.rjust(width) for text in texts]
+            column.insert(1, "-" * (width - 1) + ":")
+        columns.append(column)
+    return "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
+
+
+def _format_cells(row: Row) -> dict[str, str]:
+    """Returns the texts of a row by the titles of their columns."""
+    cells = {"codec": f"`{row.codec}`", "bits": f"{row.bits:.2f}"}
+    for name, error in row.errors.items():
+        cells[name] = _format_error(error)
+    if row.your_bits is not None:
+        cells["your bits"] = f"{row.your_bits:.2f}"
+    cells["feedback"] = "yes" if row.needs_feedback else ""
+    for title, speed in zip(("encode", "+ feedback", "decode"), row.speeds, strict=False):
+        cells[title] = f"{speed:.1f}" if speed else ""
+    return cells
 
 
 def copy_gb_s() -> float:
@@ -127,62 +151,109 @@ def copy_gb_s() -> float:
     return 1e-9 * x.nbytes / best
 
 
-def _error_text(error: float) -> str:
-    return "0" if error == 0.0 else f"{error:.3f}" if error >= 1e-3 else f"{error:.0e}"
+def _format_error(error: float) -> str:
+    if error == 0.0:
+        return "0"
+    return f"{error:.3f}" if error >= 1e-3 else f"{error:.0e}"
 
 
 # ------------------------------------------------------------------------------------- a user's tensors
 
 
-def read_floats(paths: Iterable[Path]) -> NDArray[Any]:
+def read_floats(paths: Sequence[Path], say: Callable[[str], None] = lambda _: None) -> NDArray[Any]:
     """Returns the floats of all tensors in the files as one vector; ValueError if there are none.
 
     It is float32, unless all have the same dtype of 16 bits. Scalars, such as Adam's steps, are left out.
     """
-    arrays = (x for path in paths for x in _arrays(path))
-    found = [np.ravel(x) for x in arrays if x.ndim and (x.dtype.kind == "f" or x.dtype == BITS)]
-    is_narrow = len({x.dtype for x in found}) == 1 and found[0].itemsize == 2
-    joined = np.concatenate(found if is_narrow else [np.empty(0, np.float32), *map(_widened, found)])
-    if not joined.size:
-        raise ValueError(f"codecs: --data: no floating-point numbers in {', '.join(map(str, paths))}")
-    if not np.isfinite(_widened(joined)).all():
+    vectors = []
+    for path in paths:
+        for array in _load_arrays(path, say):
+            is_float = array.dtype.kind == "f" or array.dtype == BITS
+            if is_float and array.ndim > 0 and array.size > 0:
+                vectors.append(np.ravel(array))
+    if not vectors:
+        names = ", ".join(map(str, paths))
+        raise ValueError(f"codecs: --data: no floating-point numbers in {names}; {_SAVE_TENSORS}")
+    dtypes = {vector.dtype for vector in vectors}
+    if len(dtypes) > 1 or vectors[0].itemsize != 2:
+        vectors = [_as_float32(vector) for vector in vectors]
+    joined = np.concatenate(vectors)
+    if not np.isfinite(_as_float32(joined)).all():
         raise ValueError("codecs: --data: the tensors hold NaN or infinity; leave those steps out")
     return joined
 
 
-def _widened(x: NDArray[Any]) -> Vector:
+def _as_float32(x: NDArray[Any]) -> Vector:
     return np.asarray(to_float32(x) if x.dtype == BITS else x, np.float32)
 
 
-def _arrays(path: Path) -> list[NDArray[Any]]:
-    kind = path.suffix.lower()
+def _load_arrays(path: Path, say: Callable[[str], None]) -> list[NDArray[Any]]:
+    suffix = path.suffix.lower()
     try:
-        if kind in (".npy", ".npz"):
+        if suffix in (".npy", ".npz"):
             loaded = np.load(path, allow_pickle=False)
             return [loaded] if isinstance(loaded, np.ndarray) else [loaded[name] for name in loaded.files]
-        if kind in (".pt", ".pth", ".bin"):
-            with needed_by("dance codecs"):
-                import torch
-            return list(_tensors(torch.load(path, map_location="cpu", weights_only=True)))
-        if kind == ".safetensors":
+        if suffix in (".pt", ".pth", ".bin", ".ckpt", ".tar"):
+            return list(_find_tensors(_load_checkpoint(path, say)))
+        if suffix == ".safetensors":
             with needed_by("dance codecs"):
                 from safetensors.torch import load
-            return list(_tensors(load(path.read_bytes())))
+            return list(_find_tensors(load(path.read_bytes())))
     except (OSError, ImportError):
         raise
     except Exception as error:  # each library raises its own errors for a file in another format
-        why = str(error).partition("\n")[0]
-        raise ValueError(f"codecs: --data: {path} cannot be read as {kind}: {why}") from None
-    raise ValueError(f"codecs: --data: expected .npy, .npz, .pt or .safetensors, got {path}")
+        reason = str(error).partition("\n")[0]
+        raise ValueError(f"codecs: --data: {path} cannot be read as {suffix}: {reason}") from None
+    raise ValueError(f"codecs: --data: expected .npy, .npz, .pt, .ckpt or .safetensors, got {path}")
 
 
-def _tensors(loaded: Any) -> Iterable[NDArray[Any]]:
+class _SkippedObject:
+    """Stands in for a class or function that a checkpoint names, and ignores its data."""
+
+    def __init__(self, *args: object) -> None:
+        pass
+
+    def __setstate__(self, state: object) -> None:
+        pass
+
+
+class _PlainDict:
+    """Stands in for subclasses of dict, because torch's safe loader fills only its own few."""
+
+    def __new__(cls, *args: object) -> Any:
+        return OrderedDict()
+
+
+def _load_checkpoint(path: Path, say: Callable[[str], None]) -> object:
+    """Loads a file of `torch.save` with ``weights_only``. Code that it names is neither imported nor run."""
+    with needed_by("dance codecs"):
+        import torch
+
+    stand_ins: list[Any] = [argparse.Namespace]
+    try:
+        if zipfile.is_zipfile(path):  # torch cannot list the names in its old format
+            skipped_names = []
+            for name in sorted(torch.serialization.get_unsafe_globals_in_checkpoint(path)):
+                if name.endswith((".defaultdict", ".AttributeDict")):  # the latter is Lightning's
+                    stand_ins.append((_PlainDict, name))
+                else:
+                    stand_ins.append((_SkippedObject, name))
+                    skipped_names.append(name)
+            if skipped_names:
+                say(f"Left out of {path}: objects of {', '.join(map(repr, skipped_names))}.")
+        with torch.serialization.safe_globals(stand_ins):
+            return torch.load(path, map_location="cpu", weights_only=True)
+    except pickle.UnpicklingError:  # torch's message advises to turn weights_only off
+        raise ValueError(f"it is no checkpoint that loads without running code; {_SAVE_TENSORS}") from None
+
+
+def _find_tensors(loaded: Any) -> Iterable[NDArray[Any]]:
     """Yields the floating-point tensors in a tensor, a dict or a list of them, at any depth."""
     if isinstance(loaded, Mapping):
         loaded = list(loaded.values())
     if isinstance(loaded, (list, tuple)):
-        for each in loaded:
-            yield from _tensors(each)
+        for item in loaded:
+            yield from _find_tensors(item)
     elif hasattr(loaded, "is_floating_point") and loaded.is_floating_point():
         x = loaded.detach() if loaded.itemsize == 2 else loaded.detach().float()
         yield bits_of(x) if str(x.dtype) == "torch.bfloat16" else x.numpy()

@@ -26,7 +26,7 @@ def open_state(name: str, state: Array, input_memory: Memory) -> tuple[int, int]
     input_address, input_numel, input_device, _, _ = input_memory
     if numel != input_numel or device != input_device:
         check_same(name, memory, input_numel, input_device)
-    is_near = abs(address - input_address) < 4 * numel  # 4 is the largest of SIZES; this saves a call
+    is_near = -4 * numel < address - input_address < 4 * numel  # 4 is the largest of SIZES
     if is_near and overlap(memory, input_memory):
         problem = "is the input itself" if address == input_address else "overlaps the input"
         raise ValueError(f"{name}: {problem}; pass an array of its own")

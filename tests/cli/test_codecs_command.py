@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import argparse
 import re
+from collections import defaultdict
 from pathlib import Path
 
 import numpy as np
@@ -55,6 +57,34 @@ def test_sizes_are_those_of_a_users_tensors_in_their_dtype(dtype, tmp_path):
     assert rows["lossless"].errors["your data"] == 0
 
 
+class Settings:
+    """A user's class, whose code must not run."""
+
+    def __init__(self) -> None:
+        self.lr = 0.1
+
+    def __setstate__(self, state: object) -> None:
+        pytest.fail("the checkpoint's code has run")
+
+
+@pytest.mark.parametrize("is_zip", [True, False])
+def test_a_checkpoint_gives_its_tensors_without_running_its_code(is_zip: bool, tmp_path: Path) -> None:
+    path = tmp_path / "last.ckpt"
+    checkpoint = {"state_dict": {"w": torch.from_numpy(SIGNS)}, "args": argparse.Namespace(lr=0.1)}
+    torch.save(checkpoint, path, _use_new_zipfile_serialization=is_zip)
+    np.testing.assert_array_equal(codecs.read_floats([path]), SIGNS.ravel())
+
+    checkpoint["more"] = [Settings(), tmp_path, np.float64(0.5), np.arange(3), defaultdict(list, loss=[1.0])]
+    torch.save(checkpoint, path, _use_new_zipfile_serialization=is_zip)
+    if is_zip:
+        notes: list[str] = []
+        np.testing.assert_array_equal(codecs.read_floats([path], notes.append), SIGNS.ravel())
+        assert "Settings" in notes[0]
+    else:
+        with pytest.raises(ValueError, match="without running code; save only tensors"):
+            codecs.read_floats([path])
+
+
 def test_files_without_floats_are_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     np.save(tmp_path / "whole.npy", np.arange(9))
     np.save(tmp_path / "bad.npy", np.array([1.0, np.nan]))
@@ -68,7 +98,7 @@ def test_files_without_floats_are_refused(tmp_path: Path, capsys: pytest.Capture
         ("text.npy", "cannot be read"),
         ("text.pt", "cannot be read"),
         ("text.safetensors", "cannot be read"),
-        ("text.csv", "expected .npy, .npz, .pt or .safetensors"),
+        ("text.csv", "expected .npy, .npz, .pt, .ckpt or .safetensors"),
     ):
         assert cli.main(["codecs", "--data", str(tmp_path / name), *FLAGS]) == 2, name
         error = capsys.readouterr().err
