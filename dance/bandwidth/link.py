@@ -20,6 +20,7 @@ _BETWEEN_RATES = re.compile(r"/(?!\s*s(?:ec|$|/))")  # not the slash in Mbit/s
 _NODE_RANGE = r"\d+\s*(?:-\s*\d*\s*)?"
 _CLAUSE = re.compile(rf"(?P<nodes>{_NODE_RANGE}(?:,\s*{_NODE_RANGE})*):(?P<value>.*)")
 _NODE_PLACEHOLDER = "{node}"
+_MAX_DESCRIBED = 3  # traces
 _MAX_FILE_NBYTES = 10**6  # size limit of a file of clauses, in bytes
 
 
@@ -125,6 +126,18 @@ class Links:
 
     def of(self, node: int) -> Link:
         return self.nodes.get(node, self.default)
+
+
+def describe_traces(links: Links) -> list[str]:
+    """Returns a line about each trace of ``links.nodes``, so that a user sees how it was understood."""
+    first_nodes: dict[Trace, int] = {}
+    for node, link in links.nodes.items():
+        if link.trace is not None:
+            first_nodes.setdefault(link.trace, node)
+    lines = [f"the trace of node {node} has {trace}" for trace, node in first_nodes.items()]
+    if len(lines) > _MAX_DESCRIBED:
+        lines[_MAX_DESCRIBED:] = [f"there are {len(lines)} traces in all"]
+    return lines
 
 
 def parse_links(text: str | None, num_nodes: int | None = None) -> Links:

@@ -1,10 +1,11 @@
-"""Readers of trace files: lines 'seconds mbps', packet opportunities of Mahimahi, tables with a header."""
+"""Readers of trace files: lines 'seconds mbps', Mahimahi's packets, iperf3's output, tables with a header."""
 
 from __future__ import annotations
 
 import csv
 import math
 import re
+import warnings
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from itertools import chain
@@ -15,20 +16,24 @@ import numpy as np
 import numpy.typing as npt
 
 from dance.bandwidth.columns import Columns, find_rate_without_unit, parse_header, split_header
+from dance.bandwidth.iperf import is_iperf, read_intervals
 from dance.bandwidth.numbers import CellError, Clock, Floats, Numbers, epoch_unit_s, is_clock
 from dance.bandwidth.trace import Trace
 from dance.bandwidth.units import BYTES_PER_MEGABIT, rate_unit
 from dance.base.read_text import blocks_of_lines
 
 _FORMATS = (
-    "lines 'seconds mbps', Mahimahi (a millisecond per line) or CSV with a header such as seconds,mbps or "
-    "ms,kbps"
+    "lines 'seconds mbps', Mahimahi (a millisecond per line), iperf3's text or CSV with a header such as "
+    "seconds,mbps or ms,kbps"
 )
 _HEADER = "a header with a column of times and one of rates, such as seconds,mbps or ms,kbps"
 # A # begins a comment, except in errors of spreadsheets: #N/A, #DIV/0!, #NAME?
 _COMMENT = re.compile(r"#(?!N/A\b|NV\b|[^\W\d_]+(?:/0)?[!?])")
 _GAP = "a rate (delete the line, or write 0 where nothing came through)"
 _PACKET_NBYTES = 1500
+# Beyond these means, a file without a header is probably not in seconds and Mbit/s.
+_MAX_PLAUSIBLE_STEP_S = 90.0
+_MAX_PLAUSIBLE_MBPS = 100_000.0
 _BIN_S = 0.1
 _MAX_BINS = 10**7
 _HEADER_LINES = 60  # lines that are searched for a header
@@ -56,9 +61,10 @@ class _Rows:
 
 
 def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
-    """Reads a file of one of three formats; empty lines and # comments are skipped.
+    """Reads a file of one of four formats; empty lines and # comments are skipped.
 
-    - Lines 'seconds mbps'.
+    - Lines 'seconds mbps'. It warns if the numbers suggest other units, which a header must name.
+    - The text that iperf3 prints for one test; parallel streams count together.
     - Mahimahi (Netravali et al., USENIX ATC 2015): one number per line, the millisecond of an opportunity to
       deliver 1,500 bytes, in rising order; the trace repeats after the last one.
     - A table with a header: a column of times and one of rates, whose names end with their unit (seconds, ms,
@@ -82,7 +88,7 @@ def read_trace(path: str | Path, *, bin_s: float = _BIN_S) -> Trace:
         >>> trace = dance.bandwidth.read_trace("link.csv")
     """
     try:
-        return _read_any_format(_read_blocks(path), bin_s)
+        return _read_any_format(path, bin_s)
     except _FileError as error:
         raise ValueError(f"trace {path}{error}") from None
     except ValueError as error:
@@ -111,8 +117,9 @@ def _read_blocks(path: str | Path) -> Iterator[_Rows]:
         yield _Rows(numbers=numbers, texts=texts, comments=comments)
 
 
-def _read_any_format(blocks: Iterator[_Rows], bin_s: float) -> Trace:
+def _read_any_format(path: str | Path, bin_s: float) -> Trace:
     """Recognizes the format by the first block that has rows, and reads all blocks in it."""
+    blocks = _read_blocks(path)
     comments: list[tuple[int, str]] = []
     for head in blocks:
         comments.extend(head.comments)
@@ -122,6 +129,8 @@ def _read_any_format(blocks: Iterator[_Rows], bin_s: float) -> Trace:
         raise _FileError(f": found none; expected {_FORMATS}")
     all_blocks = chain([head], blocks)
 
+    if any(is_iperf(text[:_MAX_HEADER_LENGTH]) for text in head.texts[:_HEADER_LINES]):
+        return _read_iperf(all_blocks)
     header = _find_header(head)
     if header is not None:
         header_index, columns = header
@@ -138,7 +147,31 @@ def _read_any_format(blocks: Iterator[_Rows], bin_s: float) -> Trace:
     if commented_columns is not None:
         return _read_table(commented_columns, all_blocks, has_header=True)
     columns = Columns(separator=None, count=2, time_index=0, rate_index=1, unit_s=None, unit_mbps=1.0)
-    return _read_table(columns, all_blocks, has_header=False)
+    trace = _read_table(columns, all_blocks, has_header=False)
+    _warn_if_implausible(trace, path)
+    return trace
+
+
+def _warn_if_implausible(trace: Trace, path: str | Path) -> None:
+    """Warns if a file without a header seems to have smaller units than seconds and Mbit/s."""
+    mean_step_s = trace.period_s / len(trace.mbps)
+    if mean_step_s > _MAX_PLAUSIBLE_STEP_S or trace.mbps.mean() > _MAX_PLAUSIBLE_MBPS:
+        warnings.warn(
+            f"trace {path} has no header and was read as seconds and Mbit/s: {trace}. Name its units in a "
+            "first line, such as 'ms kbps', or 'seconds mbps' if that is right",
+            stacklevel=4,
+        )
+
+
+def _read_iperf(blocks: Iterable[_Rows]) -> Trace:
+    lines = chain.from_iterable(zip(rows.numbers, rows.texts, strict=True) for rows in blocks)
+    try:
+        intervals = read_intervals(lines)
+    except ValueError as error:
+        raise _FileError(f": {error}") from None
+    times_s = np.array([interval.start_s for interval in intervals])
+    mbps = np.array([interval.mbps for interval in intervals])
+    return _make_trace(times_s, mbps)
 
 
 def _reject_rates_without_unit(rows: _Rows) -> None:

@@ -53,6 +53,10 @@ class Trace:
         sent = np.concatenate(([0.0], np.cumsum(np.diff(edges) * rates * BYTES_PER_MEGABIT)))
         object.__setattr__(self, "_sent", sent)
 
+    def __str__(self) -> str:
+        mean_mbps = self.mean_mbps(0.0, self.period_s)
+        return f"{len(self.mbps):,} rates over {self.period_s:,.1f} s, on average {mean_mbps:,.2f} Mbit/s"
+
     @property
     def period_s(self) -> float:
         return float(self.times_s[-1])

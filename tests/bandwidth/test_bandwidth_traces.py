@@ -14,18 +14,72 @@ from dance.bandwidth import (
     cellular,
     markov,
     parse_link,
+    parse_links,
     parse_trace,
     periodic,
     read_trace,
     steps,
     walk,
 )
+from dance.bandwidth.link import describe_traces
 
 
 def written(tmp_path: Path, text: str) -> Path:
     path = tmp_path / "trace.txt"
     path.write_text(text)
     return path
+
+
+@pytest.mark.filterwarnings("error")
+def test_implausible_units_warn_until_a_header_names_them(tmp_path: Path) -> None:
+    lines = "0 3000\n2000 4000\n"
+    with pytest.warns(UserWarning, match=r"over 4,000.0 s, on average 3,500.00 Mbit/s.*'ms kbps'"):
+        read_trace(written(tmp_path, lines))
+    with pytest.warns(UserWarning, match="read as seconds and Mbit/s"):
+        read_trace(written(tmp_path, "0 3000000\n1 4000000\n"))
+    assert read_trace(written(tmp_path, "0 3000\n60 4000\n")).period_s == 120
+    assert read_trace(written(tmp_path, "seconds mbps\n" + lines)).period_s == 4000
+    path = written(tmp_path, "ms kbps\n" + lines)
+    links = parse_links(f"{path}; 0: 1gbit", 3)
+    assert describe_traces(links) == ["the trace of node 1 has 2 rates over 4.0 s, on average 3.50 Mbit/s"]
+
+
+IPERF = """[  5] local 127.0.0.1 port 55704 connected to 127.0.0.1 port 5201
+[ ID] Interval           Transfer     Bitrate
+[  5]   0.00-1.00   sec  2.50 MBytes  21.0 Mbits/sec                  (omitted)
+[  5]   0.00-1.00   sec   143 MBytes  1.20 Gbits/sec
+[  5]   1.00-2.00   sec  0.00 Bytes  0.00 bits/sec
+[  5]   2.00-3.00   sec  64.0 KBytes   524 Kbits/sec
+[  5]   3.00-3.04   sec   128 KBytes  26.2 Mbits/sec
+- - - - - - - - - - - - - - - - - - - - - - - - -
+[ ID] Interval           Transfer     Bitrate
+[  5]   0.00-3.04   sec   143 MBytes   395 Mbits/sec                  receiver
+"""
+IPERF_PARALLEL = """12:00:01 [  5]   0.00-1.00   sec  2.50 MBytes  2560 KBytes/sec    0   1.12 MBytes
+12:00:01 [  7]   0.00-1.00   sec  2.50 MBytes  2560 KBytes/sec    0   1.12 MBytes
+12:00:01 [SUM]   0.00-1.00   sec  5.00 MBytes  5120 KBytes/sec    0
+"""
+
+
+@pytest.mark.parametrize(
+    ("text", "mbps"),
+    [(IPERF, [1200, 0, 0.524]), (IPERF_PARALLEL, [5 * 2**20 * 8e-6])],
+    ids=["one", "parallel"],
+)
+def test_the_intervals_of_iperf3_are_a_trace(text: str, mbps: list[float], tmp_path: Path) -> None:
+    trace = read_trace(written(tmp_path, text))
+    assert trace.mbps.tolist() == pytest.approx(mbps)
+    assert trace.period_s == len(mbps)
+
+
+def test_iperf3_output_that_is_not_one_trace_is_refused(tmp_path: Path) -> None:
+    for text, remedy in [
+        (IPERF * 2, "line 14; delete"),
+        (IPERF.replace("5]", "5][TX-C]"), "without --bidir"),
+        (IPERF.splitlines()[-1], "-i 1"),
+    ]:
+        with pytest.raises(ValueError, match=remedy):
+            read_trace(written(tmp_path, text))
 
 
 # ---- readers -----------------------------------------------------------------------------------------------

@@ -32,6 +32,7 @@ with needed_by(__name__):
     from torch import Tensor
 
 from dance.bandwidth import parse_links
+from dance.bandwidth.link import describe_traces
 from dance.base.files import claimed
 from dance.base.launch import launch, orphaned
 from dance.data import ImageData
@@ -185,9 +186,10 @@ def _train(
             if config.simulate or config.num_nodes == 1:
                 count = config.num_nodes
                 computing = parse_computing(config.compute, config.stragglers, count, config.seed)
-                exchange = SimulatedExchange(
-                    count, parse_links(config.links, count), None if computing is None else computing.seconds
-                )
+                links = parse_links(config.links, count)
+                for line in describe_traces(links):
+                    say(line)
+                exchange = SimulatedExchange(count, links, None if computing is None else computing.seconds)
                 start = (
                     None if config.resume is None else Start(checkpoint.newest_readable(Path(config.resume)))
                 )
