@@ -81,14 +81,14 @@ def test_standalone_pools_the_folders_and_is_measured_by_the_same_images(tmp_pat
     assert pooled.real is not None
     assert torch.equal(pooled.real.images, load(tmp_path / "test").images)
     assert run(config).fid is not None
-    with pytest.raises(ValueError, match=r"7 images a batch.*D-Node 1 of 2 holds only 6"):
+    with pytest.raises(ValueError, match=r"7 images per batch.*D-Node 1 of 2 holds only 6"):
         run_data(replace(config, batch_size=7))
 
 
 def too_few(root: Path) -> str:
     fill(root / "node-1", 5)
     fill(root / "node-2", 3)
-    return r"4 images a batch.*D-Node 2 of 2 holds only 3.*--batch-size"
+    return r"4 images per batch.*D-Node 2 of 2 holds only 3.*--batch-size"
 
 
 def missing(root: Path) -> str:

@@ -46,7 +46,7 @@ def layout_of(config: RunConfig, shape: Sequence[int], num_images: int) -> Layou
             return replace(layout, clusters=min(layout.clusters, filled))
     needed = replace(layout, clusters=classes).nbytes / 1e6
     raise ValueError(
-        f"gaussians: {nbytes / 1e6:g} MB a node hold no cluster for each class of these images; use "
+        f"gaussians: {nbytes / 1e6:g} MB per node hold no cluster for each class of these images; use "
         f"--megabytes {4 * needed:.2g}, or a smaller --image-size"
     )
 

@@ -22,7 +22,7 @@ _MOST_SKEW = 0.3  # benchmarks.generators.skew finds up to 0.2 for equal data, f
 
 
 def compare_layouts(used: str, nbytes: float, other_nbytes: float) -> None:
-    """Logs the bytes a step of the layout in use, and of the other one with its codecs for slow links."""
+    """Logs the bytes per step of the layout in use, and of the other one with its codecs for slow links."""
     other = "data-parallel" if used == "model-parallel" else "model-parallel"
     LOG.warning(
         f"dance.gan: a site sends and receives {nbytes / 1e3:,.1f} kB per step in the {used} layout with "
@@ -56,7 +56,7 @@ def compare_noise(digests: Mapping[int, int]) -> None:
 
 
 def averaging_nbytes(both: Side, codecs: Codecs, sites: int) -> float:
-    """Returns the bytes that a site of the data parallel layout would send and receive a step."""
+    """Returns the bytes that a site of the data parallel layout would send and receive per step."""
     numel = sum(parameter.numel() for parameter in both.trained())
     return 2 * plan("all_reduce", codecs.coarsest(MODEL), numel, sites + 1).bytes_sent / AVERAGE_EVERY
 

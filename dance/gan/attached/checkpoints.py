@@ -117,7 +117,8 @@ class Checkpoints:
                 "resume; call gan.register_for_checkpointing(g_scheduler=..., d_scheduler=...)",
                 stacklevel=4,
             )
-        checkpoint, self._resumed = self._resumed, None
+        checkpoint = self._resumed
+        self._resumed = None
         if checkpoint is None:
             if position.step and self._objects:
                 LOG.warning(

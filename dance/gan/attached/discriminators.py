@@ -19,7 +19,7 @@ from dance.gossip import GossipNode, GossipOptions, default_step_size
 from dance.topology import ring
 
 _KIND = "discriminator"
-_STEP_SIZE = 0.5  # with one bit a weight, larger steps bring a ring together more slowly
+_STEP_SIZE = 0.5  # with one bit per weight, larger steps bring a ring together more slowly
 
 
 class Discriminators:

@@ -37,7 +37,7 @@ class Gradients(Protocol):
     def change(self, index: int, name: str, values: list[float | None]) -> None: ...
 
     def unscale(self, factor: float) -> bool:
-        """Multiplies all gradients by ``factor``, once a step; returns whether they are finite."""
+        """Multiplies all gradients by ``factor``, once per step; returns whether they are finite."""
 
 
 @dataclass(frozen=True)

@@ -110,7 +110,7 @@ def plan(
     if min(sizes) < config.batch_size:
         name = visible(names[sizes.index(min(sizes))])
         raise ValueError(
-            f"--batch-size: {config.batch_size} images a batch, but {name} holds only {min(sizes)}; use a "
+            f"--batch-size: {config.batch_size} images per batch, but {name} holds only {min(sizes)}; use a "
             "smaller one"
         )
     came = {}

@@ -200,7 +200,7 @@ def _check_sizes(config: RunConfig, batch: int, counts: Sequence[int], what: str
     elif least < batch:
         fits = least * config.batch_size // batch  # standalone multiplies it by the nodes
         remedy = f"use --batch-size {fits}, or fewer --d-nodes" if fits else "use fewer --d-nodes"
-        raise ValueError(f"batch_size: {batch} images a batch, but {holds}; {remedy}")
+        raise ValueError(f"batch_size: {batch} images per batch, but {holds}; {remedy}")
 
 
 def _from_folders(config: RunConfig, gather: Gather | None, read: Folders | None) -> RunData:
