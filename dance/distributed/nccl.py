@@ -333,7 +333,7 @@ class Nccl(Transport):
                 f"{sizes.recv_numels}; pass outputs of the sizes that are sent"
             )
         packets = {}
-        for sender, payload in enumerate(incoming.split(sizes.recv_nbytes)):
+        for sender, payload in enumerate(torch.split(incoming, sizes.recv_nbytes)):
             if payload.numel():
                 packets[sender] = _wrap(buffer, numels[sender], payload)
         return packets

@@ -157,7 +157,7 @@ def check_host_waits(rank: int, group: dist.ProcessGroup) -> None:
         (dd.all_reduce, (whole,), 2),
     ):
         waits_before = simulated_gpu.host_waits()
-        collective(*arguments, codec="lossless", group=group, min_bytes=0)  # type: ignore[operator]
+        collective(*arguments, codec="lossless", group=group, min_bytes=0)
         assert simulated_gpu.host_waits() - waits_before == hops, collective
 
 

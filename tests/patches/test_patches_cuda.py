@@ -16,6 +16,7 @@ import torch
 from ptx import build
 
 import dance
+from benchmarks.gpu_counts.lossless import measure_kernels
 from dance.codecs.lossless import CHUNK
 from dance.patches import WrongBaseError, apply, cuda, diff, digest
 
@@ -59,6 +60,16 @@ def test_the_ptx_of_the_kernels_equals_the_cpu(tmp_path: Path) -> None:
     )
     (tmp_path / "kernels.ptx").write_text(build.run(build.cuobjdump(), "-ptx", tmp_path / "compare"))
     compare(tmp_path / "compare", DANCE_PTX=str(tmp_path / "kernels.ptx"))
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.native
+def test_packets_of_bfloat16_take_at_most_fifty_instructions_per_element() -> None:
+    build.core()  # skips without the tools
+    encode, decode = (count.value for count in measure_kernels() if count.subject == "lossless, bfloat16")
+    assert 0 < encode <= 50
+    assert 0 < decode <= 50
 
 
 def on_a_gpu() -> None:
