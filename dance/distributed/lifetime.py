@@ -74,7 +74,7 @@ def _global_ranks(nodes: Sequence[int], node: int, own: int) -> dict[int, int]:
 
 def wait_for_nothing(group: Any, peer: int, timeout: timedelta) -> None:
     """Waits for a message that ``peer`` never sends: RuntimeError when it is lost, or at the timeout."""
-    group.recv([torch.zeros(1, dtype=torch.float32, device="cpu")], peer, _UNUSED_TAG).wait(timeout)
+    group.recv([torch.zeros(1, dtype=torch.uint8, device="cpu")], peer, _UNUSED_TAG).wait(timeout)
 
 
 def interrupt(group: Any) -> None:

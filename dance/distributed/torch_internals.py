@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import wraps
-from typing import Any
+from typing import Any, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 import torch
@@ -164,7 +164,7 @@ def intercept_batches(start: Callable[..., Any], end: Callable[..., Any]) -> lis
 
 def _intercept(owner: object, name: str, around: Callable[..., Any]) -> Callable[[], None]:
     """Replaces the function ``owner.name`` by ``around(original, ...)``; returns the function to undo it."""
-    original = getattr(owner, name)
+    original = vars(owner)[name]  # getattr would strip a method of pybind11 of what binds it
 
     @wraps(original)
     def wrapper(*args: object, **kwargs: object) -> object:
@@ -212,3 +212,45 @@ def collectives_so_far() -> int:
         return int(group._get_sequence_number_for_group())
     except RuntimeError:
         return 0
+
+
+def after_new_group(callback: Callable[[dist.ProcessGroup], object]) -> Callable[[], None]:
+    """Calls ``callback`` with each new group that has this rank; returns the function that undoes this."""
+
+    def create(original: Callable[..., tuple[object, object]], *args: object, **kwargs: object) -> object:
+        group, store = original(*args, **kwargs)
+        if isinstance(group, dist.ProcessGroup):
+            callback(group)
+        return group, store
+
+    return _intercept(c10d, "_new_process_group_helper", create)
+
+
+def before_shutdown(callback: Callable[[dist.ProcessGroup], object]) -> Callable[[], None]:
+    """Calls ``callback`` with each group that is destroyed; returns the function that undoes this."""
+
+    def shut_down(original: Callable[[dist.ProcessGroup], None], group: dist.ProcessGroup) -> None:
+        callback(group)
+        original(group)
+
+    if hasattr(dist.ProcessGroup, "shutdown"):
+        return _intercept(dist.ProcessGroup, "shutdown", shut_down)
+    return _intercept(c10d, "_shutdown_backend", shut_down)  # torch 2.6
+
+
+def work_of_future(future: torch.futures.Future[list[torch.Tensor]]) -> dist.Work:
+    """Returns a handle that lives in C++, and completes with ``future``."""
+    return torch._C._distributed_c10d._create_work_from_future(future)
+
+
+_Function = TypeVar("_Function", bound=Callable[..., object])
+
+
+def hide_from_compiler(function: _Function) -> _Function:
+    """Like `torch.compiler.disable` for a function that C++ calls, without seconds of importing dynamo."""
+    frames: Any = torch._C._dynamo.eval_frame
+    if not hasattr(frames, "set_code_exec_strategy"):  # torch 2.6
+        return cast(_Function, torch._disable_dynamo(function))
+    skip = frames._FrameAction.SKIP
+    frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
+    return function

@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import gc
+import os
 import sys
 import time
 import warnings
 import weakref
 from collections.abc import Callable, Iterable
 from contextlib import nullcontext, suppress
+from functools import partial
 from itertools import chain
+from types import ModuleType
 from typing import Any
 
 import pytest
@@ -25,6 +28,7 @@ import dance.ddp
 import dance.distributed as dd
 import dance.local_sgd
 from dance.integrations import Traffic, compress_all
+from dance.integrations.any_program import agreement
 from dance.integrations.any_program.operators import reads_operations
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="bytes are read from Linux's tcp_info")
@@ -413,7 +417,56 @@ def a_resumed_run_equals_the_uninterrupted_one(rank: int) -> None:
     torch.testing.assert_close(trained(range(2, 4), trained(range(2))), trained(range(4)), rtol=0, atol=0)
 
 
+def a_rank_without_rules_gives_errors(rank: int) -> None:
+    agreement._ANNOUNCE_S = 0.1
+    for call in (dist.all_reduce, partial(dist.recv, src=0) if rank else partial(dist.send, dst=1)):
+        with nullcontext() if rank else compress_all():
+            group = dist.new_group()
+            dist.barrier()
+            with (
+                pytest.raises(RuntimeError)
+                if rank
+                else pytest.raises(ValueError, match="rank 1 has no rules")
+            ):
+                call(own(N), group=group)
+
+
+def different_rules_fail_an_asynchronous_call(rank: int) -> None:
+    with compress_all(sums=("int8", "none")[rank]):
+        group = dist.new_group()
+        with pytest.raises((ValueError, RuntimeError), match=None if rank else "differ in sums"):
+            dist.all_reduce(own(N), group=group, async_op=True).wait()
+    dist.barrier()
+
+
+def the_summary_says_what_was_left_alone(rank: int) -> None:
+    with compress_all() as compression:
+        dist.all_reduce(own(5))
+        dist.all_reduce(own(5))
+        dist.all_reduce(own(N), dist.ReduceOp.MAX)
+        dist.reduce(own(N), 0)
+    assert compression.summary() == (
+        "compressed nothing; left alone: 2 calls under 64 KiB; 1 call with another operation than SUM or "
+        "AVG; 1 call of reduce, gather or scatter"
+    )
+
+
+def an_unknown_deepspeed_warns_and_stays_exact(rank: int) -> None:
+    name = "deepspeed.runtime.comm.coalesced_collectives"
+    module = sys.modules[name] = ModuleType(name)
+    for function in ("renamed", "reduce_scatter_coalesced"):
+        exec(f"def {function}(call, shard, grads): call(shard, grads)", vars(module))
+        grads = torch.arange(2.0 * N)
+        with compress_all(sums="int8"), pytest.warns(UserWarning, match="padding cannot be found"):
+            getattr(module, function)(dist.reduce_scatter_tensor, shard := torch.empty(N), grads)
+        assert torch.equal(shard, 2 * grads.chunk(2)[rank])
+
+
 SCENES = [
+    a_rank_without_rules_gives_errors,
+    different_rules_fail_an_asynchronous_call,
+    the_summary_says_what_was_left_alone,
+    an_unknown_deepspeed_warns_and_stays_exact,
     a_resumed_run_equals_the_uninterrupted_one,
     overflows_stay_visible,
     different_rules_are_named,
@@ -431,6 +484,35 @@ SCENES = [
 @pytest.mark.parametrize("scene", SCENES)
 def test_two_ranks(scene: Callable[[int], None]) -> None:
     run_ranks(scene, 2)
+
+
+def on_two_machines(rank: int) -> None:
+    """Ranks 0 and 1 share a machine."""
+    os.environ.update(LOCAL_RANK=str(rank % 2), LOCAL_WORLD_SIZE="1" if rank == 2 else "2")
+    machine = dist.new_group([0, 1])
+    exact = torch.linspace(1, 2, N)
+    with compress_all(sums="int8", pairs="int8") as compression:
+        dist.all_to_all_single(parts := torch.empty(3, N), exact.repeat(3, 1))
+        sends = [dist.isend(exact, peer) for peer in range(3) if peer != rank]
+        for peer in range(3):
+            received = exact.clone()
+            if peer != rank:
+                dist.recv(received.zero_(), peer)
+            for result in (parts[peer], received):
+                assert torch.equal(result, exact) == (peer // 2 == rank // 2)
+                assert (result - exact).abs().max() < 2 / 127
+        for work in sends:
+            work.wait()
+        if rank < 2:
+            dist.all_reduce(total := exact.clone(), group=machine)
+            assert torch.equal(total, 2 * exact)
+            assert "3 calls within one machine" in compression.summary()
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+def test_only_traffic_between_machines_is_rounded() -> None:
+    run_ranks(on_two_machines, 3)
 
 
 def loses_its_peer(rank: int, sums: str) -> None:

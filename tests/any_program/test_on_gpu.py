@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from datetime import timedelta
 from functools import partial
@@ -33,6 +34,7 @@ class Nccl:
         self._group = group = simulated_nccl.EnqueuingGroup(store, dist.get_rank(), 2, timedelta(0, HANGS_S))
         self._batch: list[Callable[[], Any]] | None = None
         self.bytes_given = 0
+        self.delay_s = 0.0
         dist.distributed_c10d._world.pg_backend_config[dist.group.WORLD] = "cpu:gloo,cuda:nccl"
         dist.ProcessGroup._start_coalescing = lambda *_: setattr(self, "_batch", [])
         dist.ProcessGroup._end_coalescing = lambda *_: self._launch()
@@ -51,6 +53,7 @@ class Nccl:
 
     def _done(self, work: Any, given: torch.Tensor) -> Any:
         self.bytes_given += given.nbytes
+        time.sleep(self.delay_s)
         KEPT.append(work)
         return work.boxed()
 
@@ -103,9 +106,12 @@ def on_gpus(rank: int) -> None:
     torch.cuda.set_device(GPU)
     nccl, other = Nccl(), values(1 - rank)
     exact = [values(rank) + other, torch.cat([values(k).chunk(2)[rank] for k in range(2)]), other, other]
-    with compress_all(always=True) as compression:  # lossless would need the host
+    with compress_all(always=True) as compression:
         assert all(map(torch.equal, traffic(rank), exact))
-    assert not any(each.compressed for each in compression.stats().values())
+    assert [kind.compressed for kind in compression.stats().values()] == [1, 1, 0]
+    assert "4 calls of send or receive over NCCL" in compression.summary()
+    nccl.bytes_given = 0
+    traffic(rank)
     raw_bytes, nccl.bytes_given = nccl.bytes_given, 0
     with compress_all(sums="int8", pairs="int8") as compression:
         for result, expected in zip(traffic(rank), exact, strict=True):
@@ -117,12 +123,49 @@ def on_gpus(rank: int) -> None:
         future = dist.all_reduce(x, async_op=True).get_future()
         dist.all_gather_into_tensor(x.new_empty(2 * N), future.wait()[0])
         assert simulated_gpu.host_waits() == waits
+    nccl.delay_s = 0.05  # the probe finds at most 670 Mbit/s
+    with compress_all() as compression:
+        for repeats in (1, 16):
+            dist.all_reduce(total := values(rank).repeat(repeats).to(GPU))
+            assert torch.equal(total.cpu(), exact[0].repeat(repeats))
+    assert compression.stats()["sums"].compressed == 1
+    assert "1 call under 4 MiB" in compression.summary()
     assert simulated_gpu.faults() == []
+
+
+def over_gloo(rank: int) -> list[torch.Tensor]:
+    """Only rank 0 has a GPU."""
+    if rank == 0:
+        simulated_gpu.start(simulated_gpu.build())
+    device = "cpu" if rank else GPU
+    totals = []
+    for sums in ("lossless", "int8"):
+        with compress_all(sums=sums, always=True) as compression:
+            future = dist.all_reduce(values(rank).to(device), async_op=True).get_future()
+            totals.append(future.then(lambda done: done.value()[0] * 1).wait().cpu())
+            overflowing = torch.full((N,), 40_000.0, dtype=torch.float16).to(device)
+            dist.all_reduce(overflowing)
+            assert overflowing.cpu().isinf().all()
+        assert compression.stats()["sums"].compressed == 2
+    assert rank or simulated_gpu.faults() == []
+    return totals
 
 
 @pytest.mark.processes
 @pytest.mark.slow
 @pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
-def test_lossy_rules_use_the_kernels_and_others_leave_nccl_alone() -> None:
+def test_ranks_with_and_without_a_gpu_get_equal_bits_over_gloo() -> None:
+    simulated_gpu.require()
+    on_gpu, on_cpu = run_ranks(over_gloo, 2)
+    exact = values(0) + values(1)
+    assert all(map(torch.equal, on_gpu, on_cpu))
+    assert torch.equal(on_gpu[0], exact)
+    assert 0 < (on_gpu[1] - exact).norm() < 0.01 * exact.norm()
+
+
+@pytest.mark.processes
+@pytest.mark.slow
+@pytest.mark.skipif(not reads_operations(), reason="this torch hides the operation of a reduction")
+def test_all_rules_use_the_kernels_over_nccl() -> None:
     simulated_gpu.require()
     run_ranks(on_gpus, 2)

@@ -1,13 +1,16 @@
 """Compresses the messages of any torch.distributed program, below its calls (docs/any_program.md).
 
-A call of the program passes these modules:
+`compression` has `compress_all`, and `launched` calls it in the processes of `dance run`. A call of the
+program then passes these modules:
 
     operators     Python kernels of torch's ``c10d`` operators; they pass on what no rule applies to
-    collectives   turns an operator's arguments into a `Request` for the executor
-    routes        compares the ranks' `rules`, measures the `link`, and decides on the codec
-    messages      send and receive, which the executor does not have
-    padding       clears DeepSpeed's padding before a lossy sum
+    calls         reads the arguments of a collective
+    routes        decides on the codec, from the `rules`, the `machines` and the rate of the `link`
+    agreement     finds ranks that have other rules, or none
+    collectives   submits a collective to the executor; `padding` protects DeepSpeed's lossy sums
+    messages      send and receive over gloo, which the executor does not have; `nccl_messages` over NCCL
     work          the handle that torch gets
+    traffic       counts the call
 
-`compression` has `compress_all`, which installs the kernels, and `traffic` its statistics.
+`background` keeps track of the calls and threads that must end before the process does.
 """

@@ -8,7 +8,6 @@ from contextlib import ExitStack
 from dance.codecs import Like
 from dance.distributed.connections import path_of
 from dance.integrations.any_program import operators
-from dance.integrations.any_program.link import FAST_MBPS
 from dance.integrations.any_program.routes import PROBED_MBPS
 from dance.integrations.any_program.rules import Rules, rules_of
 from dance.integrations.any_program.traffic import Counter, Traffic
@@ -35,7 +34,7 @@ def compress_all(
         pairs: That of send, receive and all-to-all.
         copies: That of the gathers and broadcast: "lossless" or "none".
         always: Use ``lossless`` without measuring whether the link is slow enough for it to pay. Lossy codecs
-            are always used.
+            are used on any link, but not within one machine of a job that has several.
 
     Returns:
         The handle, which has the statistics. Its `Compression.undo`, or the end of its ``with`` block,
@@ -87,22 +86,37 @@ class Compression:
 
         Without a probe it is the rate at which compressed collectives have arrived, or None.
         """
-        nbytes, seconds = self._counter.received_nbytes, self._counter.wire_s
-        return min(PROBED_MBPS, default=8e-6 * nbytes / seconds if seconds else None)
+        return min(PROBED_MBPS, default=self._counter.arrival_mbps())
 
     def summary(self) -> str:
-        """Returns one line with this rank's bytes, with and without compression, and the measured link."""
-        traffic, rate_mbps = self.stats().values(), self.link_mbps()
-        sent, raw = sum(each.bytes_sent for each in traffic), sum(each.raw_bytes for each in traffic)
-        share = f" ({sent / raw:.0%} of it)" if raw else ""
-        link = "no link was measured" if rate_mbps is None else f"the link has {rate_mbps:,.0f} Mbit/s"
+        """Returns one line with this rank's bytes, the measured link, and the calls that were left alone."""
+        clauses = [self._describe_bytes(), self._describe_link()]
+        left_alone = []
+        for reason, num_calls in self._counter.calls_by_reason().items():
+            noun = "call" if num_calls == 1 else "calls"
+            left_alone.append(f"{num_calls:,} {noun} {reason.value}")
+        if left_alone:
+            clauses.append("left alone: " + "; ".join(left_alone))
+        elif not any(traffic.calls for traffic in self.stats().values()):
+            clauses.append("the program called no collective of torch, and sent no floating-point tensor")
+        return "; ".join(filter(None, clauses))
+
+    def _describe_bytes(self) -> str:
+        traffics = self.stats().values()
+        sent_mb = sum(traffic.bytes_sent for traffic in traffics) / 1e6
+        raw_mb = sum(traffic.raw_bytes for traffic in traffics) / 1e6
+        if not any(traffic.compressed for traffic in traffics):
+            return f"sent {sent_mb:,.1f} MB uncompressed" if sent_mb else "compressed nothing"
+        if not raw_mb:
+            return "received compressed tensors, and sent no large one"
+        return f"sent {sent_mb:,.1f} MB instead of {raw_mb:,.1f} MB ({sent_mb / raw_mb:.0%} of it)"
+
+    def _describe_link(self) -> str:
         path = path_of(None)
         if path is not None and path.is_distant and path.rate_mbps:  # a probe is too short for such a link
-            link = (
+            return (
                 f"the link has {'at least ' if path.is_lower_bound else ''}{path.rate_mbps:,.1f} Mbit/s, a "
                 f"round trip of {1e3 * path.round_trip_s:.0f} ms and {path.packet_loss:.2%} packet loss"
             )
-        if (rate_mbps or 0.0) >= FAST_MBPS and not any(each.compressed for each in traffic):
-            why = "too fast for lossless compression to pay (--always or always=True forces it)"
-            return f"sent {sent / 1e6:,.1f} MB uncompressed; {link}, {why}"
-        return f"sent {sent / 1e6:,.1f} MB instead of {raw / 1e6:,.1f} MB{share}; {link}"
+        rate_mbps = self.link_mbps()
+        return "" if rate_mbps is None else f"the link has {rate_mbps:,.0f} Mbit/s"

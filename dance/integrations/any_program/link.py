@@ -1,4 +1,4 @@
-"""Measures the rate of the link between two ranks, by a few messages that the receiver acknowledges.
+"""Measures the rate of a link: over gloo by a few acknowledged messages, over NCCL by all-gathers.
 
 `dance.distributed.probe` needs all ranks of a group, but the stages of a pipeline only ever meet in pairs.
 The fastest message counts, so a busy machine does not make a link seem slow.
@@ -6,78 +6,102 @@ The fastest message counts, so a busy machine does not make a link seem slow.
 
 from __future__ import annotations
 
-import threading
 import time
-from collections.abc import Callable
-from contextlib import suppress
+from datetime import timedelta
 
 import torch
 import torch.distributed as dist
 
-from dance.distributed.group import group_and_state
-from dance.errors import PeerError
+from dance.distributed.direct import torch_all_gather
+from dance.distributed.settings_check import GroupGather
+from dance.distributed.streams import Stopwatch, record_event
+from dance.distributed.torch_internals import timeout_of
+from dance.integrations.any_program import tags
+from dance.integrations.any_program.agreement import gather_by_messages
+from dance.integrations.any_program.background import Task
 
-FAST_MBPS = 3000.0  # from here on `lossless` takes longer than the bytes that it saves
-_NBYTES = 1 << 20
-_TRIES = 8
+FAST_MBPS = 3000.0  # from here on `lossless` takes a CPU longer than the bytes that it saves
+# For waits that the program has not asked for: any timeout in gloo closes all connections of the group.
+NO_TIMEOUT = timedelta(days=365)
+_PROBE_NBYTES = 1 << 20
+_MAX_TRIES = 8
 _PATIENCE_S = 0.15  # no third or later try begins after so long, ...
 _SLOW_S = 1.0  # ... and no second one after this
-_TAG = (1 << 30) + (1 << 21) - 4  # four tags, just below those of dance's collectives
+_NCCL_PROBE_NBYTES = 4 << 20
+_NCCL_TRIES = 3
 
 
 class Probe:
-    """This rank's end of a measurement: one rank calls `measure`, and its ``peer`` calls `answer`.
+    """One end of a measurement: one rank calls `measure`, and its ``peer`` calls `start_answering`."""
 
-    A probe ``in_ring`` has tags of its own, because one of a pair may still be running.
-    """
+    def __init__(self, group: dist.ProcessGroup, peer: int, tag: int) -> None:
+        self._group = group
+        self._peer = peer
+        self._tag = tag
+        self._timeout = timeout_of(group)
+        self._message = torch.ones(_PROBE_NBYTES, dtype=torch.uint8, device="cpu")
 
-    def __init__(self, group: dist.ProcessGroup, peer: int, *, in_ring: bool = False) -> None:
-        self._tag = _TAG + 2 * in_ring
-        self._group, self._peer = group, peer  # the group must outlive a probe in the background
-        self._wire = group_and_state(group)[1].wire
+    def wait_for_peer(self) -> None:
+        """Returns when the peer has begun to answer, however long that takes."""
+        self._time_round_trip(1, NO_TIMEOUT)
 
     def measure(self) -> float:
         """Returns the rate to the peer in Mbit/s."""
-        message = torch.ones(_NBYTES, dtype=torch.uint8, device="cpu")
-        self._round_trip_s(message[:1])  # waits for the peer
-        empty_s, full_s, rate_mbps = [], [], 0.0
-        for _ in range(_TRIES):
-            empty_s.append(self._round_trip_s(message[:1]))
-            full_s.append(self._round_trip_s(message))
-            rate_mbps = 8e-6 * _NBYTES / max(min(full_s) - min(empty_s), min(full_s) / 8)
+        self._time_round_trip(1, self._timeout)  # the peer may be late
+        empty_s = []
+        full_s = []
+        for _ in range(_MAX_TRIES):
+            empty_s.append(self._time_round_trip(1, self._timeout))
+            full_s.append(self._time_round_trip(_PROBE_NBYTES, self._timeout))
+            transfer_s = max(min(full_s) - min(empty_s), min(full_s) / 8)
+            rate_mbps = 8e-6 * _PROBE_NBYTES / transfer_s
             is_sure = len(full_s) > 1 and (rate_mbps >= FAST_MBPS or sum(full_s) > _PATIENCE_S)
             if is_sure or full_s[0] > _SLOW_S:
                 break
-        self._round_trip_s(message[:1].zero_())  # the last message
+        self._message = torch.zeros_like(self._message[:1])
+        self._time_round_trip(1, self._timeout)
         return rate_mbps
 
-    def answer(self) -> None:
-        """Acknowledges the peer's messages until one begins with 0."""
-        room = torch.ones(_NBYTES, dtype=torch.uint8, device="cpu")
-        while room[0]:
-            self._transfer("recv", room, self._tag)
-            self._transfer("send", room[:1], self._tag + 1)
-
-    def _round_trip_s(self, message: torch.Tensor) -> float:
+    def _time_round_trip(self, nbytes: int, timeout: timedelta) -> float:
+        answer = torch.empty_like(self._message[:1])
         start_s = time.monotonic()
-        self._transfer("send", message, self._tag)
-        self._transfer("recv", torch.empty_like(message[:1]), self._tag + 1)
+        self._group.send([self._message[:nbytes]], self._peer, self._tag).wait(timeout)
+        self._group.recv([answer], self._peer, self._tag + 1).wait(timeout)
         return time.monotonic() - start_s
 
-    def _transfer(self, what: str, buffer: torch.Tensor, tag: int) -> None:
-        wire, deadline_s = self._wire, time.monotonic() + self._wire.timeout_s
-        wire.wait(
-            wire.post(what, buffer, self._peer, tag), deadline_s, "compress_all", "probe of", self._peer
-        )
+    def start_answering(self) -> Task:
+        """Acknowledges the peer's messages in the background, until one begins with 0."""
+        task = Task(self._group)
+        task.is_needed = True
+        task.start(self._answer)
+        return task
+
+    def _answer(self) -> None:
+        while self._message[0]:
+            self._group.recv([self._message], self._peer, self._tag).wait(self._timeout)
+            self._group.send([self._message[:1]], self._peer, self._tag + 1).wait(self._timeout)
 
 
-def in_background(task: Callable[[], object]) -> threading.Thread:
-    """Starts one end of a probe. A lost peer ends it silently, since the program's own call reports that."""
+def measure_ring(group: dist.ProcessGroup) -> float:
+    """Returns the Mbit/s of the slowest link in the ring of a gloo group; all ranks call it."""
+    previous_rank = (group.rank() - 1) % group.size()
+    next_rank = (group.rank() + 1) % group.size()
+    answering = Probe(group, previous_rank, tags.RING_PROBE).start_answering()
+    rate_mbps = Probe(group, next_rank, tags.RING_PROBE).measure()
+    answering.wait()
+    rates = gather_by_messages(group, torch.tensor([rate_mbps], dtype=torch.float64, device="cpu"))
+    return float(rates.min())
 
-    def run() -> None:
-        with suppress(PeerError):
-            task()
 
-    thread = threading.Thread(target=run, name="dance-probe")
-    thread.start()
-    return thread
+def measure_nccl(group: dist.ProcessGroup, device: torch.device) -> float:
+    """Returns the Mbit/s at which the slowest rank receives an all-gather; all ranks call it."""
+    shard = torch.zeros(_NCCL_PROBE_NBYTES // (group.size() - 1), dtype=torch.uint8, device=device)
+    gathered = shard.new_empty(group.size() * len(shard))
+    watch = Stopwatch(device)
+    for _ in range(_NCCL_TRIES):  # the first also connects, and waits for late ranks
+        torch_all_gather(gathered, shard, group=group)
+        watch.lap()
+    record_event(device).synchronize()
+    seconds = torch.tensor([min(watch.seconds())], dtype=torch.float64, device="cpu")
+    slowest_s = float(GroupGather(group, device)(seconds).max())
+    return 8e-6 * _NCCL_PROBE_NBYTES / max(slowest_s, 1e-9)

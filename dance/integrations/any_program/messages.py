@@ -1,17 +1,23 @@
-"""Send and receive, as one message of torch each, so that their order and their tags keep their meaning.
+"""Send and receive over gloo. Each begins with one message of torch, so order and tags keep their meaning.
 
-Over gloo, which accepts a message that is shorter than the tensor, the sender decides alone: it sends the
-tensor or a packet. Either arrives in the receiver's tensor, where a packet is recognised by its header and
-its checksums. Such messages have other tags, so a rank without `compress_all` never takes a packet for data.
+gloo accepts a message that is shorter than the tensor, so the sender decides alone: it sends the tensor or a
+packet. Either arrives in the receiver's tensor, where a packet is recognised by its header and its checksums.
+Floating-point messages have other tags than in torch, so a rank without rules never takes a packet for data.
 
-Over NCCL both ranks must know the size: a message is a payload, and one byte that says whether it was finite.
+A long tensor is a *stream* of packets, which bounds the memory. A thread at each end moves those after the
+first, on a tag of their own.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
-from functools import cache, partial
-from typing import Any
+import itertools
+import threading
+import time
+import weakref
+from collections.abc import Callable
+from dataclasses import dataclass
+from datetime import timedelta
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -20,129 +26,214 @@ from dance.codecs import HEADER_NBYTES, Codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
-from dance.distributed.streams import record_event
+from dance.distributed.bypass import bypass
+from dance.distributed.lifetime import interrupt
+from dance.distributed.torch_internals import timeout_of
 from dance.errors import FrameError, NonFiniteError
-from dance.integrations.any_program.link import Probe, in_background
-from dance.integrations.any_program.routes import Route, other_pairs
+from dance.integrations.any_program import tags
+from dance.integrations.any_program.agreement import pair_mismatch
+from dance.integrations.any_program.background import Task
+from dance.integrations.any_program.link import NO_TIMEOUT, Probe
+from dance.integrations.any_program.routes import Route
 from dance.integrations.any_program.rules import LOSSLESS, Rules
-from dance.integrations.any_program.traffic import Counter
+from dance.integrations.any_program.traffic import Counter, Reason
 from dance.integrations.any_program.work import Pending
 
-_TAG_BITS = (1 << 30) | (1 << 20)  # small tags end up between those of dance's exchanges and collectives
-_ANSWER = 1  # the `round` of a packet whose sender has begun a probe
-# By group, while NCCL collects a batch: what is left to do after its launch, and the tensor that needs it.
-BATCHES: dict[dist.ProcessGroup, list[tuple[Callable[[], object], torch.Tensor]]] = {}
+_PIECE_NBYTES = 8 << 20
+_LONG_NBYTES = 2 * _PIECE_NBYTES  # the packet of any piece fits into so many bytes
+# The `round` of a packet holds two flags, and above them the number of its stream.
+_ANSWER_PROBE = 1
+_CONTINUES = 2
+_STREAM_SHIFT = 2
+_STREAM_NUMBERS = itertools.count()
 
 
+@dataclass
 class Message:
-    """One send or receive of the contiguous floating-point tensor ``x``.
+    """One send or receive of a contiguous floating-point tensor.
 
-    ``post(tensor, tag)`` calls torch's operator. ``peer`` is None for a receive from any rank.
+    Attributes:
+        peer: None for a receive from any rank.
+        post: Calls torch's operator with a tensor in place of the program's, and returns its boxed handle.
     """
 
-    def __init__(
-        self, x: torch.Tensor, peer: int | None, tag: int, post: Callable[[torch.Tensor, int], Any]
-    ) -> None:
-        self._x, self._peer, self._tag, self._post = x.data, peer, tag ^ _TAG_BITS, post
-
-    def send(self, group: dist.ProcessGroup, route: Route, rules: Rules, counter: Counter) -> Any:
-        """Returns what torch's operator returned; None if the call is left to torch."""
-        x, peer = self._x, self._peer
-        assert peer is not None
-        if (codec := route.for_message(group, rules, self._peer, x.device)) is None:
-            return counter.add("pairs", x.nbytes)
-        if x.is_cuda:
-            payload = encode(x, codec, nonfinite="zero").payload
-            data = torch.cat([payload, x.isfinite().all().reshape(1).to(torch.uint8)])
-            BATCHES.get(group, []).append((lambda: None, data))
-        else:
-            data = self._packed(group, route, codec, adapts=codec == LOSSLESS and not rules.always)
-        counter.add("pairs", x.nbytes, None if data is x else data.nbytes)
-        return self._post(data, self._tag)
-
-    def _packed(self, group: dist.ProcessGroup, route: Route, codec: Codec, *, adapts: bool) -> torch.Tensor:
-        """Returns the bytes of a packet, or the tensor itself if a packet does not pay."""
-        x, peer = self._x, self._peer
-        assert peer is not None
-        if adapts and not route.pays(peer):
-            return x
-        try:
-            packet = encode(x, codec)
-        except NonFiniteError:  # a mask, or an overflow that the receiver must see
-            packet = encode(x, LOSSLESS)
-        if packet.nbytes >= x.nbytes:
-            return x
-        if adapts and route.probe(group, peer):
-            packet.round = _ANSWER
-        return torch.cat([torch.frombuffer(bytearray(packet.header()), dtype=torch.uint8), packet.payload])
-
-    def receive(self, group: dist.ProcessGroup, route: Route, rules: Rules, counter: Counter) -> Any:
-        """Returns a `Pending`, or within a batch what torch's operator returned; None if left to torch."""
-        x = self._x
-        if (codec := route.for_message(group, rules, self._peer, x.device)) is None:
-            return counter.add("pairs", 0)
-        if x.is_cpu:
-            work = dist.Work.unbox(self._post(x, self._tag))
-            return Pending(work, [x], cache(partial(self._unpack, work, group, codec, counter)))
-        packet = encode(x, codec, nonfinite="zero")  # only for its layout and its memory
-        data = packet.payload.new_empty(len(packet.payload) + 1)
-        posted = self._post(data, self._tag)
-        counter.add("pairs", 0, 0)
-        finish = partial(_decode_on_gpu, data, packet, x)
-        if group not in BATCHES:
-            return Pending(dist.Work.unbox(posted), [x], _once_for_all_streams([finish], x.device))
-        BATCHES[group].append((finish, x))
-        return posted
-
-    def _unpack(self, work: Any, group: dist.ProcessGroup, codec: Codec, counter: Counter) -> None:
-        """Decodes the packet that has arrived in the tensor, if it is one."""
-        x, data = self._x, self._x.view(-1).view(torch.uint8)
-        try:
-            header = parse_header(data[:HEADER_NBYTES].numpy().tobytes())
-        except FrameError:
-            return counter.add("pairs", 0)
-        payload = data[HEADER_NBYTES : HEADER_NBYTES + header.payload_nbytes].clone()
-        packet = Packet.from_parts(header, payload)
-        peer = work._source_rank() if self._peer is None else self._peer
-        if packet.round == _ANSWER:
-            in_background(Probe(group, peer).answer)
-        if packet.codec not in (codec, LOSSLESS):
-            raise other_pairs(codec, group.rank(), packet.codec, peer)
-        decode(packet, out=x)
-        return counter.add("pairs", 0, 0)
+    tensor: torch.Tensor
+    peer: int | None
+    group: dist.ProcessGroup
+    counter: Counter
+    post: Callable[[torch.Tensor], torch.ScriptObject]
 
 
-def _decode_on_gpu(data: torch.Tensor, packet: Packet, x: torch.Tensor) -> None:
-    for each in (data, packet.payload):
-        each.record_stream(torch.cuda.current_stream(x.device))
-    packet.payload.copy_(data[:-1])
-    with torch.inference_mode(x.is_inference()):
-        decode(packet, out=x).masked_fill_(data[-1:] == 0, torch.nan)
+def send(message: Message, codec: Codec, route: Route, rules: Rules) -> Pending | torch.ScriptObject | Reason:
+    """Starts to send packets, or returns why the tensor should go as it is."""
+    assert message.peer is not None
+    adapts_to_link = codec == LOSSLESS and not rules.always
+    if adapts_to_link and route.is_fast(message.peer):
+        return Reason.FAST_LINK
+    values = message.tensor.view(-1)
+    pieces = [values]
+    if values.nbytes > _LONG_NBYTES:
+        pieces = list(values.split(_PIECE_NBYTES // values.itemsize))  # type: ignore[no-untyped-call]
+    packet = _encode(pieces[0], codec)
+    if packet.nbytes >= pieces[0].nbytes:
+        return Reason.INCOMPRESSIBLE
+    flags = 0
+    if adapts_to_link and route.start_probe(message.group, message.peer):
+        flags = _ANSWER_PROBE
+    if len(pieces) == 1:
+        message.counter.add("pairs", values.nbytes, packet.nbytes)
+        return message.post(_serialize(packet, flags))
+    stream = next(_STREAM_NUMBERS) % tags.NUM_STREAMS
+    flags |= _CONTINUES | stream << _STREAM_SHIFT
+    first_send = dist.Work.unbox(message.post(_serialize(packet, flags)))
+    return _MessageWork(
+        message, partial(_send_stream, message, codec, pieces[1:], stream, first_send, packet.nbytes)
+    )
 
 
-def _once_for_all_streams(steps: Sequence[Callable[[], object]], device: torch.device) -> Callable[[], None]:
-    """Returns a function whose first call enqueues ``steps``; later ones make their stream wait for that."""
+def _send_stream(
+    message: Message,
+    codec: Codec,
+    pieces: list[torch.Tensor],
+    stream: int,
+    work: dist.Work,
+    bytes_sent: int,
+    wait: Callable[[dist.Work], None],
+) -> int:
+    """Sends ``pieces`` after the first packet, of which ``work`` and ``bytes_sent`` tell."""
+    assert message.peer is not None
+    for piece in pieces:
+        flags = stream << _STREAM_SHIFT
+        if piece is not pieces[-1]:
+            flags |= _CONTINUES
+        data = _serialize(_encode(piece, codec), flags)
+        next_work = message.group.send([data], message.peer, tags.FIRST_STREAM + stream)
+        bytes_sent += data.nbytes
+        wait(work)
+        work = next_work
+    wait(work)
+    message.counter.add("pairs", message.tensor.nbytes, bytes_sent)
+    return message.group.rank()
 
-    @cache
-    def enqueued() -> torch.cuda.Event:
-        for step in steps:
-            step()
-        return record_event(device)
 
-    return lambda: enqueued().wait(torch.cuda.current_stream(device))
-
-
-def start_batch(plain: Callable[..., Any], group: dist.ProcessGroup, device: torch.device) -> None:
-    """Notes that NCCL launches nothing until `end_batch`, as in `batch_isend_irecv`."""
-    plain(group, device)
-    BATCHES[group] = []
+def _encode(values: torch.Tensor, codec: Codec) -> Packet:
+    try:
+        return encode(values, codec)
+    except NonFiniteError:  # a mask, or an overflow that the receiver must see
+        return encode(values, LOSSLESS)
 
 
-def end_batch(plain: Callable[..., Any], group: dist.ProcessGroup, device: torch.device) -> Any:
-    """Launches a batch; returns a handle that also decodes what it receives."""
-    later, work = BATCHES.pop(group, []), plain(group, device)
-    if not later:
-        return work
-    steps, tensors = zip(*later, strict=True)
-    finish = _once_for_all_streams(steps, device)
-    return finish() if work is None else Pending(work, tensors, finish)
+def _serialize(packet: Packet, flags: int) -> torch.Tensor:
+    packet.round = flags
+    header = torch.frombuffer(bytearray(packet.header()), dtype=torch.uint8)
+    return torch.cat([header, packet.payload])
+
+
+def receive(message: Message, codec: Codec) -> Pending:
+    """Starts to receive a tensor or its packets."""
+    first_receive = dist.Work.unbox(message.post(message.tensor))
+    return _MessageWork(message, partial(_receive_packets, message, codec, first_receive))
+
+
+def _receive_packets(
+    message: Message, codec: Codec, work: dist.Work, wait: Callable[[dist.Work], None]
+) -> int:
+    """Waits for the first message, and decodes it and its stream if it is a packet."""
+    group = message.group
+    wait(work)
+    peer = work._source_rank()
+    unfilled = message.tensor.view(-1).view(torch.uint8)
+    try:
+        header = parse_header(unfilled[:HEADER_NBYTES].numpy().tobytes())
+    except FrameError:
+        message.counter.add_uncompressed("pairs", 0, Reason.SENDER)
+        return peer
+    packet = _deserialize(unfilled[: HEADER_NBYTES + header.payload_nbytes].clone())
+    if packet.round & _ANSWER_PROBE:
+        Probe(group, peer, tags.PAIR_PROBE).start_answering()
+    if packet.codec not in (codec, LOSSLESS):
+        raise pair_mismatch(codec, group.rank(), packet.codec, peer)
+    while packet.round & _CONTINUES:
+        data = unfilled.new_empty(_LONG_NBYTES)
+        work = group.recv([data], peer, tags.FIRST_STREAM + (packet.round >> _STREAM_SHIFT))
+        unfilled = _decode_into(unfilled, packet)
+        wait(work)
+        packet = _deserialize(data)
+    _decode_into(unfilled, packet)
+    message.counter.add("pairs", 0, 0)
+    return peer
+
+
+def _deserialize(data: torch.Tensor) -> Packet:
+    header = parse_header(data[:HEADER_NBYTES].numpy().tobytes())
+    return Packet.from_parts(header, data[HEADER_NBYTES : HEADER_NBYTES + header.payload_nbytes])
+
+
+def _decode_into(memory: torch.Tensor, packet: Packet) -> torch.Tensor:
+    """Decodes into the first bytes of ``memory``, and returns the others. As in gloo it may be too large."""
+    dtype = getattr(torch, packet.dtype)
+    nbytes = packet.numel * dtype.itemsize
+    if nbytes > len(memory):
+        raise dist.DistBackendError(
+            f"dance: recv: the message exceeds the tensor by at least {nbytes - len(memory)} bytes; receive "
+            "into a tensor of the sender's size"
+        )
+    decode(packet, out=memory[:nbytes].view(dtype))
+    return memory[nbytes:]
+
+
+class _MessageWork(Pending):
+    """The handle of a receive or of a long send.
+
+    ``transfer`` does the rest of the message, given a function that waits for a handle of gloo, and returns
+    the sender's rank. It runs once: for a long tensor in a thread, and otherwise in the first `wait`.
+    """
+
+    def __init__(self, message: Message, transfer: Callable[[Callable[[dist.Work], None]], int]) -> None:
+        super().__init__([message.tensor])
+        self._group = weakref.ref(message.group)
+        self._group_timeout = timeout_of(message.group)
+        self._transfers = [transfer]  # emptied when it runs, because it holds the group
+        self._lock = threading.Lock()
+        self._task: Task | None = None
+        self._sender = -1
+        self._progress_s = 0.0
+        if message.tensor.nbytes > _LONG_NBYTES:
+            self._task = Task(message.group)
+            self._task.start(partial(self._run_transfer, NO_TIMEOUT))
+
+    def _run_transfer(self, timeout: timedelta) -> None:
+        def wait(work: dist.Work) -> None:
+            work.wait(timeout)
+            self._progress_s = time.monotonic()
+
+        transfer = self._transfers.pop()
+        with bypass(), torch.inference_mode(self._results[0].is_inference()):
+            self._sender = transfer(wait)
+
+    def finish(self, timeout: timedelta | None) -> None:
+        with self._lock:
+            if self._task is None:
+                group = self._group()
+                assert group is not None
+                self._task = Task(group)
+                self._task.run(partial(self._run_transfer, timeout or timedelta(0)))
+        self._wait_while_progressing(self._task, timeout or self._group_timeout)
+        self._task.raise_if_failed()
+
+    def _wait_while_progressing(self, task: Task, timeout: timedelta) -> None:
+        """As in gloo, the timeout counts from the program's wait, and closes the group's connections."""
+        timeout_s = timeout.total_seconds()
+        remaining_s = timeout_s
+        while not task.ended.wait(remaining_s):
+            remaining_s = self._progress_s + timeout_s - time.monotonic()
+            group = self._group()
+            if remaining_s <= 0 and group is not None:
+                interrupt(group)
+                raise TimeoutError(f"Timed out waiting {timeout} for a send or receive to complete")
+
+    def is_completed(self) -> bool:
+        return self._task is not None and self._task.ended.is_set()
+
+    def _source_rank(self) -> int:
+        return self._sender

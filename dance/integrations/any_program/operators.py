@@ -1,59 +1,38 @@
 """Python kernels for torch's ``c10d`` operators, which every call of torch.distributed passes.
 
 They are registered below autograd and tensor subclasses and above the backends, so they see the calls of
-DDP's C++ reducer, of functional collectives and of any group. Newer versions only append arguments.
+DDP's C++ reducer, of functional collectives and of any group.
 """
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
-from types import FrameType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from dance.codecs import DTYPES
+from dance.distributed import torch_internals
+from dance.distributed.bypass import bypass, is_bypassed
 from dance.distributed.connections import watch_connections
-from dance.distributed.request import MIN_BYTES
-from dance.distributed.torch_internals import intercept_batches
-from dance.integrations.any_program import collectives as c
-from dance.integrations.any_program.messages import BATCHES, Message, end_batch, start_batch
-from dance.integrations.any_program.routes import drain, left_before, route_of
+from dance.distributed.request import FLOATS, MIN_BYTES
+from dance.integrations.any_program import messages, nccl_messages, tags
+from dance.integrations.any_program.agreement import note_new_group
+from dance.integrations.any_program.background import running_collectives, wait_for_all
+from dance.integrations.any_program.calls import read_call
+from dance.integrations.any_program.collective_work import extend_barrier
+from dance.integrations.any_program.collectives import start_collective
+from dance.integrations.any_program.routes import Route, find_route
 from dance.integrations.any_program.rules import Rules
-from dance.integrations.any_program.traffic import Counter
-from dance.integrations.any_program.work import Pending
+from dance.integrations.any_program.traffic import Counter, Reason
+from dance.integrations.any_program.work import Pending, hold, release_last_holder
 
-Current = Callable[[], tuple[Rules, Counter]]
-_TORCH: Any = torch  # its library and compiler have no annotations
+CurrentRules = Callable[[], tuple[Rules, Counter]]
+_Args = Sequence[Any]  # of an operator, as its schema lists them
+_KeySet = torch._C.DispatchKeySet
 _KEY = torch._C.DispatchKey.BackendSelect
-_FLOATS = frozenset(getattr(torch, name) for name in DTYPES)
-_WRAPPERS = ("torch", "typing_extensions", "warnings")  # packages between a caller and an operator
-
-# For each operator the position of its group, which follows its input; and its call, given the world size and
-# its arguments.
-_COLLECTIVES: dict[str, tuple[int, Callable[[int, Sequence[Any]], c.Call | None]]] = {
-    "allreduce_": (1, lambda n, a: c.Call("all_reduce", a[0], op=a[2]) if len(a[0]) == 1 else None),
-    "allreduce_coalesced_": (1, lambda n, a: c.Call("all_reduce", a[0], op=a[2])),
-    "reduce_scatter_": (2, lambda n, a: c.reduce_scatter(n, a[0], a[1], a[3])),
-    "_reduce_scatter_base_": (2, lambda n, a: c.reduce_scatter(n, [a[0]], [a[1]], a[3])),
-    "reduce_scatter_tensor_coalesced_": (2, lambda n, a: c.reduce_scatter(n, a[0], a[1], a[3])),
-    "broadcast_": (1, lambda n, a: c.broadcast(n, a[0], a[2])),
-    "allgather_": (2, lambda n, a: c.all_gather(n, a[0], a[1]) if len(a[1]) == 1 else None),
-    "_allgather_base_": (2, lambda n, a: c.all_gather(n, [a[0]], [a[1]])),
-    "allgather_coalesced_": (2, lambda n, a: c.all_gather(n, [*zip(*a[0], strict=False)], a[1])),
-    "allgather_into_tensor_coalesced_": (2, lambda n, a: c.all_gather(n, a[0], a[1])),
-    "alltoall_": (2, lambda n, a: c.all_to_all(n, a[0], a[1])),
-    "alltoall_base_": (2, lambda n, a: c.all_to_all_single(n, a[0], a[1], a[3], a[4])),
-}
-# What else than its size decides whether a collective is compressed, and how many bytes it sends.
-_DETAILS: dict[str, Callable[[Sequence[Any]], int]] = {
-    "broadcast_": lambda a: a[2],  # the source
-    "alltoall_base_": lambda a: bool(a[3] or a[4]),  # whether it has split sizes
-}
-_MESSAGES = ("send", "recv_", "recv_any_source_")
+_SUM_OPS = {op.value: op for op in (dist.ReduceOp.SUM, dist.ReduceOp.AVG)}
 
 
 def reads_operations() -> bool:
@@ -63,92 +42,218 @@ def reads_operations() -> bool:
     return False
 
 
-def install(current: Current) -> ExitStack:
-    """Registers the kernels, which ask ``current`` for the rules; closing the result removes them."""
-    undo, library = ExitStack(), _TORCH.library.Library("c10d", "IMPL")
+def install(current_rules: CurrentRules) -> ExitStack:
+    """Registers the kernels; closing the result removes them."""
+    undo = ExitStack()
+    library = torch.library.Library("c10d", "IMPL")  # type: ignore[no-untyped-call]
     undo.callback(library._destroy)
-    for name in (*_COLLECTIVES, *_MESSAGES, "barrier"):
-        kernel = _barrier if name == "barrier" else _kernel(name, current)
-        library.impl(name, _TORCH.compiler.disable(kernel), _KEY.name, with_keyset=True)
-    for restore in intercept_batches(start_batch, end_batch):
+    for kernel_class in (_CollectiveKernel, _MessageKernel, _RootedKernel, _BarrierKernel):
+        for name in kernel_class.operator_names:
+            kernel = kernel_class(name, current_rules)
+            library.impl(name, kernel.dispatch, _KEY.name, with_keyset=True)  # type: ignore[no-untyped-call]
+    for restore in torch_internals.intercept_batches(nccl_messages.start_batch, nccl_messages.end_batch):
         undo.callback(restore)
+    undo.callback(torch_internals.after_new_group(note_new_group))
+    undo.callback(torch_internals.before_shutdown(lambda group: wait_for_all(running_collectives(group))))
     return undo
 
 
-def _barrier(keys: Any, *args: Any) -> Any:
-    """As in gloo, a barrier also waits for the earlier asynchronous calls of its group."""
-    drain(dist.ProcessGroup.unbox(args[1]))
-    return torch.ops.c10d.barrier.default.redispatch(keys.remove(_KEY), *args)
+class _Kernel:
+    """The kernel of one operator."""
+
+    operator_names: tuple[str, ...] = ()
+
+    def __init__(self, name: str, current_rules: CurrentRules) -> None:
+        self._name = name
+        self._current_rules = current_rules
+        self._operator = getattr(torch.ops.c10d, name).default
+        schema = self._operator._schema
+        self._positions = {argument.name: position for position, argument in enumerate(schema.arguments)}
+        self._group_position = self._positions["process_group"]
+        self._returns_tensors = len(schema.returns) == 2
+        self._hides_operation = "reduce_op" in self._positions and not reads_operations()
+
+    @torch_internals.hide_from_compiler
+    def dispatch(self, keys: _KeySet, *args: Any) -> object:
+        keys = keys.remove(_KEY)
+        if is_bypassed():
+            return self._operator.redispatch(keys, *args)
+        release_last_holder()
+        group = dist.ProcessGroup.unbox(args[self._group_position])
+        with bypass():
+            outcome = self.start(keys, args, group)
+        if isinstance(outcome, Reason):
+            _, counter = self._current_rules()
+            counter.add_reason(outcome)
+        if outcome is None or isinstance(outcome, Reason):
+            return self._operator.redispatch(keys, *args)
+        if isinstance(outcome, Pending):
+            outcome = hold(outcome, has_future=not isinstance(self, _MessageKernel)).boxed()
+        return (args[0], outcome) if self._returns_tensors else outcome
+
+    def start(
+        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup
+    ) -> Pending | torch.ScriptObject | Reason | None:
+        """Returns the handle of the call, or leaves it to torch: with a reason to count, or with None."""
+        raise NotImplementedError
+
+    def _read(self, args: _Args, name: str, default: object = None) -> Any:
+        """Returns an argument. An operator may lack it, and torch leaves out trailing defaults."""
+        position = self._positions.get(name, len(args))
+        return args[position] if position < len(args) else default
+
+    def _is_async(self, args: _Args) -> bool:
+        name = "async_op" if "async_op" in self._positions else "asyncOp"  # before torch 2.8
+        return bool(self._read(args, name, True))
 
 
-def _kernel(name: str, current: Current) -> Callable[..., Any]:
-    operator = getattr(torch.ops.c10d, name).default
-    place, make = _COLLECTIVES.get(name, (1, None))
-    may_compress = "reduce" not in name or reads_operations()
-    detail = _DETAILS.get(name)
-    has_tensors, sizes_differ = len(operator._schema.returns) == 2, name.startswith("alltoall")
+class _CollectiveKernel(_Kernel):
+    operator_names = (
+        "allreduce_",
+        "allreduce_coalesced_",
+        "reduce_scatter_",
+        "_reduce_scatter_base_",
+        "reduce_scatter_tensor_coalesced_",
+        "broadcast_",
+        "allgather_",
+        "_allgather_base_",
+        "allgather_coalesced_",
+        "allgather_into_tensor_coalesced_",
+        "alltoall_",
+        "alltoall_base_",
+    )
 
-    def kernel(keys: Any, *args: Any) -> Any:
-        keys, given = keys.remove(_KEY), args[place - 1]
-        tensors = given if type(given) is list else [given]
-        if tensors and type(tensors[0]) is list:
-            tensors = [each for some in tensors for each in some]
-        num_bytes = _float_nbytes(tensors) if may_compress else -1
-        if make is not None and num_bytes < MIN_BYTES:  # what is not compressed needs BBR, too
-            watch_connections(dist.ProcessGroup.unbox(args[place]))
-        is_candidate = num_bytes >= MIN_BYTES or (sizes_differ and num_bytes >= 0 and tensors[0].dim() > 0)
-        if is_candidate and (caller := _foreign_caller()) is not None:
-            started = compressed(keys, args, tensors[0], num_bytes)
-            if isinstance(started, Pending):
-                started = started.for_operator(caller)
-            if started is not None:
-                return (args[0], started) if has_tensors else started
-        return operator.redispatch(keys, *args)
-
-    def compressed(keys: Any, args: Sequence[Any], x: torch.Tensor, num_bytes: int) -> Any:
-        group, (rules, counter) = dist.ProcessGroup.unbox(args[place]), current()
-        signature = rules, name, num_bytes, x.is_cpu, detail and detail(args)
-        if (left := left_before(group, signature)) is not None:
-            counter.add(*left)
-            return None
-        if (route := route_of(group, x.device)) is None:
-            return None
-        if make is not None:  # in a batch of NCCL the payloads would be decoded before they are sent
-            call = None if group in BATCHES else make(group.size(), args)
-            return call and c.start(call, signature, group, route, rules, counter)
-        if len(args[0]) > 1 or not x.is_contiguous():
-            return None
-        peer = None if name == "recv_any_source_" else args[2]
-        message = Message(
-            x, peer, args[-1], lambda data, tag: operator.redispatch(keys, [data], *args[1:-1], tag)
+    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Pending | Reason | None:
+        watch_connections(group)  # what is not compressed needs BBR, too
+        inputs = _flatten(args[self._group_position - 1])
+        if not _are_dense_floats(inputs):
+            return Reason.DTYPE
+        nbytes = sum([tensor.nbytes for tensor in inputs])
+        if nbytes < MIN_BYTES and not self._name.startswith("alltoall"):  # whose peers may have more
+            return Reason.SMALL
+        if self._hides_operation:
+            return Reason.OLD_TORCH
+        route = find_route(group, inputs[0].device)
+        if isinstance(route, Reason):
+            return route
+        rules, counter = self._current_rules()
+        has_split_sizes = bool(
+            self._read(args, "input_split_sizes") or self._read(args, "output_split_sizes")
         )
-        return (message.send if name == "send" else message.receive)(group, route, rules, counter)
+        signature = (
+            rules,
+            self._name,
+            nbytes,
+            inputs[0].is_cpu,
+            self._read(args, "root_rank"),
+            has_split_sizes,
+        )
+        earlier_decision = route.left_alone.get(signature)
+        if earlier_decision is not None:
+            counter.add_uncompressed(*earlier_decision)
+            return None
+        if group in nccl_messages.OPEN_BATCHES:  # the payloads would be decoded before they are sent
+            return Reason.NCCL_BATCH
+        call = read_call(self._name, args, group.size())
+        if call is None or not call.is_uniform():
+            return Reason.ARGUMENTS
+        if call.kind == "sums":
+            call.op = _SUM_OPS.get(self._read(args, "reduce_op").op())
+            if call.op is None:
+                return Reason.OPERATION
+        call.is_async = self._is_async(args)
+        timeout_ms = self._read(args, "timeout", -1)
+        if timeout_ms > 0:
+            call.timeout_s = timeout_ms / 1e3
+        return start_collective(call, signature, group, route, rules, counter)
 
-    return kernel
+
+class _MessageKernel(_Kernel):
+    operator_names = ("send", "recv_", "recv_any_source_")
+
+    def start(
+        self, keys: _KeySet, args: _Args, group: dist.ProcessGroup
+    ) -> Pending | torch.ScriptObject | Reason | None:
+        tensors, *destination, tag = args
+        if not _are_dense_floats(tensors):  # not counted, since dance's own packets travel as bytes
+            return None
+        tensor = tensors[0]
+        peer = None if self._name == "recv_any_source_" else destination[1]
+        if len(tensors) > 1 or not tensor.is_contiguous() or not 0 <= (peer or 0) < group.size():
+            return Reason.ARGUMENTS
+        route = find_route(group, tensor.device)
+        if isinstance(route, Reason):
+            return route
+        if tensor.is_cuda and route.is_over_gloo(tensor.device):  # gloo sends no CUDA tensors
+            return Reason.BACKEND
+        route.check_peer(group, peer)
+        rules, counter = self._current_rules()
+        is_small = tensor.nbytes < MIN_BYTES
+        if rules.codecs["pairs"] is not None:  # also if it is small: the receiver's tensor may be larger
+            tag ^= tags.PROGRAM_BITS
+
+        def post(data: torch.Tensor) -> torch.ScriptObject:
+            boxed_work: torch.ScriptObject = self._operator.redispatch(keys, [data], *destination, tag)
+            return boxed_work
+
+        if is_small:
+            counter.add_reason(Reason.SMALL)
+            return post(tensor)
+        outcome = self._compress(messages.Message(tensor.data, peer, group, counter, post), route, rules)
+        if isinstance(outcome, Reason):
+            counter.add_uncompressed("pairs", tensor.nbytes if self._name == "send" else 0, outcome)
+            return post(tensor)
+        return outcome
+
+    def _compress(
+        self, message: messages.Message, route: Route, rules: Rules
+    ) -> Pending | torch.ScriptObject | Reason:
+        codec = route.choose_for_message(message.group, rules, message.peer, message.tensor.device)
+        if isinstance(codec, Reason):
+            return codec
+        if message.tensor.is_cuda:
+            if self._name == "send":
+                return nccl_messages.send(message, codec)
+            return nccl_messages.receive(message, codec)
+        if self._name == "send":
+            return messages.send(message, codec, route, rules)
+        return messages.receive(message, codec)
 
 
-def _float_nbytes(tensors: Sequence[torch.Tensor]) -> int:
-    """Returns the bytes of ``tensors``; -1 if there are none, or no codec takes them."""
-    num_bytes = 0
-    for each in tensors:
-        if each.dtype not in _FLOATS or each.layout is not torch.strided:
-            return -1
-        num_bytes += each.nbytes
-    return num_bytes if tensors else -1
+class _RootedKernel(_Kernel):
+    """Only counts the collectives that the executor does not have."""
+
+    operator_names = ("reduce_", "gather_", "scatter_")
+
+    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Reason:
+        return Reason.ROOTED
 
 
-def _foreign_caller() -> str | None:
-    """Returns the module that has called the operator; None if dance itself has asked torch for the call.
+class _BarrierKernel(_Kernel):
+    """As in gloo, a barrier also waits for the earlier asynchronous calls of its group."""
 
-    dance's collectives, hooks and training methods call torch where they have decided not to compress.
-    """
-    frame: FrameType | None = sys._getframe(2)
-    caller = None
-    while frame is not None:
-        module = frame.f_globals.get("__name__", "")
-        if caller is None and not module.startswith("torch._dynamo"):
-            caller = module
-        if (package := module.partition(".")[0]) not in _WRAPPERS:
-            return None if package == "dance" else caller
-        frame = frame.f_back
-    return caller or ""
+    operator_names = ("barrier",)
+
+    def start(self, keys: _KeySet, args: _Args, group: dist.ProcessGroup) -> Pending | None:
+        collectives = running_collectives(group)
+        if collectives and self._is_async(args):
+            barrier = dist.Work.unbox(self._operator.redispatch(keys, *args))
+            return extend_barrier(group, barrier, collectives)
+        wait_for_all(collectives)
+        return None
+
+
+def _flatten(argument: torch.Tensor | list[Any]) -> list[torch.Tensor]:
+    """Returns the tensors of an argument that is a tensor, a list, or a list of lists."""
+    if not isinstance(argument, list):
+        return [argument]
+    if argument and isinstance(argument[0], list):
+        return [tensor for tensors in argument for tensor in tensors]
+    return argument
+
+
+def _are_dense_floats(tensors: Sequence[torch.Tensor]) -> bool:
+    for tensor in tensors:
+        if tensor.dtype not in FLOATS or tensor.layout is not torch.strided:
+            return False
+    return bool(tensors)

@@ -1,9 +1,12 @@
-"""`Route`: what the ranks of a group have agreed on and measured, and the codec that follows from it."""
+"""`Route`: what the ranks of a group have agreed on and measured, and the codec that follows from it.
+
+The codec of a collective may depend only on what is equal at all ranks. Over gloo that excludes the device.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Hashable
-from functools import cache
+from collections.abc import Callable, Hashable
+from functools import cache, partial
 from weakref import WeakKeyDictionary, WeakSet
 
 import torch
@@ -11,117 +14,211 @@ import torch.distributed as dist
 
 import dance
 from dance.codecs import Codec
-from dance.distributed.connections import watch_connections
 from dance.distributed.group import group_and_state
-from dance.distributed.request import CodecLike
-from dance.distributed.settings_check import GroupGather, check_same, has_gloo, has_nccl
+from dance.distributed.settings_check import check_same, has_gloo, has_nccl
 from dance.distributed.torch_internals import is_registered, store_of
-from dance.integrations.any_program.link import FAST_MBPS, Probe, in_background
+from dance.integrations.any_program import agreement, tags
+from dance.integrations.any_program.background import Task
+from dance.integrations.any_program.calls import Call
+from dance.integrations.any_program.link import FAST_MBPS, Probe, measure_nccl, measure_ring
+from dance.integrations.any_program.machines import local_peers
 from dance.integrations.any_program.rules import LOSSLESS, Rules
+from dance.integrations.any_program.traffic import Reason
 from dance.policy import Auto
 
-# Up to here `lossless` pays. From here to FAST_MBPS a policy times the calls of equal size at all ranks.
+# Up to here `lossless` pays over gloo. From here to FAST_MBPS a policy times the calls.
 _PAYS_MBPS = 1500.0
-_MOST_LEFT = 4096  # signatures that a route remembers
+# Over NCCL the host waits for the sizes of packets. Both limits are estimates, not timings.
+_NCCL_PAYS_MBPS = 5000.0
+_NCCL_MIN_BYTES = 4 << 20
+_MAX_BROADCAST_RANKS = 3  # the source sends to each, so beyond them torch's tree is faster
+_MAX_SIGNATURES = 4096
 PROBED_MBPS: list[float] = []  # of all links; they are reported after their groups have ended
 _ROUTES: WeakKeyDictionary[dist.ProcessGroup, Route] = WeakKeyDictionary()
 
 
 class Route:
-    """The state of one group, which it does not keep alive."""
+    """The state of one group, which it does not keep alive.
+
+    Attributes:
+        local_peers: The group ranks on this machine, in a job that spans machines.
+        left_alone: For the signature of a collective that goes to torch, its kind, bytes and reason.
+    """
 
     def __init__(self, group: dist.ProcessGroup) -> None:
-        self.state = group_and_state(group)[1]
-        self._rates_mbps: dict[int | None, float] = {}  # of the link to a rank; None: the slowest of all
-        self._policy = Auto(max_error=0.0)
+        _, self._state = group_and_state(group)
+        self._has_gloo = has_gloo(group)
+        self._has_nccl = has_nccl(group)
+        self.local_peers = local_peers(group)
+        self.left_alone: dict[Hashable, tuple[str, int, Reason]] = {}
         self._agreed: WeakSet[Rules] = WeakSet()
-        self._met: set[int] = set()
-        self._probed: set[int] = set()
-        self.left: dict[Hashable, tuple[str, int]] = {}
+        self._comparisons: WeakKeyDictionary[Rules, Task] = WeakKeyDictionary()
+        self._policy = Auto(max_error=0.0)
+        self._ring_probe: Task | None = None
+        self._num_rate_votes = 0
+        # Rates are 0 until they are known.
+        self._measured_mbps = 0.0
+        self._agreed_mbps = 0.0
+        self._nccl_mbps = 0.0
+        self._peer_mbps: dict[int, float] = {}
+        self._present_peers: set[int] = set()
+        self._compared_peers: set[int] = set()
+        agreement.announce(group)
 
-    def leave(self, signature: Hashable, kind: str, raw_bytes: int) -> None:
-        """Remembers that collectives with this ``signature`` go to torch, and how they are counted."""
-        if len(self.left) >= _MOST_LEFT:
-            self.left.clear()
-        self.left[signature] = kind, raw_bytes
+    def supports(self, device: torch.device) -> bool:
+        return device.type == "cuda" or (device.type == "cpu" and self._has_gloo)
 
-    def agree(self, group: dist.ProcessGroup, rules: Rules, device: torch.device) -> None:
-        """Raises ValueError at all ranks if their rules differ; it communicates once for each ``rules``."""
-        if rules not in self._agreed:
-            check_same("compress_all", rules.in_words(), group, device)
-            self._agreed.add(rules)
+    def is_over_gloo(self, device: torch.device) -> bool:
+        return device.type == "cpu" or not self._has_nccl
 
-    def for_collective(
-        self, group: dist.ProcessGroup, rules: Rules, kind: str, device: torch.device, *, is_even: bool
-    ) -> CodecLike:
-        """Returns the codec or the policy of a call, or None to leave it to torch; all ranks call it."""
-        codec = rules.codecs[kind]
-        if device.type == "cuda":  # `lossless`, and any codec without its kernels, would need the host
-            return codec if codec not in (None, LOSSLESS) and self.state.route(device)[0] == device else None
-        if codec != LOSSLESS or rules.always:
+    def remember_left_alone(self, signature: Hashable, kind: str, raw_bytes: int, reason: Reason) -> None:
+        """Spares later collectives with this ``signature`` the decision."""
+        if len(self.left_alone) >= _MAX_SIGNATURES:
+            self.left_alone.clear()
+        self.left_alone[signature] = kind, raw_bytes, reason
+
+    def agree(self, group: dist.ProcessGroup, rules: Rules, call: Call) -> Task | None:
+        """Raises ValueError at all ranks if their rules differ; it communicates once for each ``rules``.
+
+        An asynchronous call over gloo does not wait for its peers. It gets the running comparison instead.
+        """
+        if rules in self._agreed:
+            return None
+        if rules not in self._comparisons:
+            agreement.check_presence(group, range(group.size()))
+            if not self.is_over_gloo(call.device):
+                check_same("compress_all", rules.in_words(), group, call.device)
+                self._agreed.add(rules)
+                return None
+            compare = partial(agreement.compare_rules, group, rules, has_started=call.is_async)
+            self._comparisons[rules] = self._queue(group, compare)
+        comparison = self._comparisons[rules]
+        if call.is_async and not comparison.ended.is_set():
+            return comparison
+        comparison.wait()
+        self._agreed.add(rules)
+        return None
+
+    def _queue(self, group: dist.ProcessGroup, function: Callable[[], None]) -> Task:
+        """Runs ``function`` in the group's thread, in order with its compressed collectives."""
+        task = Task(group, is_collective=True)
+        self._state.worker.submit(partial(task.run, function))
+        return task
+
+    def choose_for_collective(
+        self, group: dist.ProcessGroup, rules: Rules, call: Call
+    ) -> Codec | Auto | Reason:
+        """Returns the codec or the policy of a call, or why it is left to torch; all ranks call it."""
+        codec = rules.codecs[call.kind]
+        if codec is None:
+            return Reason.RULE
+        is_forced = codec == LOSSLESS and rules.always
+        if len(self.local_peers) == group.size() and not is_forced:
+            return Reason.SAME_MACHINE
+        if call.source is not None and group.size() > _MAX_BROADCAST_RANKS and not is_forced:
+            return Reason.WIDE_BROADCAST
+        over_gloo = self.is_over_gloo(call.device)
+        if not over_gloo and self._state.route(call.device)[0] != call.device:
+            return Reason.NO_KERNELS
+        if codec != LOSSLESS or is_forced:
             return codec
-        rate_mbps = self._rates_mbps.get(None) or self._measure(group)
-        if rate_mbps < _PAYS_MBPS:
-            return codec
-        return self._policy if is_even and rate_mbps < FAST_MBPS else None
+        if over_gloo:
+            return self._choose_by_gloo_rate(group, call)
+        return self._choose_by_nccl_rate(group, call)
 
-    def _measure(self, group: dist.ProcessGroup) -> float:
-        """Returns the rate of the slowest link in the ring of all ranks."""
-        rank, world = self.state.rank, self.state.world
-        self.state.worker.drain()
-        answering = in_background(Probe(group, (rank - 1) % world, in_ring=True).answer)
-        own = torch.tensor(
-            [Probe(group, (rank + 1) % world, in_ring=True).measure()], dtype=torch.float64, device="cpu"
-        )
-        answering.join()
-        rate_mbps = GroupGather(group, own.device)(own).min().item()
-        self._policy.believe(rate_mbps=rate_mbps)
-        return self._note(None, rate_mbps)
+    def _choose_by_gloo_rate(self, group: dist.ProcessGroup, call: Call) -> Codec | Auto | Reason:
+        if not self._agreed_mbps:
+            self._vote_on_rate(group, may_wait=not call.is_async)
+        if self._agreed_mbps < _PAYS_MBPS:
+            return LOSSLESS
+        if call.is_even and self._agreed_mbps < FAST_MBPS:
+            return self._policy
+        return Reason.FAST_LINK
 
-    def _note(self, peer: int | None, rate_mbps: float) -> float:
-        self._rates_mbps[peer] = rate_mbps
-        PROBED_MBPS.append(rate_mbps)
-        return rate_mbps
+    def _vote_on_rate(self, group: dist.ProcessGroup, *, may_wait: bool) -> None:
+        """Settles whether the rate of the link applies from this call on.
 
-    def for_message(
+        The probe ends at another moment at each rank, and an asynchronous call must not wait for it. So the
+        first rank that reaches a call leaves what it knows in the store, and the others follow it.
+        """
+        if self._ring_probe is None:
+            self._ring_probe = self._queue(group, partial(self._measure_ring, group))
+        if may_wait:
+            self._ring_probe.wait()
+        self._num_rate_votes += 1
+        key = f"dance/rate/{self._num_rate_votes}"
+        self._agreed_mbps = float(store_of(group).compare_set(key, "", str(self._measured_mbps)))
+        if self._agreed_mbps:
+            self._policy.believe(rate_mbps=self._agreed_mbps)
+
+    def _measure_ring(self, group: dist.ProcessGroup) -> None:
+        self._measured_mbps = measure_ring(group)
+        PROBED_MBPS.append(self._measured_mbps)
+
+    def _choose_by_nccl_rate(self, group: dist.ProcessGroup, call: Call) -> Codec | Reason:
+        whole_nbytes = call.nbytes
+        if call.collective == "all_gather":
+            whole_nbytes *= group.size()
+        if call.is_even and whole_nbytes < _NCCL_MIN_BYTES:
+            return Reason.SMALL_FOR_NCCL
+        if not self._nccl_mbps:
+            self._nccl_mbps = measure_nccl(group, call.device)
+            PROBED_MBPS.append(self._nccl_mbps)
+        return LOSSLESS if self._nccl_mbps < _NCCL_PAYS_MBPS else Reason.FAST_LINK
+
+    def check_peer(self, group: dist.ProcessGroup, peer: int | None) -> None:
+        """Raises ValueError if ``peer``, or with None any rank, is known to have no rules."""
+        peers = set(range(group.size())) if peer is None else {peer}
+        if not peers <= self._present_peers:
+            agreement.check_presence(group, peers)
+            self._present_peers |= peers
+
+    def choose_for_message(
         self, group: dist.ProcessGroup, rules: Rules, peer: int | None, device: torch.device
-    ) -> Codec | None:
-        """Returns the codec of a message to or from ``peer``, or None to leave it to torch."""
-        codec, text = rules.codecs["pairs"], rules.in_words()["pairs"]
-        if device.type == "cuda" and codec == LOSSLESS:
-            codec = None
-        elif device.type == "cuda" and codec is not None and not _has_kernels():
-            codec, text = None, f"{text} without CUDA kernels"
-        if peer is not None and peer not in self._met:
-            self._meet(group, peer, text)
+    ) -> Codec | Reason:
+        """Returns the codec of a message to or from ``peer``, or why it is not compressed."""
+        choice = self._choose_by_pair_rule(rules, peer, device)
+        if peer is not None and peer not in self._compared_peers:
+            self._compared_peers.add(peer)
+            rule = rules.in_words()["pairs"]
+            if choice is Reason.NO_KERNELS:
+                rule += " without CUDA kernels"
+            agreement.compare_pair_rule(group, peer, rule)
+        return choice
+
+    def _choose_by_pair_rule(self, rules: Rules, peer: int | None, device: torch.device) -> Codec | Reason:
+        codec = rules.codecs["pairs"]
+        if codec is None:
+            return Reason.RULE
+        is_forced = codec == LOSSLESS and rules.always
+        if peer in self.local_peers and not is_forced:
+            return Reason.SAME_MACHINE
+        if device.type == "cuda" and codec == LOSSLESS:  # `irecv` would have to block for the size
+            return Reason.NCCL_MESSAGE
+        if device.type == "cuda" and not _has_kernels():
+            return Reason.NO_KERNELS
         return codec
 
-    def _meet(self, group: dist.ProcessGroup, peer: int, own: str) -> None:
-        """Compares the rules of two ranks before their first message, without waiting for ``peer``.
-
-        The first leaves its rule in the group's store, and the second raises ValueError if it differs.
-        """
-        rank, store = self.state.rank, store_of(group)
-        key = f"dance/pairs/{min(rank, peer)}/{max(rank, peer)}"
-        first, other = store.compare_set(key, "", f"{rank} {own}").decode().split(maxsplit=1)
-        if int(first) == peer:
-            store.delete_key(key)  # a later group may have the same name
-        self._met.add(peer)
-        if other != own:
-            raise other_pairs(own, rank, other, peer)
-
-    def probe(self, group: dist.ProcessGroup, peer: int) -> bool:
+    def start_probe(self, group: dist.ProcessGroup, peer: int) -> bool:
         """Begins to measure the link to ``peer``, once; returns whether that rank must be told to answer."""
-        if peer in self._probed:
+        if peer in self._peer_mbps:
             return False
-        probe = Probe(group, peer)
-        self._probed.add(peer)
-        in_background(lambda: self._note(peer, probe.measure()))
+        self._peer_mbps[peer] = 0.0
+        probe = Probe(group, peer, tags.PAIR_PROBE)
+        task = Task(group)
+
+        def measure() -> None:
+            probe.wait_for_peer()
+            task.is_needed = True
+            self._peer_mbps[peer] = probe.measure()
+            PROBED_MBPS.append(self._peer_mbps[peer])
+
+        task.start(measure)  # nobody reads its error: the program's own call reports a lost peer
         return True
 
-    def pays(self, peer: int) -> bool:
-        """Returns whether `lossless` pays on the link to ``peer``, or may do so."""
-        return self._rates_mbps.get(peer, 0.0) < _PAYS_MBPS
+    def is_fast(self, peer: int) -> bool:
+        """Returns whether the link to ``peer`` is known to be too fast for `lossless`."""
+        return self._peer_mbps.get(peer, 0.0) >= _PAYS_MBPS
 
 
 @cache
@@ -129,33 +226,15 @@ def _has_kernels() -> bool:
     return bool(dance.info()["cuda_available"])
 
 
-def other_pairs(own: object, rank: int, other: object, peer: int) -> ValueError:
-    """Returns the error for two ranks with different codecs for their messages."""
-    return ValueError(
-        f"compress_all: ranks differ in pairs: {own} at rank {rank}, {other} at rank {peer}; pass the same "
-        "at all ranks"
-    )
-
-
-def route_of(group: dist.ProcessGroup, device: torch.device) -> Route | None:
-    """Returns the route of ``group``; None unless gloo moves CPU tensors, or NCCL those of a GPU."""
-    if group.size() == 1 or not is_registered(group):
-        return None
-    watch_connections(group)
-    if not (has_gloo(group) if device.type == "cpu" else device.type == "cuda" and has_nccl(group)):
-        return None
-    if group not in _ROUTES:
-        _ROUTES[group] = Route(group)
-    return _ROUTES[group]
-
-
-def left_before(group: dist.ProcessGroup, signature: Hashable) -> tuple[str, int] | None:
-    """Returns what `Route.leave` was told of such a collective, which saves deciding again."""
+def find_route(group: dist.ProcessGroup, device: torch.device) -> Route | Reason:
+    """Returns the route of ``group``, or why it cannot compress tensors of ``device``."""
+    if not is_registered(group):
+        return Reason.BACKEND
     route = _ROUTES.get(group)
-    return None if route is None else route.left.get(signature)
-
-
-def drain(group: dist.ProcessGroup) -> None:
-    """Waits for the compressed calls that ``group`` has started on the host."""
-    if (route := _ROUTES.get(group)) is not None:
-        route.state.worker.drain()
+    if route is None:
+        if group.size() == 1:
+            return Reason.ONE_RANK
+        if not has_gloo(group) and not (device.type == "cuda" and has_nccl(group)):
+            return Reason.BACKEND
+        route = _ROUTES.setdefault(group, Route(group))
+    return route if route.supports(device) else Reason.BACKEND

@@ -27,34 +27,40 @@ class Rules:
 
 def rules_of(*, sums: Like, pairs: Like, copies: Like, always: bool) -> Rules:
     """Returns the rules for the arguments of `compress_all`; raises ValueError for invalid ones."""
-    codecs = {kind: _checked(kind, given) for kind, given in zip(KINDS, (sums, pairs, copies), strict=True)}
+    codecs = {
+        "sums": _parse_rule("sums", sums),
+        "pairs": _parse_rule("pairs", pairs),
+        "copies": _parse_rule("copies", copies),
+    }
     if codecs["copies"] not in (None, LOSSLESS):
         raise ValueError(
             f"copies: expected 'lossless' or 'none', got '{copies}'; gathers and broadcasts must be exact, "
             "because checkpoints are made with them"
         )
-    if (codec := codecs["pairs"]) is not None and (bits := 8 * codec.packet_nbytes(_NUMEL) / _NUMEL) < 8:
-        warnings.warn(
-            f"dance: pairs='{pairs}' has {bits:.1f} bits an element, which damages activations and their "
-            "gradients; 'fp8' and 'int8:block=32' suit them",
-            stacklevel=3,
-        )
+    if codecs["pairs"] is not None:
+        bits = 8 * codecs["pairs"].packet_nbytes(_NUMEL) / _NUMEL
+        if bits < 8:
+            warnings.warn(
+                f"dance: pairs='{pairs}' has {bits:.1f} bits per element, which damages activations and "
+                "their gradients; 'fp8' and 'int8:block=32' suit them",
+                stacklevel=3,
+            )
     return Rules(codecs, bool(always))
 
 
-def _checked(kind: str, given: Like) -> Codec | None:
-    if given == "auto" or not isinstance(given, (str, Codec)):
+def _parse_rule(kind: str, rule: Like) -> Codec | None:
+    if rule == "auto" or not isinstance(rule, (str, Codec)):
         raise ValueError(
-            f"{kind}: expected a codec such as 'lossless', 'none' or 'int8', got {given!r}; the default, "
+            f"{kind}: expected a codec such as 'lossless', 'none' or 'int8', got {rule!r}; the default, "
             "'lossless', already adapts to the link"
         )
     try:
-        codec = to_codec(given)
+        codec = to_codec(rule)
     except ValueError as error:
         raise ValueError(f"{kind}: {error}") from None
     if isinstance(codec, SPARSE):
         raise ValueError(
-            f"{kind}: '{given}' drops most elements, which needs error feedback; take a codec such as "
+            f"{kind}: '{rule}' drops most elements, which needs error feedback; take a codec such as "
             "'int8', or use dance.ddp.attach"
         )
     return None if isinstance(codec, Uncompressed) else codec

@@ -1,111 +1,182 @@
-"""`Pending`: the handle that torch's operators return for a compressed call."""
+"""`Pending`, the base of the handles of compressed calls, and its way through torch's operators.
+
+torch's C++ code holds only the C++ half of a Python subclass of `Work`, which blocks forever once the Python
+half is freed. So an operator returns a *holder*: a C++ handle that owns the `Pending`. A holder forwards only
+``wait`` and ``get_future``, so `_forward_members` teaches `Work` to forward the others.
+"""
 
 from __future__ import annotations
 
 import threading
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from functools import cache
-from typing import Any
+from functools import cache, wraps
+from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
 
+from dance.distributed.torch_internals import hide_from_compiler, work_of_future
 from dance.errors import DanceError
 
-# torch's C++ code holds only its own half of a subclass, whose methods would then block forever.
-_KEPT: dict[int, Pending] = {}
+Future = torch.futures.Future[list[torch.Tensor]]
+_FORWARDED = (
+    "is_completed",
+    "is_success",
+    "exception",
+    "result",
+    "source_rank",
+    "_source_rank",
+    "synchronize",
+    "block_current_stream",
+)
+_PENDING_BY_HOLDER: WeakKeyDictionary[dist.Work, Pending] = WeakKeyDictionary()
+# By thread. torch gives its caller the holder's Python object only if that is still alive.
+_LAST_HOLDER: dict[int, dist.Work] = {}
 
 
 class Pending(dist.Work):
-    """A handle of torch whose ``results`` are ready after ``inner.wait`` and then ``finish``.
+    """A handle whose ``results`` are ready after `finish`. Subclasses add `finish` and `is_completed`."""
 
-    ``inner`` is a handle of dance or of torch. ``finish`` is called by every `wait`, on its caller's stream.
-    """
-
-    def __init__(self, inner: Any, results: Sequence[torch.Tensor], finish: Callable[[], object]) -> None:
+    def __init__(self, results: Sequence[torch.Tensor]) -> None:
         super().__init__()
-        self._inner, self._results, self._finish = inner, [*results], finish
-        self._key = id(self)
+        self._results = list(results)
+        self._thread_id = threading.get_ident()
 
-    def for_operator(self, caller: str) -> Any:
-        """Returns what a kernel returns for this handle, if the module ``caller`` has called the operator."""
-        if caller == "torch.distributed.distributed_c10d":
-            # Its caller gets this very object, and need not wait; so the thread's next call releases it.
-            self._key = threading.get_ident()
-        elif caller.partition(".")[0] in ("torch", ""):  # C++, which may wait any number of times
-            if _torch_can_own_handles():
-                return dist.ProcessGroup.barrier(_Carrier(self)).boxed()
-            self.wait()
-            return _DONE.boxed()
-        _KEPT[self._key] = self
-        return self.boxed()
+    def finish(self, timeout: timedelta | None) -> None:
+        """Waits for the results; any thread may call it, any number of times. None is the group's timeout."""
+        raise NotImplementedError
 
-    def _release(self) -> None:
-        if _KEPT.get(self._key) is self:
-            _KEPT.pop(self._key, None)
+    def make_future(self) -> Future:
+        raise RuntimeError("Work::getFuture not implemented for send and receive over gloo; call wait()")
 
+    @hide_from_compiler
     def wait(self, timeout: timedelta = timedelta(0)) -> bool:
         """Waits like torch's handles: a timeout of 0 is the group's, and failures are RuntimeErrors."""
         try:
-            self._inner.wait(*[timeout] if timeout else [])
-            self._finish()
+            self.finish(timeout or None)
         except (DanceError, TimeoutError) as error:
             raise dist.DistBackendError(f"dance: {error}") from error
         finally:
-            self._release()
+            self._release_holder()
         return True
 
-    def is_completed(self) -> bool:
-        return bool(self._inner.is_completed()) and self.wait()
+    @hide_from_compiler
+    def get_future(self) -> Future:
+        self._release_holder()
+        return self.make_future()
+
+    def exception(self) -> Exception | None:
+        try:
+            if self.is_completed():
+                self.wait()
+        except (RuntimeError, ValueError) as error:
+            return error
+        return None
+
+    def is_success(self) -> bool:
+        return self.exception() is None
 
     def result(self) -> list[torch.Tensor]:
         self.wait()
         return self._results
 
-    def _source_rank(self) -> int:
-        return int(self._inner._source_rank())
+    def source_rank(self) -> int:
+        return self._source_rank()
 
-    source_rank = _source_rank
+    def synchronize(self) -> None:
+        if any(tensor.is_cuda for tensor in self._results):
+            self.wait()
 
-    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
-        self._release()
-        first = self._results[0]
-        ready: torch.futures.Future[Any] = torch.futures.Future(
-            devices=[first.device] if first.is_cuda else None
-        )
-        if first.is_cuda:  # the stream waits, not the host
-            ready.set_result(self.result())
-            return ready
-        # Callbacks may wait for further collectives, as in torch's PowerSGD: not in the group's thread.
-        results = ready.then(lambda _: self.result())
-        thread = threading.Thread(target=ready.set_result, args=(None,), name="dance-callbacks")
-        self._inner.get_future().add_done_callback(lambda _: thread.start())
-        return results
+    def block_current_stream(self) -> None:
+        self.wait()
+
+    def _release_holder(self) -> None:
+        if threading.get_ident() == self._thread_id:
+            release_last_holder()
+
+
+def hold(pending: Pending, *, has_future: bool) -> dist.Work:
+    """Returns the handle that torch gets for ``pending``."""
+    _forward_members()
+    holder = dist.ProcessGroup.barrier(_Carrier(pending))
+    if holder is pending and has_future:  # torch 2.6 makes no holders; only Python waits for messages
+        holder = work_of_future(pending.get_future())
+    if holder is not pending:
+        _PENDING_BY_HOLDER[holder] = pending
+    _LAST_HOLDER[threading.get_ident()] = holder
+    return holder
+
+
+def release_last_holder() -> None:
+    """Leaves the handle of this thread's last call, and so its tensors, to the program."""
+    _LAST_HOLDER.pop(threading.get_ident(), None)
 
 
 class _Carrier(dist.ProcessGroup):
-    """Gets a C++ handle that owns ``work``: torch makes one of whatever a group in Python returns."""
+    """torch makes a holder of whatever a process group in Python returns."""
 
     def __init__(self, work: dist.Work) -> None:
         super().__init__(0, 1)  # type: ignore[call-arg]
         self._work = work
 
-    def barrier(self, *_: Any, **__: Any) -> dist.Work:
+    def barrier(self, *args: object, **kwargs: object) -> dist.Work:
         return self._work
 
 
-class _Done(dist.Work):
-    """The handle of any call that has ended."""
-
-    def wait(self, timeout: timedelta = timedelta(0)) -> bool:
-        return True
-
-
-_DONE = _Done()
-
-
 @cache
-def _torch_can_own_handles() -> bool:
-    """Returns whether a `_Carrier` works; torch 2.6 returns the Python object itself."""
-    return dist.ProcessGroup.barrier(_Carrier(_DONE)) is not _DONE
+def _forward_members() -> None:
+    """It is never undone, because handles outlive their rules."""
+    for name in _FORWARDED:
+        if hasattr(dist.Work, name):
+            setattr(dist.Work, name, _make_forwarder(name))
+
+
+def _make_forwarder(name: str) -> Callable[[dist.Work], object]:
+    original = getattr(dist.Work, name)
+
+    @hide_from_compiler
+    @wraps(original)
+    def forward(work: dist.Work) -> object:
+        pending = _PENDING_BY_HOLDER.get(work) if type(work) is dist.Work else None
+        if pending is None:
+            return original(work)
+        return getattr(pending, name)()
+
+    return forward
+
+
+class StreamWork(Pending):
+    """The handle of a call over NCCL, for which streams wait and not the host.
+
+    The first wait calls ``enqueue``, which enqueues the rest of the call and returns the event of its end.
+    ``transfer`` is torch's handle of the messages that come before that rest.
+    """
+
+    def __init__(
+        self,
+        results: Sequence[torch.Tensor],
+        enqueue: Callable[[], torch.cuda.Event],
+        transfer: dist.Work | None = None,
+    ) -> None:
+        super().__init__(results)
+        self._enqueue = cache(enqueue)
+        self._transfer = transfer
+        self._device = results[0].device
+
+    def finish(self, timeout: timedelta | None) -> None:
+        if self._transfer is not None:
+            self._transfer.wait(timeout or timedelta(0))
+        self._enqueue().wait(torch.cuda.current_stream(self._device))
+
+    def is_completed(self) -> bool:
+        if self._transfer is not None:
+            if not self._transfer.is_completed():
+                return False
+            self._transfer.wait()
+        return bool(self._enqueue().query())  # type: ignore[no-untyped-call]
+
+    def make_future(self) -> Future:
+        future: Future = torch.futures.Future(devices=[self._device])
+        future.set_result(self.result())
+        return future

@@ -1,0 +1,26 @@
+"""Which ranks share this rank's machine, by the launcher's variables and without a message."""
+
+from __future__ import annotations
+
+import os
+
+import torch.distributed as dist
+
+from dance.distributed.lifetime import may_end
+
+
+def local_peers(group: dist.ProcessGroup) -> frozenset[int]:
+    """Returns the group ranks on this machine, with this rank; none unless the job spans machines."""
+    local_world = _local_world_size()
+    if local_world >= dist.get_world_size() or may_end(group):  # regrouping renumbers the ranks
+        return frozenset()
+    rank = dist.get_rank()
+    first_rank = rank - int(os.environ.get("LOCAL_RANK", rank % local_world))
+    machine = range(first_rank, first_rank + local_world)
+    members = dist.get_process_group_ranks(group)
+    return frozenset(peer for peer, global_rank in enumerate(members) if global_rank in machine)
+
+
+def _local_world_size() -> int:
+    size = os.environ.get("LOCAL_WORLD_SIZE") or os.environ.get("LOCAL_SIZE")  # torchrun's, DeepSpeed's
+    return int(size) if size else dist.get_world_size()
