@@ -20,10 +20,9 @@ from dance.cli.flags import did_you_mean
 from dance.cli.parsing import joined, parse
 from dance.errors import DanceError, remedy
 
-# The exit code, or a function that returns it and whose errors need their tracebacks: a user's program.
-Outcome = int | Callable[[], int]
 _FIRST_PRINTS_S = 5.0
 _ALIASES = {"offline": "by-hand"}  # they work, but no help lists them
+_LAUNCHER_FLAGS = ("--local_rank=", "--local-rank=")  # deepspeed and torch.distributed.launch put them first
 _EXAMPLES = """
 examples:
   dance info
@@ -36,11 +35,11 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
     Errors are one line on stderr; DANCE_TRACEBACK=1 shows where they were raised.
     """
-    given = [_at_home(word) for word in (sys.argv[1:] if arguments is None else arguments)]
+    words = list(sys.argv[1:] if arguments is None else arguments)
     print_anything()
     try:
         with interruptible():
-            outcome = _dispatch("dance", COMMANDS, given)
+            return _run_command(words)
     except KeyboardInterrupt:
         return _fail("stopped by Ctrl-C", _INTERRUPTED)
     except BrokenPipeError:  # `dance info | head -1`
@@ -51,7 +50,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except ValueError as error:
         # Under torchrun all processes of a machine find the same error in the same arguments. The first
         # prints it and torchrun stops the others; one that is still running then has a different error.
-        if os.environ.get("LOCAL_RANK", _rank()) not in (None, "0") and not _traceback():
+        if os.environ.get("LOCAL_RANK", _rank()) not in (None, "0") and not _shows_traceback():
             time.sleep(_FIRST_PRINTS_S)
         return _fail(str(error), 2)
     except ImportError as error:
@@ -59,10 +58,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except OSError as error:
         place = f"{error.filename}: " if error.filename else ""
         return _fail(f"{place}{error.strerror or error}", 1)
-    return outcome() if callable(outcome) else outcome
 
 
-def _at_home(word: str) -> str:
+def _run_command(words: list[str]) -> int:
+    if words[1:2] == ["run"] and words[0].startswith(_LAUNCHER_FLAGS):
+        run.run(words[2:], launcher_flags=words[:1])
+    if words[:1] not in (["run"], ["join"]):  # a user's program gets its arguments as they are
+        words = [_expand_home(word) for word in words]
+    return _dispatch("dance", COMMANDS, words)
+
+
+def _expand_home(word: str) -> str:
     """Expands `--out=~/runs` and a quoted "~/runs", which shells leave as they are."""
     if word.startswith("~/"):
         return os.path.expanduser(word)
@@ -73,7 +79,7 @@ def _at_home(word: str) -> str:
 
 
 def _fail(text: str, code: int) -> int:
-    if _traceback():
+    if _shows_traceback():
         raise  # only called while an exception is handled
     node = "" if _rank() is None else f" node {_rank()}:"
     with suppress(OSError):  # the terminal may have been closed
@@ -81,7 +87,7 @@ def _fail(text: str, code: int) -> int:
     return code
 
 
-def _traceback() -> bool:
+def _shows_traceback() -> bool:
     return os.environ.get("DANCE_TRACEBACK", "") not in ("", "0")
 
 
@@ -94,16 +100,16 @@ class Command:
     """A subcommand: its summary and heading in the help, and the function that takes its arguments."""
 
     summary: str
-    run: Callable[[list[str]], Outcome]
+    run: Callable[[list[str]], int]
     purpose: str = "commands"
 
 
-def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str]) -> Outcome:
+def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str]) -> int:
     if not arguments:
         with redirect_stdout(sys.stderr):
             _print_commands(program, commands)
         return 2
-    word, rest = arguments[0], arguments[1:]
+    word, *rest = arguments
     if word == "help" and rest:  # `dance help train`
         word, rest = rest[0], [*rest[1:], "--help"]
     if word in ("-h", "--help", "help"):
@@ -129,8 +135,11 @@ def _print_commands(program: str, commands: Mapping[str, Command]) -> None:
     if program == "dance":
         print("Compressed communication for PyTorch training, and GANs trained across sites.\n")
     for purpose in dict.fromkeys(command.purpose for command in commands.values()):
-        rows = (f"  {name:<12}{each.summary}\n" for name, each in commands.items() if each.purpose == purpose)
-        print(f"{purpose}:\n{''.join(rows)}")
+        print(f"{purpose}:")
+        for name, command in commands.items():
+            if command.purpose == purpose:
+                print(f"  {name:<12}{command.summary}")
+        print()
     print(f"`{program} COMMAND --help` lists the options of a command.")
     if program == "dance":
         print(_EXAMPLES)
@@ -141,12 +150,12 @@ def _race(arguments: list[str]) -> int:
 
     arguments = joined(arguments, ("--only", "--add"))
     config = parse(race.RaceConfig, "dance race", race.DESCRIPTION, arguments)
-    for each in race.races(config):
-        race.print_table(each, race.race(each))
+    for settings in race.races(config):
+        race.print_table(settings, race.race(settings))
     return 0
 
 
-def _by_hand(arguments: list[str]) -> Outcome:
+def _by_hand(arguments: list[str]) -> int:
     from dance.cli import by_hand
 
     commands = {word: Command(summary=text, run=run) for word, (text, run, _) in by_hand.COMMANDS.items()}
@@ -255,7 +264,7 @@ _DATA_COMMANDS = {
     "spent": Command(summary="show or limit the privacy budget of images", run=_data_spent),
 }
 
-_BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], Outcome]]]] = {
+_BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], int]]]] = {
     "train image generators where the images are": {
         "train": ("train an image generator across nodes or sites", gans.train),
         "by-hand": ("train offline, by exchanging files", _by_hand),
@@ -268,7 +277,7 @@ _BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], Outcome]]]] = 
         ),
     },
     "compress any torch.distributed program": {
-        "run": ("run a program with compressed collectives, under torchrun", run.run),
+        "run": ("run any command with compressed collectives", run.run),
     },
     "choose a codec or a training method": {
         "codecs": ("compare the size and error of codecs, also on your tensors", measuring.codecs),

@@ -1,17 +1,22 @@
-"""`dance run`: runs a torch.distributed program with `compress_all`; `dance join` takes the same flags."""
+"""`dance run`: runs a command with `compress_all` in its ranks; `dance join` takes the same flags."""
 
 from __future__ import annotations
 
 import os
-import sys
-from collections.abc import Callable, Sequence
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import MutableMapping, Sequence
+from dataclasses import asdict, dataclass, replace
+from pathlib import Path
+from typing import NoReturn
 
-from dance.base.program import check_program, run_program
+from dance.base.program import add_hook, execute, leave_notice, resolve_command
+from dance.base.startup.sitecustomize import RULES
 from dance.cli.parsing import exit_with_help, parse
 
 _WITH_VALUE = ("--sums", "--pairs", "--copies")
+_NO_RANKS = (
+    "dance: compressed nothing, because no process with the rules called init_process_group on this machine. "
+    "Ranks must have dance installed, inherit PYTHONPATH and DANCE_RULES, and run without python -I, -E or -S"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -29,45 +34,69 @@ class RulesConfig:
 @dataclass(frozen=True, kw_only=True)
 class RunConfig(RulesConfig):
     program: str
-    """A Python script, or -m MODULE, followed by its arguments."""
+    """A command, a Python script or -m MODULE, followed by its arguments."""
 
 
-def leading_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
+def split_leading_flags(arguments: Sequence[str]) -> tuple[list[str], list[str]]:
     """Splits ``arguments`` after the flags at their start; the rest belongs to the program."""
-    end = 0
-    while end < len(arguments) and arguments[end].startswith("-") and arguments[end] not in ("-m", "--"):
-        end += 1 + (arguments[end] in _WITH_VALUE)
-    return [*arguments[:end]], [*arguments[end + (arguments[end : end + 1] == ["--"]) :]]
+    flags = []
+    rest = list(arguments)
+    while rest and rest[0].startswith("-") and rest[0] != "-m":
+        flag = rest.pop(0)
+        if flag == "--":
+            break
+        flags.append(flag)
+        if flag in _WITH_VALUE and rest:
+            flags.append(rest.pop(0))
+    return flags, rest
 
 
-def rules(kind: type[Any], command: str, description: str, flags: list[str]) -> dict[str, Any]:
-    """Returns the arguments of `compress_all` that ``flags`` give; exits after --help and after errors."""
-    exit_with_help(kind, command, description, flags)
-    return dict(vars(parse(RulesConfig, command, description, flags)))
+def parse_rules(
+    config_class: type[RulesConfig], command: str, description: str, flags: list[str]
+) -> RulesConfig:
+    """Returns the rules that ``flags`` give; raises ValueError for invalid ones, and exits after --help."""
+    exit_with_help(config_class, command, description, flags)
+    rules = parse(RulesConfig, command, description, flags)
+    if replace(rules, always=False) != RulesConfig():
+        from dance.integrations.any_program.rules import rules_of  # imports torch, which takes seconds
+
+        rules_of(**asdict(rules))
+    return rules
 
 
-def run(arguments: list[str]) -> Callable[[], int]:
-    """Returns a function that runs the program, whose errors and signals are not those of a command."""
-    description = """Run a torch.distributed program, unchanged, with compressed collectives and messages. By
-default no bit changes, and a fast link is left alone. Start it in each rank (docs/any_program.md).
+def add_rules(environment: MutableMapping[str, str], rules: RulesConfig, notice: str | None = None) -> None:
+    """Makes the processes with this ``environment`` compress by ``rules``."""
+    add_hook(
+        environment, RULES, "dance.integrations.any_program.launched", asdict(rules) | {"notice": notice}
+    )
+
+
+def run(arguments: list[str], launcher_flags: Sequence[str] = ()) -> NoReturn:
+    """Replaces this process by the program, which gets ``launcher_flags`` before its own arguments."""
+    description = """Run any command, unchanged, with compressed torch.distributed calls in all ranks that it
+starts. By default no bit changes, and a fast link is left alone (docs/any_program.md).
 
 examples:
-  torchrun --nproc-per-node 2 -m dance run train.py --epochs 3
-  torchrun --nproc-per-node 2 -m dance run --sums int8 -m my_package.train"""
-    flags, program = leading_flags(arguments)
-    given = rules(RunConfig, "dance run", description, flags)
-    check_program(program, "a program, such as: torchrun --nproc-per-node 2 -m dance run train.py")
-    from dance.integrations import compress_all
-
-    compression = compress_all(**given)
-
-    def compressed() -> int:
-        try:
-            run_program(program)
-        finally:
-            if os.environ.get("LOCAL_RANK", "0") == "0":
-                sys.stdout.flush()
-                print(f"dance: rank {os.environ.get('RANK', '0')} {compression.summary()}", file=sys.stderr)
-        return 0
-
-    return compressed
+  dance run torchrun --nproc-per-node 2 train.py --epochs 3
+  dance run --sums int8 accelerate launch train.py
+  dance run deepspeed train.py
+  dance run python train.py"""
+    flags, program = split_leading_flags(arguments)
+    rules = parse_rules(RunConfig, "dance run", description, flags)
+    command = resolve_command(program, "a program, such as: dance run torchrun --nproc-per-node 2 train.py")
+    program_arguments = program[2:] if program[0] == "-m" else program[1:]
+    position = len(command) - len(program_arguments)
+    command[position:position] = launcher_flags
+    environment = dict(os.environ)
+    notice = None
+    if environment.get("LOCAL_RANK", "0") == "0":
+        notice = leave_notice(environment, _NO_RANKS)
+    add_rules(environment, rules, notice)
+    try:
+        execute(command, environment)
+    except OSError as error:
+        if notice is not None:
+            Path(notice).unlink(missing_ok=True)
+        raise ValueError(
+            f"{command[0]}: {error.strerror}; check its #! line, or name its interpreter before it"
+        ) from error

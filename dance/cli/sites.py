@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from dataclasses import dataclass
 from pathlib import Path
 
-from dance.base.program import check_program
+from dance.base.program import resolve_command
 from dance.base.write_text import in_shell, visible
 from dance.cli.parsing import joined, parse
-from dance.cli.run import RulesConfig, leading_flags, rules
+from dance.cli.run import RulesConfig, add_rules, parse_rules, split_leading_flags
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -34,7 +35,7 @@ class JoinConfig(RulesConfig):
     invitation: str
     """Invitation of the hub or of this site."""
     program: str
-    """A Python script, or -m MODULE, followed by its arguments."""
+    """A Python script, -m MODULE or a command, followed by its arguments."""
 
 
 def invite(arguments: list[str]) -> int:
@@ -48,11 +49,12 @@ examples:
     config = parse(InviteConfig, "dance invite", description, joined(arguments, ("--withdraw", "--ranks")))
     from dance.sites import invitation
 
-    path, names = Path(config.hub), config.names
+    path = Path(config.hub)
+    names = config.names
     is_new = not path.is_file() and path.suffix != invitation.SUFFIX
     if not names and (is_new or not config.withdraw):
         raise ValueError(f"no site is named; for example: dance invite {config.hub} clinic-a clinic-b")
-    ranks = _ranks(config, [invitation.HUB, *names] if is_new else [*names])
+    ranks = _parse_ranks(config, [invitation.HUB, *names] if is_new else [*names])
     if is_new and config.withdraw:
         raise ValueError("--withdraw: give the hub's invitation in place of its address")
     if is_new:
@@ -70,13 +72,16 @@ examples:
     return 0
 
 
-def _ranks(config: InviteConfig, names: list[str]) -> dict[str, int]:
+def _parse_ranks(config: InviteConfig, names: list[str]) -> dict[str, int]:
     ranks: dict[str, int] = {}
     for text in config.ranks:
         name, equals, number = text.rpartition("=")
         if not number.isdecimal() or (equals and name not in names):
             raise ValueError(f"--ranks: expected NUMBER or NAME=NUMBER for {', '.join(names)}; got {text!r}")
-        ranks = ranks | {name: int(number)} if equals else dict.fromkeys(names, int(number)) | ranks
+        if equals:
+            ranks[name] = int(number)
+        else:
+            ranks = dict.fromkeys(names, int(number)) | ranks
     return ranks
 
 
@@ -89,16 +94,17 @@ examples:
   dance join hub.invitation train.py --epochs 3
   dance join --sums lossless hub.invitation train.py
   dance join clinic-a.invitation -m my_package.train"""
-    before, rest = leading_flags(arguments)
-    after, program = leading_flags(rest[1:])
-    given = rules(JoinConfig, "dance join", description, flags := before + after)
-    check_program(program, "an invitation and a program, such as: dance join hub.invitation train.py")
+    flags_before, rest = split_leading_flags(arguments)
+    flags_after, program = split_leading_flags(rest[1:])
+    flags = flags_before + flags_after
+    rules = parse_rules(JoinConfig, "dance join", description, flags)
+    command = resolve_command(
+        program, "an invitation and a program, such as: dance join hub.invitation train.py"
+    )
+    environment = dict(os.environ)
     if flags:
-        from dance.integrations.any_program.rules import rules_of
-
-        rules_of(**given)  # raises before the other sites wait for this one
-        program = ["-m", "dance", "run", *flags, *program]
+        add_rules(environment, rules)
     from dance.sites.plan import Job
     from dance.sites.running import run
 
-    return run(Path(rest[0]), Job(program))
+    return run(Path(rest[0]).expanduser(), Job(command, environment))

@@ -7,7 +7,7 @@ hub          the SSH server, which admits sites and relays between them
 dialing      the TCP connection of a site: any address of the hub, or a proxy
 site         the SSH client, which reconnects
 running      starts the ranks of one site and follows the plan
-inside       the entry point of each rank: makes gloo use the tunnel
+inside       installed in each rank when it imports torch: makes gloo use the tunnel
 
 The commands are `dance invite`, `dance join` and `dance train --invitation` (docs/sites.md).
 """

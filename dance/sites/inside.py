@@ -1,4 +1,4 @@
-"""Entry point of a rank: `python -m dance.sites.inside NETWORK SCRIPT|-m MODULE ...`, with gloo tunnelled.
+"""Makes gloo use the tunnel. Each rank calls `install` when it imports torch (`dance.base.program`).
 
 torch has no option for the address of gloo, so the constructor of its groups is wrapped in this process.
 """
@@ -8,31 +8,32 @@ from __future__ import annotations
 import json
 import logging
 import os
-import signal
 import socket
 import sys
 import threading
 import warnings
 from collections import Counter
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta
 from functools import wraps
 from pathlib import Path
+from types import TracebackType
 from typing import Any
 
 import torch
 import torch.distributed as dist
 
-from dance.base.program import run_program
+from dance.base.launch import end_with
 from dance.base.site_names import FOLDER, FORMING, PATH, SOCKET, address_of, named, sites_of
-from dance.base.tcp.connection import tcp_sockets
+from dance.base.tcp.connection import Address, tcp_sockets
 from dance.base.tcp.meter import PathEstimate
 from dance.base.write_text import digest
 from dance.distributed.members import Members
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import (
     PrefixStore,
+    Store,
     gloo_options,
     intercept_new_groups,
     intercept_new_stores,
@@ -44,86 +45,117 @@ _DIRECT = ("nccl", "xccl", "ucc")  # backends that connect by themselves, past t
 _TIMEOUT = timedelta(minutes=30)  # torch's default
 
 
-def tunnel_gloo(network: int, own: int) -> None:
-    """Makes each gloo group listen on the address of rank ``own``, and mirror its peers' ports first."""
+def tunnel_gloo(network: int, invited_rank: int) -> None:
+    """Makes each gloo group listen on the address of ``invited_rank``, and mirror its peers' ports first."""
     gloo: Any = dist.ProcessGroupGloo
-    plain, address = gloo.__init__, address_of(network, own)
+    original_init = gloo.__init__
+    address = address_of(network, invited_rank)
 
-    @wraps(plain)
-    def tunnelled(self: Any, store: Any, rank: int, size: int, timeout: Any = _TIMEOUT) -> None:
+    @wraps(original_init)
+    def init(self: Any, store: Store, rank: int, size: int, timeout: timedelta = _TIMEOUT) -> None:
         with _LOCK:
-            before = _listening(address)
+            earlier_ports = _listening_ports(address)
             options, timeout = gloo_options(timeout, address)
-            (port,) = _listening(address) - before
-        is_whole = str(size) == os.environ["WORLD_SIZE"]
+            (port,) = _listening_ports(address) - earlier_ports
 
         def report(event: str) -> None:
-            _report(event if is_whole else "subgroup", timeout.total_seconds())
+            _report(event if _is_world_size(size) else "subgroup", timeout.total_seconds())
 
         report("forming")
-        with _tunnel() as tunnel:
-            _tell(tunnel, [own, port])
-            store.set(f"port/{rank}", f"{own} {port}")
-            store.wait(keys := [f"port/{other}" for other in range(size)], timeout)
-            ports = [[*map(int, each.split())] for each in store.multi_get(keys)]
+        with _connect_to_tunnel() as tunnel:
+            _tell(tunnel, [invited_rank, port])
+            store.set(f"port/{rank}", f"{invited_rank} {port}")
+            listeners = _read_listeners(store, size, timeout)
             # A default group that is made again has the same keys; it must not find this one's values.
-            fresh = PrefixStore(digest(str(ports)), store)
-            ports[rank] = [own, port]
-            _tell(tunnel, ports[:rank] + ports[rank + 1 :])
+            fresh_store = PrefixStore(digest(str(listeners)), store)
+            listeners[rank] = [invited_rank, port]
+            _tell(tunnel, listeners[:rank] + listeners[rank + 1 :])
             report("met")
-            earlier = _connections()
-            plain(self, fresh, rank, size, options)
+            earlier_connections = _connections()
+            original_init(self, fresh_store, rank, size, options)
             store.delete_key(f"port/{rank}")
-            callers = Counter(json.loads(_tell(tunnel, None)))
-        ranks, called = [each for each, _ in ports], {peer for _, peer in _connections() - earlier}
-        is_direct = {(address_of(network, each), port) for each, port in ports if each > own} <= called
-        _check_ranks(self, ranks, is_direct and callers <= Counter(sites_of([r for r in ranks if r < own])))
+            calling_sites = Counter(json.loads(_tell(tunnel, None)))
+        ranks = [peer for peer, _ in listeners]
+        called_addresses = {remote for _, remote in _connections() - earlier_connections}
+        later_addresses = {
+            (address_of(network, peer), port) for peer, port in listeners if peer > invited_rank
+        }
+        earlier_sites = Counter(sites_of([peer for peer in ranks if peer < invited_rank]))
+        _check_ranks(self, ranks, later_addresses <= called_addresses and calling_sites <= earlier_sites)
         report("formed")
 
-    gloo.__init__ = tunnelled
+    gloo.__init__ = init
+
+
+def _is_world_size(size: int) -> bool:
+    return str(size) == os.environ["WORLD_SIZE"]
+
+
+def _read_listeners(store: Store, size: int, timeout: timedelta) -> list[list[int]]:
+    """Returns the invited rank and the port of each rank of a group."""
+    keys = [f"port/{peer}" for peer in range(size)]
+    store.wait(keys, timeout)
+    return [list(map(int, record.split())) for record in store.multi_get(keys)]
 
 
 def note_members() -> None:
     """Makes the ranks of each group known while it is formed; torch passes them to gloo only later."""
     world: list[int] = []  # the invited rank of each rank of the default group; none if they are unknown
 
-    def noted(
-        plain: Any, size: int, rank: int, members: Sequence[int], backend: str, *more: Any, **named: Any
-    ) -> Any:
+    def create_group(
+        original: Callable[..., object],
+        size: int,
+        rank: int,
+        members: Sequence[int],
+        backend: str,
+        *args: object,
+        **kwargs: object,
+    ) -> object:
         if not dist.is_initialized():
-            world[:] = FORMING.get(range(size) if str(size) == os.environ["WORLD_SIZE"] else ())
-        before = FORMING.set([world[each] for each in members if world] if members else FORMING.get(world))
+            world[:] = FORMING.get(range(size) if _is_world_size(size) else ())
+        invited_ranks = FORMING.get(world)
+        if members:
+            invited_ranks = [world[member] for member in members] if world else []
+        token = FORMING.set(invited_ranks)
         try:
-            _check_backend(backend, FORMING.get())
-            return plain(size, rank, members, backend, *more, **named)
+            _check_backend(backend, invited_ranks)
+            return original(size, rank, members, backend, *args, **kwargs)
         finally:
-            FORMING.reset(before)
+            FORMING.reset(token)
 
-    intercept_new_groups(noted)
+    intercept_new_groups(create_group)
 
 
 def report_members() -> None:
     """Tells the tunnel when the program creates `Members`, which can lose and admit sites."""
-    members: Any = Members
-    plain = members.__init__
+    original_init: Callable[..., None] = Members.__init__
 
-    @wraps(plain)
-    def reported(*arguments: Any, **options: Any) -> None:
+    @wraps(original_init)
+    def init(*args: object, **kwargs: object) -> None:
         _report("members")
-        plain(*arguments, **options)
+        original_init(*args, **kwargs)
 
-    members.__init__ = reported
+    Members.__init__ = init  # type: ignore[method-assign]
 
 
-def meet_at_hub() -> None:
+def meet_at_hub(store_port: int) -> None:
     """Makes all ranks meet at the hub's store, even if the program specifies another address."""
-    place = os.environ["MASTER_ADDR"], int(os.environ["MASTER_PORT"])
 
-    def at_hub(plain: Any, host: str, port: int, rank: int, size: int, *more: Any, **named: Any) -> Any:
-        is_whole = str(size) == os.environ["WORLD_SIZE"]
-        return plain(*(place if is_whole else (host, port)), rank, size, *more, **named)
+    def create_store(
+        original: Callable[..., Store],
+        host: str,
+        port: int,
+        rank: int,
+        size: int,
+        *args: object,
+        **kwargs: object,
+    ) -> Store:
+        if _is_world_size(size):
+            host = "127.0.0.1"
+            port = store_port
+        return original(host, port, rank, size, *args, **kwargs)
 
-    intercept_new_stores(at_hub)
+    intercept_new_stores(create_store)
 
 
 def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
@@ -133,7 +165,8 @@ def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
     So all connections are genuine if each later rank was called at its address, and no site has called more
     often than it has earlier ranks (``is_direct``). The number that a rank sends shows where gloo has put it.
     """
-    rank, expected = group.rank(), [*(FORMING.get(()) or ranks)]
+    rank = group.rank()
+    expected = list(FORMING.get(()) or ranks)
     heard = torch.full((len(ranks), 1), ranks[rank], dtype=torch.int64, device="cpu")
     others = [other for other in range(len(ranks)) if other != rank]
     works = [group.recv([heard[other]], other, 0) for other in others]
@@ -146,22 +179,28 @@ def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
         )
 
 
-def _connections() -> set[tuple[Any, Any]]:
-    found = set()
-    for each in tcp_sockets():
+def _connections() -> set[tuple[Address, Address]]:
+    connections = set()
+    for sock in tcp_sockets():
         with suppress(OSError):  # a listener
-            found.add((each.getsockname(), each.getpeername()))
-    return found
+            connections.add((sock.getsockname(), sock.getpeername()))
+    return connections
 
 
-def _listening(address: str) -> set[int]:
-    listeners = (each for each in tcp_sockets() if each.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN))
-    return {port for host, port, *_ in (each.getsockname() for each in listeners) if host == address}
+def _listening_ports(address: str) -> set[int]:
+    ports = set()
+    for sock in tcp_sockets():
+        if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
+            host, port, *_ = sock.getsockname()
+            if host == address:
+                ports.add(port)
+    return ports
 
 
 def _check_backend(backend: str, ranks: Sequence[int]) -> None:
     """Refuses a group of several sites that has only NCCL, and warns of one that has it beside gloo."""
-    if len(sites := [*dict.fromkeys(sites_of(ranks))]) < 2:
+    sites = list(dict.fromkeys(sites_of(ranks)))
+    if len(sites) < 2:
         return
     by_device = dist.distributed_c10d.BackendConfig(dist.Backend(backend)).get_device_backend_map()
     if foreign := {device: str(name) for device, name in by_device.items() if name in _DIRECT}:
@@ -176,7 +215,7 @@ def _check_backend(backend: str, ranks: Sequence[int]) -> None:
         warnings.warn(text, stacklevel=2)
 
 
-def _tunnel() -> socket.socket:
+def _connect_to_tunnel() -> socket.socket:
     tunnel = socket.socket(socket.AF_UNIX)
     tunnel.connect(str(Path(os.environ[FOLDER], SOCKET)))
     return tunnel
@@ -184,7 +223,7 @@ def _tunnel() -> socket.socket:
 
 def _report(event: str, timeout_s: float = 0.0) -> None:
     """Tells an event to `dance.sites.tunnel.Program`."""
-    with _tunnel() as tunnel:
+    with _connect_to_tunnel() as tunnel:
         _tell(tunnel, {"event": event, "timeout_s": timeout_s})
 
 
@@ -211,22 +250,29 @@ def _name_sites(record: logging.LogRecord) -> bool:
     return True
 
 
-def main(network: str, program: Sequence[str]) -> None:
+def _name_sites_in_tracebacks() -> None:
+    original_hook = sys.excepthook
+
+    def hook(kind: type[BaseException], error: BaseException, traceback: TracebackType | None) -> None:
+        if isinstance(error, DanceError):
+            error.args = (named(str(error)),)
+        original_hook(kind, error, traceback)
+
+    sys.excepthook = hook
+
+
+def install(*, network: int, rank: int, store_port: int, launcher_pid: int | None = None) -> None:
+    """Sends the gloo groups of this process through the tunnel; a child of the launcher also ends with it."""
+    if launcher_pid is not None:
+        is_orphan = not os.path.exists(f"/proc/{launcher_pid}")
+        if is_orphan or os.getppid() == launcher_pid:
+            end_with(launcher_pid)
     NETWORK.is_star = True
     NETWORK.tunnel_path = _tunnel_path
-    tunnel_gloo(int(network), int(os.environ["RANK"]))
+    tunnel_gloo(network, rank)
     note_members()
     report_members()
-    meet_at_hub()
+    meet_at_hub(store_port)
     for name in ("members", "recovery", "elastic", "gossip", "gan"):
         logging.getLogger(f"dance.{name}").addFilter(_name_sites)
-    signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        run_program(program)
-    except DanceError as error:
-        error.args = (named(str(error)),)
-        raise
-
-
-if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2:])
+    _name_sites_in_tracebacks()

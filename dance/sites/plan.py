@@ -25,7 +25,7 @@ class Plan:
     """Whether the program has formed its process group and cannot regroup."""
 
     def ranks_of(self, name: str) -> list[int]:
-        return [rank for rank, each in enumerate(self.ranks) if each == name]
+        return [rank for rank, site in enumerate(self.ranks) if site == name]
 
     def continues(self, before: Plan, name: str) -> bool:
         """Returns whether the processes that the site ``name`` has started for ``before`` can continue."""
@@ -51,7 +51,8 @@ class Job:
     """The program of `dance join`; `dance train` has a subclass.
 
     Args:
-        program: Arguments of Python: a script or ``-m module``, and its own.
+        command: The command line of each rank. Without one the ranks run the module that `begin` names.
+        environment: The variables of the ranks, apart from torchrun's; None for those of this process.
     """
 
     restarts = 0
@@ -61,9 +62,12 @@ class Job:
     resumes = False
     earlier: Sequence[str] = ()
     """`Plan.ranks` of the run that is resumed."""
+    command: Sequence[str] = ()
+    environment: Mapping[str, str] | None = None
 
-    def __init__(self, program: Sequence[str] = ()) -> None:
-        self._program = program
+    def __init__(self, command: Sequence[str] = (), environment: Mapping[str, str] | None = None) -> None:
+        self.command = command
+        self.environment = environment
 
     def num_ranks(self, name: str, invited: int) -> int:
         """Returns the number of processes of a site whose invitation has ``invited`` ranks."""
@@ -79,5 +83,5 @@ class Job:
             raise ValueError("the hub runs `dance train`; take part with `dance train --invitation FILE`")
 
     def begin(self, plan: Plan, folder: Path) -> Sequence[str]:
-        """Returns the arguments of Python for this site's ranks; ``folder`` is private and temporary."""
-        return self._program
+        """Returns ``-m MODULE`` and its arguments for the ranks; ``folder`` is private and temporary."""
+        raise NotImplementedError

@@ -16,6 +16,8 @@ from functools import partial
 from pathlib import Path
 
 from dance.base import launch, site_names
+from dance.base.program import add_hook
+from dance.base.startup.sitecustomize import TUNNEL
 from dance.base.write_text import in_shell
 from dance.errors import DanceError, UnavailableError
 from dance.sites import invitation as invitations
@@ -27,7 +29,8 @@ from dance.sites.tunnel import End, say
 _POLL_S = 0.05
 _SILENT_S = 2.0  # before the hub reports the sites that it waits for
 # How long an end stays open after its ranks have ended: a send returns once the tunnel has the bytes.
-_DRAIN_S, _DRAIN_FAILED_S = 600.0, 5.0
+_DRAIN_S = 600.0
+_DRAIN_FAILED_S = 5.0
 _LONGEST_FOLDER = 80  # the path of a Unix socket has at most 103 bytes on macOS, and 107 on Linux
 
 
@@ -68,7 +71,7 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
                 before_torch()
                 threading.Thread(target=_start_store, args=(end,), name="dance-store").start()
             while (code := end.code) is None:
-                end.code = _run_ranks(end, _started(end), path)
+                end.code = _run_ranks(end, _wait_for_start(end), path)
             until_s = time.monotonic() + (_DRAIN_FAILED_S if code else max(_DRAIN_S, end.patience_s))
             while end.is_needed() and time.monotonic() < until_s:
                 time.sleep(_POLL_S)
@@ -112,19 +115,24 @@ def _start_store(hub: Hub) -> None:
     hub.store = TCPStore("127.0.0.1", port, None, True, wait_for_workers=False, master_listen_fd=number)
 
 
-def _started(end: End) -> Plan:
+def _wait_for_start(end: End) -> Plan:
     """Waits until the hub starts the run, and returns the plan."""
-    checked, said, since_s = Plan(), list[str](), time.monotonic()
+    checked_plan = Plan()
+    absent_sites: list[str] = []
+    reported_s = time.monotonic()
     while True:
         plan = _plan_of(end)
-        if plan != checked:
-            _check(end, checked := plan)
+        if plan != checked_plan:
+            _check(end, plan)
+            checked_plan = plan
             if plan.started:
                 return plan
-        if isinstance(end, Hub) and time.monotonic() - since_s > _SILENT_S and end.absent() != said:
-            said, since_s = end.absent(), time.monotonic()
-            if said:
-                say(f"waiting at {end.invitation.address} for {', '.join(said)}")
+        may_report = time.monotonic() - reported_s > _SILENT_S
+        if isinstance(end, Hub) and may_report and end.absent() != absent_sites:
+            absent_sites = end.absent()
+            reported_s = time.monotonic()
+            if absent_sites:
+                say(f"waiting at {end.invitation.address} for {', '.join(absent_sites)}")
         time.sleep(_POLL_S)
 
 
@@ -138,10 +146,12 @@ def _check(end: End, plan: Plan) -> None:
     end.job.check(plan)
     _check_open(end, plan)
     name = end.invitation.name
-    if not (ranks := plan.ranks_of(name)):
+    ranks = plan.ranks_of(name)
+    if not ranks:
         raise DanceError(f"the hub's run has started, and cannot take more sites; {name} can join the next")
-    if len(ranks) != (own := end.job.num_ranks(name, end.invitation.ranks[name])):
-        raise DanceError(f"the hub's run has {len(ranks)} ranks for {name}, its invitation {own}")
+    num_invited = end.job.num_ranks(name, end.invitation.ranks[name])
+    if len(ranks) != num_invited:
+        raise DanceError(f"the hub's run has {len(ranks)} ranks for {name}, its invitation {num_invited}")
 
 
 def _check_open(end: End, plan: Plan) -> None:
@@ -155,7 +165,8 @@ def _check_open(end: End, plan: Plan) -> None:
 def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
     """Returns the exit code of the first rank that fails, or 0; None if they were stopped for a new plan."""
     name = end.invitation.name
-    ranks, sites = plan.ranks_of(name), [*dict.fromkeys(plan.ranks)]
+    ranks = plan.ranks_of(name)
+    sites = list(dict.fromkeys(plan.ranks))
     variables = {
         **launch.variables(end.store_port, len(plan.ranks), len(ranks)),
         "GROUP_RANK": str(sites.index(name)),
@@ -167,14 +178,23 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
     }
     if len(ranks) == 1 and "OMP_NUM_THREADS" not in os.environ:
         del variables["OMP_NUM_THREADS"]
-    program = end.job.begin(plan, end.folder)
-    command = launch.command("dance.sites.inside", [str(end.invitation.network), *program])
+    command = end.job.command
+    if not command:
+        _, module, *arguments = end.job.begin(plan, end.folder)
+        command = launch.command(module, arguments)
 
-    def start(local: int) -> subprocess.Popen[bytes]:
-        own = {**os.environ, **variables, "RANK": str(ranks[local]), "LOCAL_RANK": str(local)}
-        return subprocess.Popen(command, env=own, start_new_session=True)
+    def start(local_rank: int) -> subprocess.Popen[bytes]:
+        rank = ranks[local_rank]
+        environment = {**(end.job.environment or os.environ), **variables}
+        environment.update(RANK=str(rank), LOCAL_RANK=str(local_rank))
+        place = {"network": end.invitation.network, "rank": rank, "store_port": end.store_port}
+        if end.job.command:  # a `launch.command` watches its parent itself
+            place["launcher_pid"] = os.getpid()
+        add_hook(environment, TUNNEL, "dance.sites.inside", place)
+        return subprocess.Popen(command, env=environment, start_new_session=True)
 
-    end.running, end.program.has_met = plan, False
+    end.running = plan
+    end.program.has_met = False
     kills = launch.kills_for_memory()
     try:
         codes, _ = launch.supervise(start, len(ranks), partial(_follow, end, plan), end.job.restarts)

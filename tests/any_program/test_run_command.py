@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 import socket
 import subprocess
 import sys
 from contextlib import suppress
+from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
@@ -16,11 +19,13 @@ from dance.cli import main
 from dance.integrations.any_program.operators import reads_operations
 
 PROGRAM = """
-import sys, torch, torch.distributed as dist
+import sys
+assert not {"torch", "numpy", "dance"} & set(sys.modules) and sys._getframe().f_back is None
+import torch, torch.distributed as dist
 import beside
 dist.init_process_group("gloo")
 dist.all_reduce(x := torch.ones(1 << 20))
-assert __name__ == "__main__" and (x == 2).all() and sys.argv[1:] == ["--sums", "--help"]
+assert __name__ == "__main__" and (x == 2).all() and sys.argv[-2:] == ["--sums", "--help"]
 dist.destroy_process_group()
 """
 LINE = r"dance: rank \d sent 1\.1 MB instead of 4\.2 MB \(25% of it\); the link has [\d,]+ Mbit/s\n"
@@ -38,16 +43,98 @@ def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     return "code/train.py"
 
 
+def dance_run(*words: str) -> subprocess.CompletedProcess[str]:
+    command = [sys.executable, "-m", "dance", "run", *words]
+    return subprocess.run(command, capture_output=True, text=True, timeout=HANGS_S, check=False)
+
+
+@pytest.fixture
+def port(monkeypatch: pytest.MonkeyPatch) -> str:
+    with socket.create_server(("127.0.0.1", 0)) as probe:
+        number = str(probe.getsockname()[1])
+    monkeypatch.setenv("MASTER_ADDR", "127.0.0.1")
+    monkeypatch.setenv("MASTER_PORT", number)
+    monkeypatch.setenv("DS_ACCELERATOR", "cpu")
+    return number
+
+
+SPAWNS = """
+import dance.distributed  # torch's import within dance's
+import sys, torch
+
+def main(rank):
+    torch.distributed.init_process_group("gloo", rank=rank, world_size=2)
+    torch.distributed.all_reduce(torch.ones(1 << 20))
+    torch.distributed.destroy_process_group()
+
+if __name__ == "__main__":
+    torch.multiprocessing.start_processes(main, nprocs=2, start_method=sys.argv[1])
+"""
+TORCHRUN = "-m torch.distributed.run --master-port {port} --nproc-per-node 2"
+LAUNCHERS = {
+    "torch-run": TORCHRUN,
+    "torch-run, with dance in each rank": TORCHRUN + " -m dance run --sums int8",
+    "torch-spawn": "python spawns.py spawn",
+    "torch-fork": "spawns.py fork",
+    "accelerate": "-m accelerate.commands.launch --multi_gpu --num_processes 2 --main_process_port {port}",
+    "deepspeed": "-m deepspeed.launcher.runner --hostfile none --num_accelerators 2 --master_port {port}",
+}
+
+
 @pytest.mark.processes
 @pytest.mark.slow
 @needs_sums
-def test_it_runs_a_script_under_torchrun_and_ends_with_one_line(script: str) -> None:
-    command = [sys.executable, "-m", "torch.distributed.run", "--standalone", "--nproc-per-node", "2"]
-    command += ["-m", "dance", "run", "--sums", "int8", script, "--sums", "--help"]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=HANGS_S, check=False)
+@pytest.mark.parametrize("launcher", LAUNCHERS)
+def test_the_ranks_of_any_launcher_compress_and_end_with_one_line(
+    script: str, port: str, launcher: str
+) -> None:
+    if find_spec(launcher.partition("-")[0]) is None:
+        pytest.skip(f"{launcher} is not installed")
+    Path("spawns.py").write_text(SPAWNS)
+    words = LAUNCHERS[launcher].format(port=port).split()
+    done = dance_run("--sums", "int8", *words, script, "--sums", "--help")
     assert done.returncode == 0, done.stderr
     assert re.search(LINE, done.stderr), done.stderr
     assert done.stderr.count("dance:") == 1
+
+
+SURROUNDINGS = """
+import os, signal, sys, threading
+print(sys.argv, sys.path, sorted(globals()), __file__, __spec__ and __spec__.name, os.getppid(), sys.flags)
+print(sys.stdout.errors, sys.stdout.write_through, sys.warnoptions, signal.getsignal(signal.SIGTERM))
+print(sys.modules["sitecustomize"].__file__, threading.active_count(), os.listdir("/dev/fd"), input())
+print({"torch", "numpy", "dance"} & set(sys.modules))
+raise ValueError
+"""
+
+
+@pytest.mark.processes
+@pytest.mark.parametrize("program", [["code/looks.py"], ["-m", "looks"]])
+def test_a_script_sees_what_it_sees_under_python(script: str, program: list[str]) -> None:
+    Path("code/looks.py").write_text(SURROUNDINGS)
+    Path("code/sitecustomize.py").write_text("print('customized')")
+    runs = []
+    for words in ([*program, "--local_rank=0"], ["-m", "dance", "--local_rank=0", "run", *program]):
+        command = [sys.executable, "-u", "-Wdefault", *words, "-h", "~/data"]
+        environment = os.environ | {"PYTHONPATH": "code"}
+        runs.append(
+            subprocess.run(
+                command, env=environment, input="typed", capture_output=True, text=True, check=False
+            )
+        )
+    plain, launched = runs
+    assert plain.stderr.endswith("ValueError\n")
+    assert launched.returncode == 1
+    assert launched.stdout == "customized\n" + plain.stdout  # once for the command `dance` itself
+    assert launched.stderr.startswith(plain.stderr + "dance: compressed nothing, because no process")
+
+
+@pytest.mark.processes
+@pytest.mark.skipif(not hasattr(os, "pidfd_open"), reason="only Linux can wait for another's child")
+def test_a_shell_keeps_its_signals_and_is_told_that_nothing_was_compressed() -> None:
+    done = dance_run("sh", "-c", "kill -PIPE $$")
+    assert done.returncode == -signal.SIGPIPE
+    assert done.stderr.count("compressed nothing") == 1
 
 
 @pytest.mark.processes
@@ -75,16 +162,6 @@ def test_join_takes_the_flags_before_or_after_the_invitation(script: str) -> Non
         for site in sites:
             site.terminate()
             site.communicate()
-
-
-@pytest.mark.processes
-def test_errors_of_the_program_keep_their_traceback(script: str) -> None:
-    Path("failing.py").write_text("import sys; raise ValueError(sys.argv[1:])")
-    command = [sys.executable, "-P" if sys.version_info >= (3, 11) else "-u", "-m", "dance", "run"]
-    done = subprocess.run([*command, "-m", "failing", "-h"], capture_output=True, text=True, check=False)
-    assert done.returncode == 1
-    assert "sent 0.0 MB instead of 0.0 MB; no link was measured" in done.stderr
-    assert done.stderr.endswith("ValueError: ['-h']\n")
 
 
 @pytest.mark.parametrize("command", [["run"], ["join", "hub.invitation"]])
