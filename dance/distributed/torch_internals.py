@@ -36,7 +36,11 @@ def default_group() -> dist.ProcessGroup:
 
 def store_of(group: dist.ProcessGroup | None = None) -> Store:
     """Returns the store of ``group``; None is the default group."""
-    return c10d._get_default_store() if group is None else c10d._get_process_group_store(group)
+    if group is None:
+        return c10d._get_default_store()
+    if not is_registered(group) and hasattr(group, "get_group_store"):  # its calls may still be running
+        return group.get_group_store()
+    return c10d._get_process_group_store(group)
 
 
 def name_of(group: dist.ProcessGroup) -> str:

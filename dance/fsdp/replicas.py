@@ -9,6 +9,7 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from dance.distributed.bypass import bypass
 from dance.distributed.direct import torch_reduce_scatter
 from dance.fsdp.message import GradientMessage
 
@@ -60,7 +61,8 @@ class Replicas(dist.ProcessGroup):
         # NaN or infinity reaches every shard, so that all ranks skip the step and forget its residuals.
         x.view(group.size(), -1)[:, :1] += 0.0 * x.sum(dtype=torch.float32)
         self._divisor = group.size() if op == dist.ReduceOp.AVG else 1
-        work: dist.Work | None = torch_reduce_scatter(out, x, group=group, async_op=async_op)
+        with bypass():
+            work: dist.Work | None = torch_reduce_scatter(out, x, group=group, async_op=async_op)
         return work
 
     def allreduce(self, tensors: Any, opts: Any = None) -> None:  # type: ignore[override]

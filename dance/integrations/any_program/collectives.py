@@ -11,9 +11,8 @@ import torch.distributed as dist
 
 from dance.codecs import Codec, Uncompressed
 from dance.distributed import Work
-from dance.distributed.buffers import divide_exactly
 from dance.distributed.execution import submit
-from dance.distributed.pieces import Pieces
+from dance.distributed.pieces import Pieces, divide_exactly
 from dance.distributed.request import MIN_BYTES, Bundle, Request
 from dance.distributed.streams import record_event
 from dance.integrations.any_program.background import Task
