@@ -8,10 +8,10 @@ half is freed. So an operator returns a *holder*: a C++ handle that owns the `Pe
 from __future__ import annotations
 
 import threading
+import weakref
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from functools import cache, wraps
-from weakref import WeakKeyDictionary
 
 import torch
 import torch.distributed as dist
@@ -30,7 +30,8 @@ _FORWARDED = (
     "synchronize",
     "block_current_stream",
 )
-_PENDING_BY_HOLDER: WeakKeyDictionary[dist.Work, Pending] = WeakKeyDictionary()
+# No WeakKeyDictionary, whose callback in Python torch.compile would trace.
+_PENDING_BY_HOLDER: dict[weakref.ref[dist.Work], Pending] = {}
 # By thread. torch gives its caller the holder's Python object only if that is still alive.
 _LAST_HOLDER: dict[int, dist.Work] = {}
 
@@ -103,7 +104,7 @@ def hold(pending: Pending, *, has_future: bool) -> dist.Work:
     if holder is pending and has_future:  # torch 2.6 makes no holders; only Python waits for messages
         holder = work_of_future(pending.get_future())
     if holder is not pending:
-        _PENDING_BY_HOLDER[holder] = pending
+        _PENDING_BY_HOLDER[weakref.ref(holder, _PENDING_BY_HOLDER.pop)] = pending
     _LAST_HOLDER[threading.get_ident()] = holder
     return holder
 
@@ -138,7 +139,7 @@ def _make_forwarder(name: str) -> Callable[[dist.Work], object]:
     @hide_from_compiler
     @wraps(original)
     def forward(work: dist.Work) -> object:
-        pending = _PENDING_BY_HOLDER.get(work) if type(work) is dist.Work else None
+        pending = _PENDING_BY_HOLDER.get(weakref.ref(work)) if type(work) is dist.Work else None
         if pending is None:
             return original(work)
         return getattr(pending, name)()
