@@ -76,7 +76,7 @@ class CallStats:
                 "fix the input or pass nonfinite='zero'"
             )
 
-    def complete(self, watch: Stopwatch, error_flags: Download | None) -> None:
+    def complete(self, watch: Stopwatch, findings: Download | None) -> None:
         """Fills in the timings and error flags of a call that a device has done.
 
         Wire time is not reported: a rank cannot distinguish it from waiting for ranks that started later.
@@ -88,8 +88,8 @@ class CallStats:
             # Coding and communication take turns.
             self.encode_s = stages[0]
             self.decode_s = sum(stages[2::2])
-        if error_flags is not None:
-            self.nonfinite, differ = error_flags.wait().tolist()
+        if findings is not None:
+            self.nonfinite, differ = findings.wait().tolist()
             if differ:
                 self.mismatch = (
                     f"{self.collective}: the ranks differ in collective, operation, source, key, codec or "

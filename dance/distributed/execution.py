@@ -203,7 +203,7 @@ class Execution:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
         elif request.async_op and not may_end(group):
-            keep_group(self.work, group)
+            keep_group(self.work, group, self.state.worker)
         self._start(group, transport, run_transport, held=(inputs, results))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 import weakref
 from collections.abc import Callable, Mapping
 from contextlib import suppress
@@ -80,6 +81,12 @@ class Worker:
         if self._pending:
             self.run(lambda: None)
 
+    def wait_until_idle(self, timeout_s: float) -> None:
+        """Like `drain`, but it gives up after ``timeout_s``, and also works after `close`."""
+        deadline_s = time.monotonic() + timeout_s
+        while self._pending and time.monotonic() < deadline_s:
+            time.sleep(0.001)
+
     def close(self) -> None:
         """Ends the thread after the submitted tasks."""
         self._tasks.put(None)
@@ -96,8 +103,8 @@ def _run_tasks(
     while (task := tasks.get()) is not None:
         with busy:
             task()
-        finished()
         del task  # it may hold a process group
+        finished()
 
 
 class Waiters:

@@ -6,26 +6,27 @@ import atexit
 import os
 import sys
 from contextlib import suppress
+from weakref import WeakSet
 
 import torch.distributed as dist
 
+from dance.distributed.threads import Worker
 from dance.distributed.work import Work
 
-_GROUPS: dict[Work, dist.ProcessGroup | None] = {}
+_CLEANUP_S = 5.0
+_GROUPS: dict[Work, dist.ProcessGroup] = {}
+_WORKERS: WeakSet[Worker] = WeakSet()
 
 
-def keep_group(work: Work, group: dist.ProcessGroup) -> None:
-    """Keeps ``group`` connected, and this process running, until `release_group`."""
+def keep_group(work: Work, group: dist.ProcessGroup, worker: Worker) -> None:
+    """Keeps ``group`` connected until `release_group`, and this process until ``worker`` is done."""
     _GROUPS[work] = group
+    _WORKERS.add(worker)
 
 
 def release_group(work: Work) -> None:
     """Call it before ``work`` completes, so that a program that waited destroys its group by itself."""
-    group = _GROUPS.get(work)
-    if group is not None:
-        _GROUPS[work] = None
-        del group  # this may close its connections, which must end before the interpreter does
-        del _GROUPS[work]
+    _GROUPS.pop(work, None)
 
 
 @atexit.register
@@ -35,6 +36,9 @@ def _wait_at_exit() -> None:
     for work in list(_GROUPS):
         with suppress(Exception):
             work.wait()
+    # A thread that is still in torch's C++ when the interpreter ends aborts the process.
+    for worker in list(_WORKERS):
+        worker.wait_until_idle(_CLEANUP_S)
 
 
 os.register_at_fork(after_in_child=lambda: atexit.unregister(_wait_at_exit))
