@@ -21,6 +21,7 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EXACT, EncodeBuffer
+from dance.distributed.gloo.wire import LostPeerError
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Request
 from dance.distributed.temporaries import concatenate, convert, new_temporary
@@ -355,7 +356,7 @@ class TwoLevelCall:
         try:
             self.inner.run_plain(self.levels.within, calls)
         except RuntimeError as error:
-            raise PeerError(lost(f"{self.request.collective} within the site", error)) from error
+            raise LostPeerError(lost(f"{self.request.collective} within the site", error)) from error
 
 
 class _EndedTogetherError(Exception):

@@ -468,7 +468,9 @@ def test_lightning_finds_the_files_of_all_ranks_and_reduces_after_a_skipped_batc
 
 def test_a_lost_rank_ends_the_others_and_leaves_the_last_checkpoint_whole() -> None:
     (first, saved), (second, _), (lost, _) = ran("lost")
-    assert (first, second, lost) == (PeerError, PeerError, ConnectionAbortedError)
+    assert issubclass(first, PeerError)
+    assert issubclass(second, PeerError)
+    assert lost is ConnectionAbortedError
     assert saved == [f"dance_rank{rank}.pt" for rank in range(3)]
 
 

@@ -30,10 +30,10 @@ from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import NONFINITE, REFUSED, CallIdentity
 from dance.distributed.gloo.receiver import Incoming, Receiver
 from dance.distributed.gloo.sender import Sender
-from dance.distributed.gloo.wire import Wire
+from dance.distributed.gloo.wire import LostPeerError, Wire
 from dance.distributed.request import CallId
 from dance.distributed.work import CallStats
-from dance.errors import NonFiniteError, PeerError
+from dance.errors import NonFiniteError
 
 
 class WireCall:
@@ -53,7 +53,7 @@ class WireCall:
         eager: bool = False,
     ) -> None:
         if wire.broken is not None:
-            raise PeerError(wire.broken)
+            raise LostPeerError(wire.broken)
         self.wire = wire
         self._stats = stats
         self._raises_nonfinite = nonfinite == "raise"

@@ -27,6 +27,10 @@ _MAX_DELIVERIES = 256  # kept until the meters are read; a meter uses the last 2
 _MAX_KEPT_CALLS = 16
 
 
+class LostPeerError(PeerError, RuntimeError):
+    """A peer is dead or silent. Programs written for torch catch that as a RuntimeError."""
+
+
 class Wire:
     """Sends and receives for one rank of a group; keeps the group's timeout and buffers.
 
@@ -110,7 +114,7 @@ class Wire:
         if self.broken is None:
             why = why_lost(error)
             self.broken = lost(what, error) + (f"; {why}" if why else "")
-        return PeerError(self.broken)
+        return LostPeerError(self.broken)
 
     def keep(self, number: int, resources: Sequence[object]) -> None:
         """Keeps works and buffers of call ``number`` forever; after 16 such calls the group is unusable."""
