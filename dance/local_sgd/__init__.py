@@ -12,6 +12,8 @@ auto          `TunedRounds`: extends the loop for ``every="auto"``, with the mea
 extra_steps   `ExtraStepRounds`: extends the loop for ``extra_steps``
 replica       `LocalReplica`: wraps the loop for ``members``
 learning_rate `RateScale`: hooks on the inner optimizers, for ``scale_lr``
+swaps         `SwapWatcher`: notices weights that the program has put in, such as a moving average
+emergency     recognizes a save that must not wait for a peer
 stats         the figures of `LocalSGD.stats`
 waiting       the warning about waiting, and its cause
 """

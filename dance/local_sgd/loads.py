@@ -4,42 +4,48 @@ from __future__ import annotations
 
 import weakref
 from collections.abc import Mapping
-from typing import Any
+from typing import Any, Protocol
 
 import torch
+from torch.utils.hooks import RemovableHandle
+
+
+class _Listener(Protocol):
+    def note_loaded(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str) -> None: ...
 
 
 class LoadWatcher:
     """The `load_state_dict` hook of a `TrackedModel`. It is removed with that, and inert in copies."""
 
-    def __init__(self, model: Any) -> None:
+    def __init__(self, model: _Listener) -> None:
         self._model = weakref.ref(model)
-        self._handles: weakref.WeakKeyDictionary[torch.nn.Module, Any] = weakref.WeakKeyDictionary()
-        self._names: dict[int, str] = {}
-        weakref.finalize(model, self._remove)
+        self._handles = weakref.WeakKeyDictionary[torch.nn.Module, RemovableHandle]()
+        self._names_by_id: dict[int, str] = {}
+        weakref.finalize(model, self._remove_hooks)
 
     def watch(self, module: torch.nn.Module) -> None:
-        if (
-            module._parameters
-            and module not in self._handles
-            and not isinstance(module, torch.jit.ScriptModule)
-        ):
+        """Registers this hook once on ``module``, if that has parameters of its own and takes hooks."""
+        if not module._parameters or isinstance(module, torch.jit.ScriptModule):
+            return
+        if module not in self._handles:
             self._handles[module] = module.register_load_state_dict_pre_hook(self)  # type: ignore[no-untyped-call]
 
     def name_of(self, parameter: torch.Tensor | None, trained: Mapping[str, torch.Tensor]) -> str | None:
-        if trained.get(self._names.get(id(parameter), "")) is not parameter:
-            self._names = {id(each): name for name, each in trained.items()}
-        return self._names.get(id(parameter))
+        """Returns the name of ``parameter`` in ``trained``, if it is there."""
+        cached_name = self._names_by_id.get(id(parameter), "")
+        if trained.get(cached_name) is not parameter:
+            self._names_by_id = {id(param): name for name, param in trained.items()}
+        return self._names_by_id.get(id(parameter))
 
-    def __call__(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str, *_: Any) -> None:
+    def __call__(self, module: torch.nn.Module, state: Mapping[str, Any], prefix: str, *_: object) -> None:
         model = self._model()
         if model is not None:
             model.note_loaded(module, state, prefix)
 
-    def _remove(self) -> None:
+    def _remove_hooks(self) -> None:
         for handle in self._handles.values():
             handle.remove()
 
-    def __reduce__(self) -> tuple[Any, ...]:
+    def __reduce__(self) -> tuple[object, ...]:
         # A built-in that ignores its arguments, so that a pickled model loads without this package.
         return getattr, ("", "format")

@@ -28,6 +28,7 @@ from dance.local_sgd import arguments, pickles, replica, snapshot
 from dance.local_sgd.auto import TunedRounds, tuner_for
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.choice import candidates
+from dance.local_sgd.emergency import GRACE_S
 from dance.local_sgd.extra_steps import ExtraStepRounds
 from dance.local_sgd.learning_rate import RateScale
 from dance.local_sgd.limits import Limits
@@ -281,23 +282,40 @@ class LocalSGD(HasRankState):
                 "local_sgd: scale_lr=True has no optimizer to scale; pass scale_lr=optimizer, or call "
                 "add_optimizer before the first step"
             )
-        if self._replica is not None:
-            return self._replica.step()
-        return self._rounds.step()
+        loop = self._replica or self._rounds
+        with self._rounds.emergencies.communicating():
+            has_round_ended = loop.step()
+        self._rounds.swaps.after_step()
+        return has_round_ended
 
     def sync(self) -> None:
         """Ends the round now and makes the model equal at all ranks; all ranks call it.
 
         Call it before you evaluate, export or save one model for all ranks, and at the end of training. It
-        changes parameters and buffers in place, and warns once if the unsent residuals are large.
+        changes parameters and buffers in place, and warns once if the unsent residuals are large. Weights
+        that the program has swapped in since the latest step are averaged uncompressed.
 
         Raises:
             NonFiniteError: At all ranks, if any rank's weights are not finite; nothing has changed.
         """
-        if self._replica is not None:
-            self._replica.sync()
-        else:
-            self._rounds.sync()
+        loop = self._replica or self._rounds
+        self._rounds.swaps.before_sync()
+        with self._rounds.emergencies.communicating():
+            loop.sync()
+        self._rounds.swaps.after_sync()
+
+    def has_swapped_weights(self) -> bool:
+        """Returns whether the program has replaced this rank's weights since the latest step.
+
+        It compares a sample of the weights that torch optimizers train, and sends nothing. If training then
+        goes on from such weights, the next message averages them uncompressed.
+        """
+        return self._rounds.swaps.find_swap()
+
+    def wait_for_message(self, timeout_s: float) -> bool:
+        """Waits at most ``timeout_s`` for a delayed message, without applying it; False if it is missing."""
+        message = self._rounds.pending
+        return message is None or message.arrives_within(timeout_s)
 
     @property
     def in_sync(self) -> bool:
@@ -381,12 +399,23 @@ class LocalSGD(HasRankState):
         if self._replica is not None:
             self._replica.meet()
 
-    def state_dict(self) -> dict[str, Any]:
+    def state_dict(self, *, timeout_s: float | None = None) -> dict[str, Any]:
         """Returns a snapshot of this rank: counters, start of the round, outer optimizer and residuals.
 
         Save the module, the inner optimizer and a policy separately. Residuals differ between ranks, so every
-        rank saves its own snapshot, or all call `full_state_dict`. Waits for a pending message.
+        rank saves its own snapshot, or all call `full_state_dict`.
+
+        Args:
+            timeout_s: How long to wait for a pending message, without which the resume is not exact. By
+                default one second in an ``except`` block or a signal handler, and else until it arrives.
         """
+        emergencies = self._rounds.emergencies
+        if timeout_s is None and emergencies.is_emergency():
+            timeout_s = GRACE_S
+        is_missing = timeout_s is not None and not self.wait_for_message(timeout_s)
+        is_broken_off = emergencies.is_unfinished and self._replica is None  # members revert such a message
+        if is_missing or is_broken_off:
+            return snapshot.save(self._rounds, with_message=False)
         if self._replica is not None:
             self._replica.wait()
         return snapshot.save(self._rounds)

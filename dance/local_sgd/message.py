@@ -97,6 +97,16 @@ class Message:
     codec: str = ""
     samples: tuple[torch.Tensor, ...] = ()
 
+    def arrives_within(self, timeout_s: float) -> bool:
+        """Returns whether, after at most ``timeout_s``, `wait` would neither block nor raise."""
+        deadline_s = time.monotonic() + timeout_s
+        while not all(work.is_completed() for work in self.works):
+            if time.monotonic() >= deadline_s:
+                return False
+            time.sleep(0.001)  # a signal handler must not take locks that the interrupted code may hold
+        errors = [work.exception() for work in self.works]
+        return all(error is None or isinstance(error, (NonFiniteError, NotesDifferError)) for error in errors)
+
     def wait(self) -> None:
         """Waits until the message has arrived, has failed or was refused."""
         if not self.works:

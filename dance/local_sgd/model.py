@@ -59,12 +59,13 @@ class TrackedModel:
 
     ``loaded`` holds copies of the trained weights that `torch.nn.Module.load_state_dict` has loaded since the
     ranks last compared them. ``touched`` names the parameters that a step may have changed since they were
-    last sent.
+    last sent. ``is_replaced`` says that the program has put in weights that must not pass through a codec.
     """
 
     # Defaults, also for pickles of earlier versions.
     _probe_watcher: ProbeWatcher | None = None  # on a GPU, while the frozen parameters are as agreed
     _has_moving_frozen = False  # whether a frozen parameter has ever changed
+    is_replaced = False
 
     def __init__(self, source: Parameters, known: ModelTensors, statistics: Tensors | None = None) -> None:
         self._statistics = statistics or {}  # buffers without a module, from pickles of version 0.2

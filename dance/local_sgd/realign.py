@@ -5,15 +5,17 @@ This is rare, so it blocks on the other ranks and sends descriptions as JSON.
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from dataclasses import dataclass
-from typing import Any
+from collections.abc import Iterable, Mapping
+from dataclasses import asdict, dataclass
+from itertools import chain
 
 import torch
 import torch.distributed as dist
 
 from dance.base.snapshot import restored
 from dance.codecs import DTYPES
+from dance.codecs.feedback import ErrorFeedback
+from dance.distributed.bypass import bypass
 from dance.distributed.group import group_and_state
 from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
 from dance.distributed.pieces import Pieces
@@ -24,163 +26,251 @@ from dance.local_sgd.shared_model import SharedModel
 from dance.local_sgd.vectors import copy
 from dance.local_sgd.warning import warn
 
+_RESUME_REMEDY = (
+    "resume all ranks from the same checkpoint; if it was saved after an exception or a signal, load only "
+    "the model, before you make LocalSGD"
+)
 _REMEDIES = {
-    "round": "resume all ranks from the same checkpoint",
-    "start": "resume all ranks from the same checkpoint; if it was saved after an interrupted message, load "
-    "only the model, before you make LocalSGD",
-    "step at the resume": "resume all ranks from the same checkpoint",
+    "round": _RESUME_REMEDY,
+    "start": _RESUME_REMEDY,
+    "step at the resume": _RESUME_REMEDY,
     "steps into the round": "call what saves or evaluates at all ranks, after the same step",
 }
 
 
-@dataclass
-class Alignment:
-    """The model that all ranks have agreed on, by the parameters' current names.
+@dataclass(kw_only=True)
+class _Report:
+    """What a rank tells the others about its model, by the parameters' current names.
 
     Attributes:
-        trained: The parameters that have a start from now on.
-        frozen: The others.
-        former: The former names of those that keep their start; the others start from their weights.
-        loaded: Weights that all ranks have loaded, which become the start.
-        changed: Parameters that some rank has changed.
-        bytes_sent: Bytes that this rank sent for the agreement.
+        position: Values that must be equal at all ranks, by their keys in `_REMEDIES`.
+        layout: The shapes of parameters and buffers.
+        changed: Trained parameters that have changed since they were sent.
+        fresh: Parameters without a common start: new or unfrozen ones, and frozen ones that have changed.
+        trained: Parameters that need a start.
+        buffers: Buffers that have changed.
+        loaded: Digests of the weights that `load_state_dict` has loaded.
+        is_replaced: Whether the program has put in weights that must not pass through a codec.
     """
 
-    trained: Tensors
-    frozen: Tensors
-    former: dict[str, str]
-    loaded: Tensors
-    changed: set[str]
-    bytes_sent: int
+    position: dict[str, object]
+    layout: dict[str, str]
+    changed: list[str]
+    fresh: list[str]
+    trained: list[str]
+    buffers: list[str]
+    loaded: dict[str, int]
+    is_replaced: bool
 
 
 def realign(shared: SharedModel, schedule: Schedule) -> None:
-    """Makes the ranks agree on the current parameters and buffers, and gives ``shared`` their start."""
-    model, before, update = shared.model, shared.tensors, shared.update()
-    known = shared.fitting(shared.start.spans)
-    position = schedule.position() | {"start": f"digest {digest(shared.start.values):014x}"}
-    if not shared.options.atomic:  # a node that joins has loaded nothing
-        position["step at the resume"] = None if shared.resumed is None else shared.resumed[1]
-    found = _compare(model, {*shared.changed(update, known)}, position, shared.placement.group)
-    shared.placement.bytes_sent += found.bytes_sent
-    model.touched, shared.resumed = found.changed, None
-    model.track(found.trained, found.frozen)
-    model.agree_on_all()
-    model.loaded = {}
-    kept = {name: before[old] for name, old in found.former.items()}
-    same = [*found.trained] == [*before] == [*found.former.values()]
-    if not same or shared.start.values.device != model.device:
-        shared.reallocate(model.weights() | kept, kept)
-    if found.loaded:
-        copy({name: shared.tensors[name] for name in found.loaded}, found.loaded)
-        model.touched |= found.loaded.keys()
-        shared.origin = shared.start.sample()
-    feedback = shared.options.feedback
-    owing = {name: old for name, old in found.former.items() if name not in found.loaded}
-    if feedback is not None and owing != {name: name for name in before}:
-        feedback.load_state_dict(_renamed_residuals(feedback.state_dict(), owing))
+    """Makes the ranks agree on the current parameters and buffers, and gives ``shared`` their start.
 
-
-def _renamed_residuals(snapshot: Mapping[str, Any], former: Mapping[str, str]) -> dict[str, Any]:
-    """Returns a snapshot of error feedback with only the keys of ``former``, which gives their old names."""
-    state = restored(snapshot)
-    for kind in ("residuals", "velocities", "steps"):
-        state[kind] = {name: state[kind][old] for name, old in former.items() if old in state[kind]}
-    return {**state, "owed": tuple(state["residuals"])}
-
-
-def _compare(
-    model: TrackedModel,
-    changed: set[str],
-    position: Mapping[str, Any],
-    group: dist.ProcessGroup | None,
-) -> Alignment:
-    """Compares the models of all ranks, and averages the tensors without a common start uncompressed.
-
-    Args:
-        changed: The trained parameters that this rank has changed since they were sent.
-        position: Values that must be equal at all ranks, by their keys in `_REMEDIES`.
+    The *start* holds the weights that all ranks share; messages carry a rank's distance from it.
 
     Raises:
-        ValueError: At all ranks, if they differ in ``position``, or in the names or shapes of tensors.
+        ValueError: At all ranks, if they are at different places in the run, or hold different tensors.
     """
+    model = shared.model
+    peers = _Peers(shared.placement.group)
     survey = model.survey(buffers=True)
-    present = {old: name for name, old in survey.former.items()}
-    statistics = model.statistics()
-    own = {
-        **position,
-        "layout": {name: f"{tuple(each.shape)}" for name, each in (survey.parameters | statistics).items()},
-        "changed": sorted(present[name] for name in changed if name in present),
-        "fresh": [*survey.fresh, *(present[name] for name in survey.moved)],
-        "trained": [name for name in survey.parameters if _is_trained(name, survey, model)],
-        "buffers": [*survey.buffers],
-        "loaded": {present[name]: digest(each) for name, each in model.loaded.items() if name in present},
+    reports = peers.exchange(_make_report(shared, schedule, survey))
+    _check_reports(reports)
+
+    fresh_names = _union(report.fresh for report in reports)
+    diverged_names = _average_fresh_tensors(model, survey, reports, peers)
+    trained_names = _union(report.trained for report in reports) | diverged_names
+    former_names = {  # of the parameters that keep their start
+        name: former_name
+        for name, former_name in survey.former.items()
+        if name in trained_names and name not in fresh_names and former_name in model.trained
     }
-    device = group_and_state(group)[1].device  # the CPU, unless the group has no gloo
-    gather = GroupGather(group, device)
-    given = gather_settings(own, gather) or [own]
-    for name in position:
-        if values := by_value(given, name, "rank"):
-            raise ValueError(f"local_sgd: ranks differ in their {name}: {values}; {_REMEDIES[name]}")
-    check_layouts("local_sgd", [each["layout"] for each in given])
 
-    def union(kind: str) -> list[str]:
-        return sorted({name for each in given for name in each[kind]})
+    new_starts = {}
+    if any(report.is_replaced for report in reports):
+        new_starts = {name: values_of(survey.parameters[name]) for name in former_names}
+        peers.average_unequal(list(new_starts.values()), contributes=model.is_replaced)
+        model.touched = set()
+        if len({report.position["start"] for report in reports}) > 1:
+            shared.outer_optimizer.state.clear()  # an interrupted message has changed it at some ranks
+    else:
+        for name in _find_loaded_alike(reports, schedule.round):
+            if name in former_names:
+                new_starts[name] = model.loaded[former_names[name]]
+        changed_names = _union(report.changed for report in reports)
+        model.touched = (former_names.keys() & changed_names) | new_starts.keys()
 
-    fresh = {name: values_of(survey.parameters[name]) for name in union("fresh")}
-    tensors = [*fresh.values(), *(statistics[name] for name in union("buffers"))]
-    unequal = differing([each for each in tensors if each.is_floating_point()], gather)
-    sent = sum(_average(each, group, device) for each in unequal)
-    # A frozen parameter that ranks change differently, such as a moving average, is averaged from now on.
-    moving = {id(each) for each in unequal if str(each.dtype).removeprefix("torch.") in DTYPES}
-    trains = {*union("trained"), *(name for name, each in fresh.items() if id(each) in moving)}
-    trained = {name: each for name, each in survey.parameters.items() if name in trains}
-    former = {name: old for name, old in survey.former.items() if name in trains and name not in fresh}
-    former = {name: old for name, old in former.items() if old in model.trained}
-    alike = _loaded_alike([each["loaded"] for each in given], position["round"])
-    return Alignment(
-        trained=trained,
-        frozen={name: each for name, each in survey.parameters.items() if name not in trains},
-        former=former,
-        loaded={name: model.loaded[former[name]] for name in alike if name in former},
-        changed=former.keys() & union("changed"),
-        bytes_sent=gather.bytes_sent + sent,
+    trained = {name: param for name, param in survey.parameters.items() if name in trained_names}
+    frozen = {name: param for name, param in survey.parameters.items() if name not in trained_names}
+    model.track(trained, frozen)
+    model.agree_on_all()
+    model.loaded = {}
+    model.is_replaced = False
+    shared.resumed = None
+    shared.placement.bytes_sent += peers.bytes_sent
+    _rebuild_start(shared, former_names, new_starts)
+
+
+def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Report:
+    model = shared.model
+    position = schedule.position()
+    position["start"] = f"digest {digest(shared.start.values):014x}"
+    if not shared.options.atomic:  # with members, a node that joins has loaded nothing
+        position["step at the resume"] = None if shared.resumed is None else shared.resumed[1]
+    current_names = {former_name: name for name, former_name in survey.former.items()}
+    changed = shared.changed(shared.update(), shared.fitting(shared.start.spans))
+    tensors = survey.parameters | model.statistics()
+    loaded_names = model.loaded.keys() & current_names.keys()
+    return _Report(
+        position=position,
+        layout={name: str(tuple(tensor.shape)) for name, tensor in tensors.items()},
+        changed=sorted(current_names[name] for name in changed if name in current_names),
+        fresh=survey.fresh + [current_names[name] for name in survey.moved],
+        trained=[name for name in survey.parameters if _is_trained(name, survey, model)],
+        buffers=list(survey.buffers),
+        loaded={current_names[name]: digest(model.loaded[name]) for name in loaded_names},
+        is_replaced=model.is_replaced,
     )
 
 
 def _is_trained(name: str, survey: Survey, model: TrackedModel) -> bool:
-    old = survey.former.get(name)
-    if old is None:
+    former_name = survey.former.get(name)
+    if former_name is None:
         return not is_frozen(survey.parameters[name])
-    return old in model.trained or name in survey.fresh
+    return former_name in model.trained or name in survey.fresh
 
 
-def _loaded_alike(digests: list[dict[str, int]], round_index: int) -> list[str]:
+def _check_reports(reports: list[_Report]) -> None:
+    """Raises ValueError if the ranks differ in their position, or in the names or shapes of tensors."""
+    positions = [report.position for report in reports]
+    gets_new_start = any(report.is_replaced for report in reports)
+    for key in ("round", "steps into the round", "start", "step at the resume"):
+        if key not in positions[0] or (key == "start" and gets_new_start):
+            continue
+        values_by_rank = by_value(positions, key, "rank")
+        if values_by_rank:
+            raise ValueError(f"local_sgd: ranks differ in their {key}: {values_by_rank}; {_REMEDIES[key]}")
+    check_layouts("local_sgd", [report.layout for report in reports])
+
+
+def _union(names_by_rank: Iterable[Iterable[str]]) -> set[str]:
+    return set(chain.from_iterable(names_by_rank))
+
+
+def _average_fresh_tensors(
+    model: TrackedModel, survey: Survey, reports: list[_Report], peers: _Peers
+) -> set[str]:
+    """Averages the changed buffers, and the parameters without a common start.
+
+    Returns:
+        Those parameters that differed between ranks. They are averaged from now on even if they are frozen,
+        as a moving average is.
+    """
+    fresh_names = sorted(_union(report.fresh for report in reports))
+    fresh = {name: values_of(survey.parameters[name]) for name in fresh_names}
+    buffers = model.statistics()
+    changed_buffers = [buffers[name] for name in sorted(_union(report.buffers for report in reports))]
+    averaged = peers.average_unequal([*fresh.values(), *changed_buffers])
+    encodable_ids = {id(tensor) for tensor in averaged if str(tensor.dtype).removeprefix("torch.") in DTYPES}
+    return {name for name, weight in fresh.items() if id(weight) in encodable_ids}
+
+
+def _find_loaded_alike(reports: list[_Report], round_index: int) -> list[str]:
     """Returns the names whose loaded weights are equal at all ranks; others are averaged like updates."""
-    loaded = sorted({name for each in digests for name in each})
-    alike = [name for name in loaded if len({each.get(name) for each in digests}) == 1]
-    if len(alike) < len(loaded) and not round_index:
-        name = next(name for name in loaded if name not in alike)
+    alike = []
+    unlike = []
+    for name in sorted(_union(report.loaded for report in reports)):
+        digests = {report.loaded.get(name) for report in reports}
+        if len(digests) == 1:
+            alike.append(name)
+        else:
+            unlike.append(name)
+    if unlike and round_index == 0:
         warn(
-            f"the ranks have not loaded the same {name!r}, so it is averaged as if they had "
+            f"the ranks have not loaded the same {unlike[0]!r}, so it is averaged as if they had "
             "learned it; load the same weights at all ranks, or make LocalSGD after rank 0 has loaded them"
         )
     return alike
 
 
-def _average(tensor: torch.Tensor, group: dist.ProcessGroup | None, device: torch.device) -> int:
-    """Replaces each element by its mean over the ranks where it is finite; returns the bytes sent."""
-    pieces, world, sent = Pieces([tensor]), dist.get_world_size(group), 0
-    for span in pieces.spans():
-        values = pieces.gather(span, torch.promote_types(tensor.dtype, torch.float32)).to(device)
-        finite = values.isfinite()
-        total = torch.where(finite, values, 0.0)
-        lacking = (~finite).any().to(torch.int32).reshape(1)
-        dist.all_reduce(total, group=group)
-        dist.all_reduce(lacking, group=group)
-        ranks = finite.to(torch.int32) if lacking.item() else torch.full_like(lacking, world)
-        if lacking.item():
-            dist.all_reduce(ranks, group=group)
-        pieces.scatter(span, torch.where(ranks > 0, total / ranks, values).to(tensor.device))
-        sent += total.nbytes + ranks.nbytes
-    return 2 * (world - 1) * sent // world
+def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_starts: Tensors) -> None:
+    """Gives each trained parameter a start: from ``new_starts``, else its former one, else its weights.
+
+    Only those that keep their former start keep their residuals.
+    """
+    model = shared.model
+    old_starts = shared.tensors
+    has_same_names = list(model.trained) == list(old_starts) == list(former_names.values())
+    if not has_same_names or shared.start.values.device != model.device:
+        kept_starts = {name: old_starts[former_name] for name, former_name in former_names.items()}
+        shared.reallocate(model.weights() | kept_starts, kept_starts)
+    if new_starts:
+        copy({name: shared.tensors[name] for name in new_starts}, new_starts)
+        shared.origin = shared.start.sample()
+    feedback = shared.options.feedback
+    residual_names = {name: former_names[name] for name in former_names if name not in new_starts}
+    if feedback is not None and residual_names != {name: name for name in old_starts}:
+        _keep_residuals(feedback, residual_names)
+
+
+def _keep_residuals(feedback: ErrorFeedback, former_names: Mapping[str, str]) -> None:
+    """Renames the residuals of ``former_names`` to its keys, and drops all others."""
+    state = restored(feedback.state_dict())
+    for kind in ("residuals", "velocities", "steps"):
+        entries = state[kind]
+        state[kind] = {name: entries[former] for name, former in former_names.items() if former in entries}
+    state["owed"] = tuple(state["residuals"])
+    feedback.load_state_dict(state)
+
+
+class _Peers:
+    """Blocking, uncompressed collectives in ``group``, with a count of their bytes."""
+
+    def __init__(self, group: dist.ProcessGroup | None) -> None:
+        self._group = group
+        self._world = dist.get_world_size(group)
+        _, group_state = group_and_state(group)
+        self._device = group_state.device  # the CPU, unless the group has no gloo
+        self._gather = GroupGather(group, self._device)
+        self._reduced_nbytes = 0
+
+    @property
+    def bytes_sent(self) -> int:
+        return self._gather.bytes_sent + 2 * (self._world - 1) * self._reduced_nbytes // self._world
+
+    def exchange(self, report: _Report) -> list[_Report]:
+        """Returns the reports of all ranks, or only this one if all are equal."""
+        rows = gather_settings(asdict(report), self._gather)
+        if rows is None:
+            return [report]
+        return [_Report(**row) for row in rows]
+
+    def average_unequal(self, tensors: list[torch.Tensor], *, contributes: bool = True) -> list[torch.Tensor]:
+        """Averages those floating-point ``tensors`` that differ between ranks, and returns them."""
+        unequal = differing([tensor for tensor in tensors if tensor.is_floating_point()], self._gather)
+        for tensor in unequal:
+            self._average(tensor, contributes)
+        return unequal
+
+    def _average(self, tensor: torch.Tensor, contributes: bool) -> None:
+        """Replaces each element by its mean over the ranks that contribute, and at which it is finite."""
+        pieces = Pieces([tensor])
+        for span in pieces.spans():
+            values = pieces.gather(span, torch.promote_types(tensor.dtype, torch.float32)).to(self._device)
+            is_counted = values.isfinite() & contributes
+            total = self._sum(torch.where(is_counted, values, 0.0))
+            # Ranks are counted element by element only if some rank leaves out a part of the span.
+            ranks_with_all, ranks_with_any = self._sum(
+                torch.stack([is_counted.all(), is_counted.any()]).int()
+            )
+            num_ranks = ranks_with_all.reshape(1)
+            if ranks_with_any > ranks_with_all:
+                num_ranks = self._sum(is_counted.int())
+            mean = torch.where(num_ranks > 0, total / num_ranks, values)
+            pieces.scatter(span, mean.to(tensor.device))
+
+    def _sum(self, tensor: torch.Tensor) -> torch.Tensor:
+        with bypass():
+            dist.all_reduce(tensor, group=self._group)
+        self._reduced_nbytes += tensor.nbytes
+        return tensor

@@ -14,10 +14,13 @@ from typing import Any
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.local_sgd.checks import Checks
+from dance.local_sgd.emergency import EmergencyDetector
 from dance.local_sgd.message import Costs, Message
+from dance.local_sgd.overheads import warn_if_buffers_dominate
 from dance.local_sgd.realign import realign
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
+from dance.local_sgd.swaps import SwapWatcher
 from dance.local_sgd.vectors import Spans
 from dance.local_sgd.waiting import check_waiting
 
@@ -35,7 +38,10 @@ class Rounds:
         self.schedule = schedule
         self.shared = shared
         self.checks = checks
+        self.swaps = SwapWatcher(shared.model)
+        self.emergencies = EmergencyDetector()
         self.pending: Message | None = None
+        self._has_named_buffers = False
         self.costs = Costs(began_at=schedule.steps)
 
     def step(self) -> bool:
@@ -150,6 +156,10 @@ class Rounds:
         """Waits for ``message``, takes its outer step, and records what it has cost."""
         self.shared.apply(message)
         self.costs.waits.add(message.waits)
+        if message.buffers and not self._has_named_buffers:
+            self._has_named_buffers = warn_if_buffers_dominate(
+                message.buffers, self.shared.start.values.numel(), self.shared.options.codec
+            )
         if message.refused or not message.samples:
             return
         without_vectors = replace(message, update=None, buffers={}, buffer_means=None)

@@ -219,7 +219,7 @@ class SharedModel:
         for name, weight in list(loaded.items()):
             if torch.equal(weight, self.tensors[name].to(weight)):  # loading the start needs no agreement
                 del loaded[name]
-        if loaded or not survey.settled:
+        if loaded or self.model.is_replaced or not survey.settled:
             return False
         is_finite = {name: buffer.isfinite().all() for name, buffer in survey.buffers.items()}
         return select_flagged(is_finite) == survey.buffers.keys()
@@ -402,6 +402,8 @@ class SharedModel:
             self._take_outer_step(update, update.means)
         if message.samples:
             message.samples += (spread(self.start.pieces(spans)),)
+        if self.model.is_replaced:  # the model no longer holds what was sent
+            return
         if update.before is not None:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()

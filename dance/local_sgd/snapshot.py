@@ -6,8 +6,6 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
-import torch
-
 from dance.base.snapshot import check_place, rank_and_world, resharded, restored, with_whole
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
@@ -24,29 +22,33 @@ VERSION = 2  # snapshots of version 1 do not say so
 _NUMBERS = ("steps", "failed", "refused", "bytes_sent", "raw_bytes", "at", "seconds", "wire_s", "work_s")
 
 
-def save(rounds: Rounds) -> dict[str, Any]:
-    """Returns the snapshot of this rank; waits for a pending message."""
-    schedule, shared, resumed = rounds.schedule, rounds.shared, rounds.checks.resumed
-    model, placement, feedback = shared.model, shared.placement, shared.options.feedback
-    if resumed is None:
-        weights = {"digests": _digests(model), "sample": model.sample()}
-    else:  # no step was taken since a snapshot was loaded
-        weights = {"digests": dict(resumed.saved), "sample": resumed.saved_sample.clone()}
+def save(rounds: Rounds, *, with_message: bool = True) -> dict[str, Any]:
+    """Returns the snapshot of this rank. It waits for a pending message, or leaves that out.
+
+    After a message was left out or broken off, the ranks may disagree about the shared weights. The resumed
+    run therefore begins with an uncompressed average.
+    """
+    schedule = rounds.schedule
+    shared = rounds.shared
+    model = shared.model
+    placement = shared.placement
+    feedback = shared.options.feedback
+    message = save_message(rounds.pending) if with_message else None  # first: it changes start and residuals
     rank, world = rank_and_world(placement.snapshot_group())
     state = {
         "version": VERSION,
-        "message": save_message(rounds.pending),  # first: it waits
+        "message": message,
         "round": schedule.round,
         "since": schedule.since,
         "steps": schedule.steps,
         "landed": shared.landed,
         "trained": sorted(model.touched),
-        "frozen": [*model.frozen],
+        "frozen": list(model.frozen),
         "bytes_sent": placement.bytes_sent,
         "raw_bytes": placement.raw_bytes,
-        "start": _clones(shared.tensors),
+        "start": _clone_all(shared.tensors),
         "origin": shared.origin.clone(),
-        "weights": weights,
+        "weights": _describe_weights(rounds),
         "whole_tensors": schedule.whole_tensors,
         "folded": shared.folded,
         "outer_optimizer": deepcopy(shared.outer_optimizer.state_dict()),
@@ -55,30 +57,36 @@ def save(rounds: Rounds) -> dict[str, Any]:
         "shard": placement.shard(),
         "feedback": None if feedback is None else restored(feedback.state_dict()),
     }
+    if model.is_replaced or not with_message:
+        state["replaced"] = True
     return with_whole(state | rounds.progress())
+
+
+def _describe_weights(rounds: Rounds) -> dict[str, Any]:
+    """Returns what a resumed run needs to tell whether its model holds this rank's weights."""
+    model = rounds.shared.model
+    resumed = rounds.checks.resumed
+    if resumed is not None:  # no step was taken since a snapshot was loaded
+        return {"digests": dict(resumed.saved), "sample": resumed.saved_sample.clone()}
+    swap = rounds.swaps.state_dict()
+    if swap is not None:  # the program may resume with the swapped weights or with the trained ones
+        return {"digests": {}, "sample": model.sample(), "swap": swap}
+    return {"digests": _digest_weights(model), "sample": model.sample()}
 
 
 def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
     """Loads a snapshot. Raises ValueError, with nothing changed, if it does not fit."""
-    schedule, shared = rounds.schedule, rounds.shared
-    model, placement, feedback = shared.model, shared.placement, shared.options.feedback
-    here = rank_and_world(placement.snapshot_group())
+    shared = rounds.shared
+    model = shared.model
+    feedback = shared.options.feedback
+    rank, world = rank_and_world(shared.placement.snapshot_group())
     model.survey(buffers=False)  # finds tensors that were loaded with assign=True
-    state, trained = _for_model(state, model, here)
-    if placement.sharded and state.get("shard") not in (None, placement.shard()):
-        raise ValueError(
-            f"local_sgd: the state is of shard {state['shard']}, this rank holds {placement.shard()}; load "
-            "each rank's own. After sync() the model alone can be loaded with another sharding"
-        )
-    if feedback is None and state["feedback"] is not None:
-        raise ValueError(
-            "local_sgd: the state holds residuals; pass feedback=True and low_memory=False, or drop "
-            "state['feedback']"
-        )
+    state, trained = _match_parameters(_select_rank(state, rank, world), model)
+    _check_options(state, shared)
     if rounds.pending is not None:
         rounds.pending.wait()  # its residuals must not change any more
     if feedback is not None and state["feedback"] is not None:
-        check_place((state["rank"], state["world"]), here, "local_sgd", "dance.local_sgd.reshard")
+        check_place((state["rank"], state["world"]), (rank, world), "local_sgd", "dance.local_sgd.reshard")
         feedback.load_state_dict(state["feedback"])
     with model.inference_mode():
         if trained.keys() != model.trained.keys():  # layers were unfrozen, before or after it was saved
@@ -87,18 +95,51 @@ def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
         copy(shared.tensors, state["start"])
         shared.outer_optimizer.load_state_dict(state["outer_optimizer"])
         rounds.pending = load_message(state.get("message"), shared)
+    _load_counters(rounds, state)
+
+    model.touched = set(state.get("trained", ()))
+    model.loaded = {}
+    model.is_replaced = state.get("replaced", False)
+    weights = state.get("weights") or {"digests": {}, "sample": shared.origin}
+    rounds.swaps.load_state_dict(weights.get("swap"))
+    rounds.checks.stepped = False
+    rounds.checks.resumed = Resumed(
+        weights["digests"], weights["sample"].cpu(), _digest_weights(model), model.sample()
+    )
+
+
+def _check_options(state: Mapping[str, Any], shared: SharedModel) -> None:
+    """Raises ValueError for a snapshot of another shard, or one with residuals that would be lost."""
+    placement = shared.placement
+    if placement.sharded and state.get("shard") not in (None, placement.shard()):
+        raise ValueError(
+            f"local_sgd: the state is of shard {state['shard']}, this rank holds {placement.shard()}; load "
+            "each rank's own. After sync() the model alone can be loaded with another sharding"
+        )
+    if shared.options.feedback is None and state["feedback"] is not None:
+        raise ValueError(
+            "local_sgd: the state holds residuals; pass feedback=True and low_memory=False, or drop "
+            "state['feedback']"
+        )
+
+
+def _load_counters(rounds: Rounds, state: Mapping[str, Any]) -> None:
+    """Loads how far the run has come. The defaults are for snapshots of earlier versions."""
     rounds.resume(state)
+    schedule = rounds.schedule
     schedule.steps = int(state.get("steps", schedule.round * schedule.every + schedule.since))
     schedule.whole_tensors = state.get("whole_tensors", True)
-    shared.landed, shared.folded = int(state.get("landed", schedule.round)), state.get("folded", False)
+
+    shared = rounds.shared
+    shared.landed = int(state.get("landed", schedule.round))
+    shared.folded = state.get("folded", False)
     shared.origin = state["origin"].cpu() if "origin" in state else shared.start.sample()
-    shared.resumed = digest(shared.start.values), schedule.since
-    model.touched, model.loaded = set(state.get("trained", ())), {}
+    shared.resumed = (digest(shared.start.values), schedule.since)
+
+    placement = shared.placement
     placement.bytes_sent = int(state["bytes_sent"]) + placement.copied_nbytes
-    placement.raw_bytes, placement.copied_nbytes = int(state["raw_bytes"]), 0
-    saved = state.get("weights") or {"digests": {}, "sample": shared.origin}
-    rounds.checks.stepped = False
-    rounds.checks.resumed = Resumed(saved["digests"], saved["sample"].cpu(), _digests(model), model.sample())
+    placement.raw_bytes = int(state["raw_bytes"])
+    placement.copied_nbytes = 0
 
 
 def save_message(message: Message | None) -> dict[str, Any] | None:
@@ -108,15 +149,13 @@ def save_message(message: Message | None) -> dict[str, Any] | None:
     message.wait()
     update = message.update
     assert update is not None
-    sent = {
-        **{name: getattr(message, name) for name in _NUMBERS},
-        "spans": {name: list(span) for name, span in message.spans.items()},
-        "infinite": update.infinite,
-        "rows": None if message.rows is None else message.rows.clone(),
-        "before": _clones(update.before),
-        "buffers": _clones(message.buffers),
-    }
-    return {"sent": sent, "means": _clones(update.means), "buffers": _clones(message.buffer_means)}
+    sent = {name: getattr(message, name) for name in _NUMBERS}
+    sent["spans"] = {name: list(span) for name, span in message.spans.items()}
+    sent["infinite"] = update.infinite
+    sent["rows"] = None if message.rows is None else message.rows.clone()
+    sent["before"] = _clone_all(update.before)
+    sent["buffers"] = _clone_all(message.buffers)
+    return {"sent": sent, "means": _clone_all(update.means), "buffers": _clone_all(message.buffer_means)}
 
 
 def load_message(state: Mapping[str, Any] | None, shared: SharedModel) -> Message | None:
@@ -125,27 +164,32 @@ def load_message(state: Mapping[str, Any] | None, shared: SharedModel) -> Messag
         return None
     feedback = shared.options.feedback
     if "spans" not in state["sent"]:
-        state = _upgraded_message(state, shared.rule, feedback)
-    sent, update, device = state["sent"], shared.update(), shared.start.values.device
+        state = _upgrade_message(state, shared.rule, feedback)
+    sent = state["sent"]
+    device = shared.start.values.device
     spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
+    update = shared.update()
     update.before = Vector.of(spans, sent["before"], device)
     update.means = Vector.of(spans, state["means"], device) if state["means"] else None
     update.infinite = sent["infinite"]
-    buffers = {name: each.to(device, copy=True) for name, each in sent["buffers"].items()}
-    means = Vector.of(whole(buffers), state["buffers"], device) if buffers else None
+    buffers = {name: buffer.to(device, copy=True) for name, buffer in sent["buffers"].items()}
+    buffer_means = Vector.of(whole(buffers), state["buffers"], device) if buffers else None
     if feedback is not None:
         feedback.begin_step()
     numbers = {name: sent[name] for name in _NUMBERS}
-    return Message(spans, update, buffers=buffers, buffer_means=means, rows=sent["rows"], **numbers)
+    return Message(spans, update, buffers=buffers, buffer_means=buffer_means, rows=sent["rows"], **numbers)
 
 
-def _clones(tensors: Vector | Tensors | None) -> Tensors:
-    named = tensors.by_name() if isinstance(tensors, Vector) else tensors or {}
-    return {name: each.clone() for name, each in named.items()}
+def _clone_all(tensors: Vector | Tensors | None) -> Tensors:
+    if tensors is None:
+        return {}
+    if isinstance(tensors, Vector):
+        tensors = tensors.by_name()
+    return {name: tensor.clone() for name, tensor in tensors.items()}
 
 
-def _digests(model: TrackedModel) -> dict[str, int]:
-    return {name: digest(each) for name, each in model.weights().items()}
+def _digest_weights(model: TrackedModel) -> dict[str, int]:
+    return {name: digest(weight) for name, weight in model.weights().items()}
 
 
 def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
@@ -155,64 +199,77 @@ def reshard(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[
     model of former rank r % len(states); call `LocalSGD.sync` before saving to have one model for all. Raises
     ValueError unless ``states`` holds the snapshot of every former rank.
     """
-
-    def divided(residuals: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
-        # Resharding preserves their sum, so rescale them to preserve their mean over the new world size.
-        merged = restored(error_feedback.reshard(residuals, rank, world))
-        for name in ("residuals", "velocities"):
-            merged[name] = {key: each * (world / len(residuals)) for key, each in merged[name].items()}
-        return merged
-
-    state = resharded(states, rank, world, "feedback", divided)
+    state = resharded(states, rank, world, "feedback", _reshard_feedback)
     if len(states) != world:  # like the model, these entries belong to one former rank
-        former = restored(states[rank % len(states)])
-        own = ("message", "weights", "shard", "start", "origin", "outer_optimizer")
-        state |= {name: former[name] for name in own if name in former}
+        former_state = restored(states[rank % len(states)])
+        for key in ("message", "weights", "replaced", "shard", "start", "origin", "outer_optimizer"):
+            if key in former_state:
+                state[key] = former_state[key]
     return state
 
 
-def _for_model(state: Any, model: TrackedModel, place: tuple[int, int]) -> tuple[dict[str, Any], Tensors]:
-    """Returns the snapshot of this rank with the names of ``model``, and the parameters that it averages.
+def _reshard_feedback(states: Sequence[Mapping[str, Any]], rank: int, world: int) -> dict[str, Any]:
+    """Divides residuals among ``world`` ranks so that their mean stays the same, instead of their sum."""
+    state = restored(error_feedback.reshard(states, rank, world))
+    factor = world / len(states)
+    for kind in ("residuals", "velocities"):
+        state[kind] = {name: tensor * factor for name, tensor in state[kind].items()}
+    return state
 
-    Raises:
-        ValueError: If ``state`` is not a snapshot, or is one of other parameters.
-    """
+
+def _select_rank(state: object, rank: int, world: int) -> dict[str, Any]:
+    """Returns the snapshot of ``rank``, from its own or those of all ranks. Raises ValueError for others."""
     if isinstance(state, Mapping):
-        state = restored(reshard(state["ranks"], *place) if "ranks" in state else state)
+        state = restored(reshard(state["ranks"], rank, world) if "ranks" in state else state)
     if not isinstance(state, dict) or not {"start", "rank", "world", "feedback"} <= state.keys():
         raise ValueError("local_sgd: expected what state_dict or reshard gave")
     if state.get("version", 1) > VERSION:
         raise ValueError(f"local_sgd: the state is of version {state['version']}; upgrade dance to load it")
-    known = model.trained | model.frozen
-    here = {plain(name): name for name in known}
-    names = {old: old if old in known else here.get(plain(old), "") for old in state["start"]}
-    wrong = [old for old, each in state["start"].items() if not _fits(known.get(names[old]), each)]
-    frozen = {plain(name) for name in state.get("frozen", ())}
-    wrong += [name for name in model.trained.keys() - names.values() if plain(name) not in frozen]
-    if wrong:
+    return state
+
+
+def _match_parameters(state: dict[str, Any], model: TrackedModel) -> tuple[dict[str, Any], Tensors]:
+    """Returns the snapshot with the names of ``model``, and the parameters that it averages.
+
+    Names may differ by what wrappers such as torch.compile add, which `plain` removes.
+
+    Raises:
+        ValueError: If the snapshot is one of other parameters.
+    """
+    params = model.trained | model.frozen
+    names_by_plain_name = {plain(name): name for name in params}
+    current_names = {}
+    mismatches = []
+    for saved_name, start in state["start"].items():
+        name = saved_name if saved_name in params else names_by_plain_name.get(plain(saved_name), "")
+        current_names[saved_name] = name
+        if name not in params or values_of(params[name]).shape != start.shape:
+            mismatches.append(saved_name)
+    saved_as_frozen = {plain(name) for name in state.get("frozen", ())}
+    without_start = model.trained.keys() - current_names.values()
+    mismatches += [name for name in without_start if plain(name) not in saved_as_frozen]
+    if mismatches:
         raise ValueError(
-            f"local_sgd: the state is of other parameters, such as {wrong[0]!r}; make LocalSGD with the "
+            f"local_sgd: the state is of other parameters, such as {mismatches[0]!r}; make LocalSGD with the "
             "names and shapes that it was saved with"
         )
-    if any(old != name for old, name in names.items()):
-        state = _renamed(state, names)
-    return state, {name: known[name] for name in sorted(names.values())}
+    if any(saved_name != name for saved_name, name in current_names.items()):
+        state = _rename(state, current_names)
+    return state, {name: params[name] for name in sorted(current_names.values())}
 
 
-def _fits(parameter: torch.Tensor | None, start: torch.Tensor) -> bool:
-    return parameter is not None and values_of(parameter).shape == start.shape
+def _rename(entry: Any, new_names: Mapping[str, str]) -> Any:
+    """Returns an entry of a snapshot with ``new_names`` in its keys and lists."""
+    if isinstance(entry, dict):
+        return {new_names.get(key, key): _rename(child, new_names) for key, child in entry.items()}
+    if isinstance(entry, (list, tuple)):
+        return type(entry)(_rename(child, new_names) for child in entry)
+    if isinstance(entry, str):
+        return new_names.get(entry, entry)
+    return entry
 
 
-def _renamed(value: Any, names: Mapping[str, str]) -> Any:
-    """Returns a part of a snapshot with the new ``names`` in its keys and lists."""
-    if isinstance(value, dict):
-        return {names.get(key, key): _renamed(each, names) for key, each in value.items()}
-    if isinstance(value, (list, tuple)):
-        return type(value)(_renamed(each, names) for each in value)
-    return names.get(value, value) if isinstance(value, str) else value
-
-
-def _upgraded_message(
+def _upgrade_message(
     state: Mapping[str, Any],
     rule: Callable[[Codec], tuple[float, float]],
     feedback: error_feedback.ErrorFeedback | None,
@@ -221,27 +278,19 @@ def _upgraded_message(
 
     Version 1 applied rate and decay (``rule``) when a message arrived, and counted encodes on sending.
     """
-    sent, means = state["sent"], dict(state["means"])
-    for names, text in () if sent["failed"] else sent["codecs"]:
-        rate, decay = rule(to_codec(text))
-        for name in names:
-            means[name] = means[name] * rate
-            if feedback is not None and feedback.residual(name) is not None:
-                feedback.residual(name).mul_(decay)
+    sent = dict(state["sent"])
+    means = dict(state["means"])
+    if not sent["failed"]:
+        for names, codec_name in sent["codecs"]:
+            rate, decay = rule(to_codec(codec_name))
+            for name in names:
+                means[name] = means[name] * rate
+                if feedback is not None and feedback.residual(name) is not None:
+                    feedback.residual(name).mul_(decay)
     if feedback is not None:
         feedback.count_all(sent["names"], -1)
-    spans = {name: [0, means[name].numel()] for name in sent["names"]}
-    buffers = {plain(name): each for name, each in sent["buffers"].items()}
-    more = {
-        "spans": spans,
-        "buffers": buffers,
-        "rows": None,
-        "infinite": False,
-        "refused": False,
-        "work_s": 0.0,
-    }
-    return {
-        "sent": sent | more,
-        "means": means,
-        "buffers": {plain(k): v for k, v in state["buffers"].items()},
-    }
+    sent["spans"] = {name: [0, means[name].numel()] for name in sent["names"]}
+    sent["buffers"] = {plain(name): buffer for name, buffer in sent["buffers"].items()}
+    sent.update(rows=None, infinite=False, refused=False, work_s=0.0)
+    buffer_means = {plain(name): mean for name, mean in state["buffers"].items()}
+    return {"sent": sent, "means": means, "buffers": buffer_means}
