@@ -36,7 +36,7 @@ def attach(
 
     Example:
         >>> trainer = transformers.Trainer(model=model, args=args, train_dataset=data)
-        >>> dance.integrations.attach(trainer, every=20, delay=5)
+        >>> dance.integrations.attach(trainer, every=5, delay=1, codec="eden:bits=1", scale_lr=True)
         >>> trainer.train()
 
     Args:
@@ -46,7 +46,7 @@ def attach(
         every: Optimizer steps in a round of local SGD, or "auto".
         **options: Those of `dance.local_sgd.LocalSGD` with ``every``, else of `dance.ddp.CompressionState`
             or, for a model under FSDP2, of `dance.fsdp.attach`. And ``own_data``: whether each rank reads all
-            of its dataset; by default ranks divide a dataset only if they have the same.
+            of its dataset; by default ranks divide their datasets if these have equal lengths.
 
     Returns:
         The attachment, which has the figures of the run and can average the ranks' models on demand.
@@ -55,15 +55,22 @@ def attach(
         ValueError: For another kind of trainer, one under DeepSpeed, FSDP1 or tensor parallelism, one that is
             already attached or lacks a method that the adapter needs, and for invalid options.
     """
-    for kind in type(trainer).__mro__:
-        adapter = _ADAPTERS.get((kind.__module__.partition(".")[0], kind.__name__))
+    adapter = _find_adapter(trainer)
+    if getattr(trainer, "_dance_attachment", None) is not None:
+        raise ValueError("attach: this trainer is attached already; call attach once for each")
+    run = Run(codec, every, options)
+    import_module(adapter).install(trainer, run)
+    trainer._dance_attachment = run
+    return run
+
+
+def _find_adapter(trainer: object) -> str:
+    """Returns the name of the adapter's module. Raises ValueError for an unknown kind of trainer."""
+    for cls in type(trainer).__mro__:
+        library, _, _ = cls.__module__.partition(".")
+        adapter = _ADAPTERS.get((library, cls.__name__))
         if adapter is not None:
-            if getattr(trainer, "_dance_attachment", None) is not None:
-                raise ValueError("attach: this trainer is attached already; call attach once for each")
-            attachment = Run(codec, every, options)
-            import_module(f"{__name__}.{adapter}").install(trainer, attachment)
-            trainer._dance_attachment = attachment
-            return attachment
+            return f"{__name__}.{adapter}"
     raise ValueError(
         "attach: expected a transformers.Trainer, an accelerate.Accelerator or a Lightning Trainer, got "
         f"{type(trainer).__name__}; in a loop of your own use dance.ddp.attach or dance.local_sgd.LocalSGD"

@@ -4,224 +4,255 @@ from __future__ import annotations
 
 import atexit
 import weakref
-from collections.abc import Callable
-from contextlib import suppress
-from functools import partial
+from collections.abc import Callable, Mapping
+from contextlib import nullcontext, suppress
+from functools import cache, wraps
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 import torch
+from accelerate import Accelerator
+from accelerate.local_sgd import LocalSGD as AccelerateLocalSGD
+from accelerate.scheduler import AcceleratedScheduler
 from accelerate.utils import load
 from safetensors.torch import load_file
 
 from dance.distributed.torch_internals import all_ddp_modules
 from dance.errors import NonFiniteError
 from dance.integrations import checkpoints, report, sharded
-from dance.integrations.gathers import watch_collectives
-from dance.integrations.loaders import Loaders, check_has_extra_batches
-from dance.integrations.patching import around, before, warn
-from dance.integrations.preparing import enter, prepare_without_traffic
+from dance.integrations.accelerate_steps import StepTracker
+from dance.integrations.gathers import Gathers
+from dance.integrations.loaders import Loaders
+from dance.integrations.patching import Flag, around, warn
+from dance.integrations.preparing import Preparation, set_up_accelerator
 from dance.integrations.run import Run
 
 
-def install(accelerator: Any, run: Run) -> None:
+def install(accelerator: Accelerator, run: Run) -> None:
     """Attaches to the models and optimizers that ``accelerator`` has prepared, and will prepare."""
-    if not enter(accelerator, run):
+    if not set_up_accelerator(accelerator, run):
         return
-    steps = _Steps(accelerator, run)
-    wrappers = {ddp.module: ddp for ddp in all_ddp_modules()}
-    for model in accelerator._models:  # prepared already
-        if model in wrappers:
-            if run.is_local:
-                vars(wrappers[model])["forward"] = model.forward  # gradients now bypass DDP
-            run.add(wrappers[model])
-        elif any(p.requires_grad for p in model.parameters()) and (run.members or sharded.is_sharded(model)):
-            sharded.adopt(model, is_local=run.is_local)
-            run.add(model)
-    seen = prepare_without_traffic(accelerator, run, run.add)
-    _save_and_resume(accelerator, run)
+
+    def add_model(model: torch.nn.Module) -> None:
+        if run.is_local and not hasattr(model, "no_sync"):  # programs expect this method of DDP
+            vars(model)["no_sync"] = nullcontext
+        run.add_model(model)
+
+    steps = StepTracker(accelerator, run)
+    _add_prepared_models(accelerator, run)
+    preparation = Preparation(accelerator, run, add_model)
+    _Checkpointing(accelerator, run)
+    _follow_schedulers(accelerator, run)
+    _intercept_accelerates_local_sgd()
     if run.has_extra_steps:
-        _hold_schedulers(accelerator, run)
-        run.say("if your loop counts steps, it must leave out those after which the attachment is_late")
+        run.notices.say(
+            "if your loop counts steps, it must leave out those after which the attachment is_late"
+        )
     if run.members is None:
         Loaders(accelerator, run)
-        before(accelerator, "wait_for_everyone", run.sync)
         if run.is_local:
-            watch_collectives(accelerator, run, lambda: True)
+            Gathers(accelerator, run, is_training=lambda: True)
 
     @around(accelerator, "log")
-    def log(former: Callable[..., Any], values: Any, *args: Any, **options: Any) -> Any:
-        texts = all(each.name in report.TAKE_TEXTS for each in accelerator.trackers)
-        return former({**values, **report.logged(run.stats(), texts=texts)}, *args, **options)
+    def log(
+        original: Callable[..., None], values: Mapping[str, object], *args: object, **kwargs: object
+    ) -> None:
+        takes_texts = all(tracker.name in report.TEXT_TRACKERS for tracker in accelerator.trackers)
+        figures = report.logged(run.stats(), texts=takes_texts)
+        original({**values, **figures}, *args, **kwargs)
 
     @around(accelerator, "free_memory")
-    def free_memory(former: Callable[..., Any], *objects: Any) -> Any:
+    def free_memory(original: Callable[..., object], *objects: object) -> object:
         with suppress(NonFiniteError):  # a diverged model must not prevent the next attempt
-            run.sync()
+            _sync_at_end(run, "free_memory()")
         run.end()
         run.clear()
-        steps.ahead.clear()
-        seen.clear()
-        return former(*objects)
+        steps.clear()
+        preparation.trained_models.clear()
+        return original(*objects)
 
     @around(accelerator, "end_training")
-    def end_training(former: Callable[..., Any]) -> None:
-        run.sync()
+    def end_training(original: Callable[[], None]) -> None:
+        _sync_at_end(run, "end_training()")
         run.end()
         if run.members is not None:
             run.members.close()
-        former()
+        original()
 
-    atexit.register(_end, weakref.ref(run))  # many programs never call end_training
+    atexit.register(_end_at_exit, weakref.ref(run))  # many programs never call end_training
 
 
-def _hold_schedulers(accelerator: Any, run: Run) -> None:
-    """Makes the schedulers that ``accelerator`` prepares ignore extra steps."""
+def _add_prepared_models(accelerator: Accelerator, run: Run) -> None:
+    """Adds the models that were prepared before `attach`. Accelerate does not keep their DDP wrappers."""
+    for model in accelerator._models:
+        is_trained = any(param.requires_grad for param in model.parameters())
+        ddp = next((ddp for ddp in all_ddp_modules() if ddp.module is model), None)
+        if ddp is not None:
+            if run.is_local:
+                vars(ddp)["forward"] = model.forward  # gradients now bypass DDP
+            run.add_model(ddp)
+        elif is_trained and (run.members or sharded.is_sharded(model)):
+            sharded.adopt(model, is_local=run.is_local)
+            run.add_model(model)
+        elif is_trained:
+            warn(
+                f"no DDP wrapper of the prepared {type(model).__name__} was found, so nothing is compressed "
+                "for it; if you train it, call attach before prepare"
+            )
 
-    def step(former: Callable[..., Any], *args: Any, **options: Any) -> None:
+
+def _sync_at_end(run: Run, call: str) -> None:
+    """Leaves the ranks with one model. Once they have averaged, one of them may make this ``call`` alone."""
+    if run.averaging.in_sync:
+        run.averaging.sync_if_all(call)
+    else:
+        run.averaging.sync_unless_emergency(call)
+
+
+def _end_at_exit(run_ref: weakref.ref[Run]) -> None:
+    run = run_ref()
+    if run is None:
+        return
+    with suppress(RuntimeError, ValueError):  # the program has destroyed its process group
+        if not run.averaging.in_sync:
+            run.notices.say(
+                "the ranks end with different models; call wait_for_everyone() before you save one"
+            )
+        run.end()
+
+
+def _follow_schedulers(accelerator: Accelerator, run: Run) -> None:
+    """Keeps the learning rates of prepared schedulers equal at all ranks."""
+
+    def skip_extra_steps(original: Callable[..., None], *args: object, **kwargs: object) -> None:
         if not run.is_late:
-            former(*args, **options)
+            original(*args, **kwargs)
 
-    for scheduler in accelerator._schedulers:
-        around(scheduler, "step")(step)
+    def step_on_mean(original: Callable[..., None], metrics: float, *args: object, **kwargs: object) -> None:
+        if run.states and run.averaging.all_come("scheduler.step()", "scheduler"):
+            metrics = fmean(run.gather(torch.as_tensor(metrics, dtype=torch.float64).item()))
+        original(metrics, *args, **kwargs)
+
+    def follow(prepared: AcceleratedScheduler) -> None:
+        takes_metric = isinstance(prepared.scheduler, torch.optim.lr_scheduler.ReduceLROnPlateau)
+        if takes_metric and run.is_local and run.members is None:
+            around(prepared, "step")(step_on_mean)
+        if run.has_extra_steps:
+            around(prepared, "step")(skip_extra_steps)
+
+    for prepared in accelerator._schedulers:
+        follow(prepared)
 
     @around(accelerator, "prepare_scheduler")
-    def prepare_scheduler(former: Callable[..., Any], scheduler: Any) -> Any:
-        prepared = former(scheduler)
-        around(prepared, "step")(step)
+    def prepare_scheduler(original: Callable[..., AcceleratedScheduler], scheduler: object) -> object:
+        prepared = original(scheduler)
+        if prepared is not scheduler:
+            follow(prepared)
         return prepared
 
 
-def _end(reference: Callable[[], Run | None]) -> None:
-    if (run := reference()) is not None:
-        with suppress(RuntimeError, ValueError):  # the program has destroyed its process group
-            if not run.in_sync:
-                run.say("the ranks end with different models; call wait_for_everyone() before you save one")
-            run.end()
+@cache
+def _intercept_accelerates_local_sgd() -> None:
+    """Keeps Accelerate's own `LocalSGD` from sending whole models, unnoticed, for an attached Accelerator."""
+    original = AccelerateLocalSGD.__enter__
+
+    @wraps(original)
+    def enter(context: AccelerateLocalSGD) -> object:
+        run = getattr(context.accelerator, "_dance_attachment", None) if context.enabled else None
+        if run is not None and run.is_local:
+            run.notices.warn_once(
+                f"Accelerate's LocalSGD(local_sgd_steps={context.local_sgd_steps}) is ignored, since the "
+                "option every sets the interval; remove it, and call wait_for_everyone() where it ended"
+            )
+            context.step = lambda: None
+            context._sync_and_avg_model_params = context.accelerator.wait_for_everyone
+        elif run is not None:
+            run.notices.warn_once(
+                "Accelerate's LocalSGD sends the model uncompressed; remove it, and pass "
+                f"every={context.local_sgd_steps} to attach"
+            )
+        return original(context)
+
+    AccelerateLocalSGD.__enter__ = enter
 
 
-class _Steps:
-    """Tells ``run`` of the steps of all optimizers that ``accelerator`` prepares.
+class _Checkpointing:
+    """Adds each rank's file to the checkpoints, and averages before a model is saved and at barriers."""
 
-    Attributes:
-        ahead: By state: the optimizers that have stepped within a step that is not complete.
-    """
+    def __init__(self, accelerator: Accelerator, run: Run) -> None:
+        self._accelerator = accelerator
+        self._run = run
+        self._loaded_folder = ""
+        self._saving = Flag()
+        accelerator.register_load_state_pre_hook(self._before_load)
+        accelerator.register_save_state_pre_hook(self._before_save)
+        around(accelerator, "load_state")(self._load_state)
+        around(accelerator, "save_state")(self._save_state)
+        around(accelerator, "get_state_dict")(self._get_state_dict)
+        if run.is_local and run.members is None:
+            around(accelerator, "wait_for_everyone")(self._wait_for_everyone)
 
-    def __init__(self, accelerator: Any, run: Run) -> None:
-        self._accelerator, self._run = accelerator, run
-        self.ahead: dict[Any, set[Any]] = {}
-        for optimizer in accelerator._optimizers:
-            self._follow(optimizer)
-        around(accelerator, "prepare_optimizer")(self._prepare_optimizer)
-        around(accelerator, "backward")(self._backward)
+    def _is_sharded_by_program(self) -> bool:
+        """Returns whether the program has sharded a model itself, so that Accelerate cannot save it."""
+        return not self._accelerator.is_fsdp2 and any(map(sharded.is_sharded, self._run.models))
 
-    def _prepare_optimizer(self, former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        prepared = former(*args, **options)
-        if "step" not in vars(prepared):
-            self._follow(prepared)
-        return prepared
-
-    def _follow(self, optimizer: Any) -> None:
-        accelerator, run = self._accelerator, self._run
-        run.add_optimizer(optimizer.optimizer, partial(run.sync_if_all, "optimizer.eval()"))
-
-        @around(optimizer, "step")
-        def step(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-            result = former(*args, **options)
-            if accelerator.sync_gradients:
-                pairs = zip(run.states, run.models, strict=True)
-                ended = [
-                    state for state, model in pairs if run.is_local and self._ends(optimizer, state, model)
-                ]
-                if ended or not run.is_local:
-                    run.stepped(accelerator.scaler, ended)
-                for state in (each for each in ended if self.ahead[each]):  # the next step has begun
-                    run.moved(state)
-            return result
-
-    def _optimizers_of(self, model: torch.nn.Module) -> list[Any]:
-        own = {*model.parameters()}
-        found: list[Any] = self._accelerator._optimizers
-        if self._accelerator.is_fsdp2 or self._run.site is not None:  # whole parameters may be in place
-            own |= {p for each in found for group in each.param_groups for p in group["params"]}
-        return [each for each in found if any(own & {*group["params"]} for group in each.param_groups)]
-
-    def _ends(self, optimizer: Any, state: Any, model: torch.nn.Module) -> bool:
-        """Of several optimizers for one model, the last prepared one ends a step, or one that repeats."""
-        found, ahead = self._optimizers_of(model), self.ahead.setdefault(state, set())
-        if optimizer not in found:
-            return False
-        if not self._run.has_moved(state):  # it was averaged since
-            ahead.clear()
-        ends = optimizer is found[-1] or optimizer in ahead
-        if ends:
-            ahead.clear()
-        if optimizer is not found[-1]:
-            ahead.add(optimizer)
-            self._run.moved(state)
-        return ends
-
-    def _backward(self, former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        run = self._run
-        if not run.states or (run.is_local and not self._accelerator._optimizers):
-            raise ValueError("attach: nothing would be sent; pass model and optimizer to accelerator.prepare")
-        if run.has_extra_steps and run.members is None:
-            check_has_extra_batches(self._accelerator.gradient_state.active_dataloader)
-        result = former(*args, **options)
-        for model in run.models if run.is_local else ():
-            if not self._optimizers_of(model) and any(each.grad is not None for each in model.parameters()):
-                warn(
-                    f"a {type(model).__name__} has gradients but is never averaged; pass its optimizer to "
-                    "accelerator.prepare, or freeze it with requires_grad_(False)"
-                )
-        return result
-
-
-def _save_and_resume(accelerator: Any, run: Run) -> None:
-    """Adds each rank's file to the checkpoints, and averages before a model is saved."""
-    folders: list[str] = []
-
-    def is_own_work() -> bool:
-        """Whether the program has sharded a model itself, so that Accelerate cannot save it."""
-        return not accelerator.is_fsdp2 and any(map(sharded.is_sharded, run.models))
-
-    def parts() -> checkpoints.Parts:
-        loaders = [
-            each for each in accelerator._dataloaders if getattr(each, "use_stateful_dataloader", False)
+    def _collect_parts(self) -> checkpoints.Parts:
+        accelerator = self._accelerator
+        stateful_loaders = [
+            loader for loader in accelerator._dataloaders if getattr(loader, "use_stateful_dataloader", False)
         ]
-        others = [*accelerator._schedulers, *accelerator._custom_objects, *loaders]
-        return checkpoints.Parts(accelerator._optimizers, accelerator.scaler, others, not is_own_work())
+        return checkpoints.Parts(
+            optimizers=accelerator._optimizers,
+            scaler=accelerator.scaler,
+            others=[*accelerator._schedulers, *accelerator._custom_objects, *stateful_loaders],
+            trainer_saves_optimizers=not self._is_sharded_by_program(),
+        )
 
-    def before_load(models: list[Any], folder: str) -> None:
-        folders.append(folder)
-        if is_own_work():
-            for index, model in enumerate(models):
-                safe = Path(folder, f"model{f'_{index}' if index else ''}.safetensors")
-                path = safe if safe.exists() else safe.with_name(f"pytorch_{safe.stem}.bin")
-                model.load_state_dict(load(path) if path != safe else load_file(path))
-            models.clear()
+    def _before_load(self, models: list[torch.nn.Module], folder: str) -> None:
+        """Notes the folder, and loads the ``models`` that Accelerate cannot."""
+        self._loaded_folder = folder
+        if not self._is_sharded_by_program():
+            return
+        for index, model in enumerate(models):
+            stem = f"model_{index}" if index else "model"
+            safetensors_path = Path(folder, f"{stem}.safetensors")
+            if safetensors_path.exists():
+                model.load_state_dict(load_file(safetensors_path))
+            else:
+                model.load_state_dict(load(Path(folder, f"pytorch_{stem}.bin")))
+        models.clear()
 
-    accelerator.register_load_state_pre_hook(before_load)
-    accelerator.register_save_state_pre_hook(
-        lambda models, weights, folder: checkpoints.save_in(folder, run, parts())
-    )
+    def _before_save(self, models: object, weights: object, folder: str) -> None:
+        checkpoints.save_in(folder, self._run, self._collect_parts())
 
-    @around(accelerator, "load_state")
-    def load_state(former: Callable[..., Any], *args: Any, **options: Any) -> None:
-        former(*args, **options)
-        checkpoints.resume_from(folders.pop(), run, parts())
+    def _load_state(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        original(*args, **kwargs)
+        checkpoints.resume_from(self._loaded_folder, self._run, self._collect_parts())
 
-    @around(accelerator, "save_state")
-    def save_state(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        run.sync_if_all("save_state")
-        folder, project = former(*args, **options), accelerator.project_configuration
+    def _save_state(self, original: Callable[..., Path], *args: object, **kwargs: object) -> Path:
+        self._run.averaging.sync_if_all("save_state")
+        with self._saving:
+            folder = original(*args, **kwargs)
+        project = self._accelerator.project_configuration
         if project.automatic_checkpoint_naming:
             checkpoints.remove_old(Path(folder), project.total_limit)
         return folder
 
-    @around(accelerator, "get_state_dict")
-    def get_state_dict(former: Callable[..., Any], model: Any, *args: Any, **options: Any) -> Any:
-        run.sync_if_all("saving the model")
-        if not accelerator.is_fsdp2 and sharded.is_sharded(model):
-            return sharded.whole_state(model, keeps=accelerator.is_local_main_process)
-        return former(model, *args, **options)
+    def _get_state_dict(
+        self, original: Callable[..., dict[str, Any]], model: torch.nn.Module, *args: object, **kwargs: object
+    ) -> dict[str, Any]:
+        if not self._saving:
+            self._run.averaging.sync_if_all("saving the model")
+        if not self._accelerator.is_fsdp2 and sharded.is_sharded(model):
+            return sharded.gather_state(model, keeps=self._accelerator.is_local_main_process)
+        return original(model, *args, **kwargs)
+
+    def _wait_for_everyone(self, original: Callable[[], None]) -> None:
+        """Averages at a barrier of the program. An emergency save skips the one in `save_state`."""
+        averaging = self._run.averaging
+        if not self._saving:
+            averaging.sync_unless_emergency("wait_for_everyone()")
+        elif averaging.is_emergency():
+            return
+        original()

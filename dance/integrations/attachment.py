@@ -5,8 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import Any
 
-from dance.integrations.options import checked
+from dance.integrations.options import check_options
 from dance.integrations.report import figures_of
+from dance.local_sgd import LocalSGD
+
+_SUMMED_FIGURES = ("bytes_sent", "ddp_bytes", "wait_s", "wait_share")
 
 
 class Attachment:
@@ -21,10 +24,12 @@ class Attachment:
     def __init__(self, codec: Any, every: Any, options: Mapping[str, Any]) -> None:
         self.is_local = every is not None
         self.states: list[Any] = []
-        self._options = checked(codec, every, options)
-        self._broadcast_nbytes = 0  # of the initial broadcast, unless the states count it
-        self._moved: set[Any] = set()  # states whose models have changed without a step of theirs
-        self._syncs = 0
+        self._options = check_options(codec, every, options)
+        self._setup_nbytes = 0  # what the adapter has sent outside of the states
+
+    @property
+    def _local_sgds(self) -> list[LocalSGD]:
+        return self.states if self.is_local else []
 
     @property
     def bytes_sent(self) -> int:
@@ -34,12 +39,12 @@ class Attachment:
     @property
     def done(self) -> bool:
         """Whether local SGD has reached its ``deadline`` or its ``steps``; the same at all ranks."""
-        return self.is_local and any(each.done for each in self.states)
+        return any(local.done for local in self._local_sgds)
 
     @property
     def is_late(self) -> bool:
         """Whether the latest optimizer step was one of the ``extra_steps``, which a loop must not count."""
-        return self.is_local and any(state.is_late for state in self.states)
+        return any(local.is_late for local in self._local_sgds)
 
     def stats(self) -> dict[str, Any]:
         """Returns the figures of this rank that the trainer logs; empty without `states`. It sends nothing.
@@ -48,22 +53,22 @@ class Attachment:
         `dance.local_sgd.LocalSGD.stats` that are known. Bytes and seconds are sums over all models, and the
         others describe the first.
         """
-        models = [figures_of(each) for each in self.states]
-        if not models:
+        if not self.states:
             return {}
-        sums = {name: sum(each[name] for each in models) for name in models[0].keys() & _ADDED}
-        sums["bytes_sent"] += self._broadcast_nbytes
-        return models[0] | sums
+        totals = figures_of(self.states[0])
+        for state in self.states[1:]:
+            figures = figures_of(state)
+            for name in _SUMMED_FIGURES:
+                if name in totals:
+                    totals[name] += figures[name]
+        totals["bytes_sent"] += self._setup_nbytes
+        return totals
 
     def sync(self) -> None:
-        """Under local SGD, averages the ranks' models if they differ; all ranks call it."""
-        for each in self._apart():
-            self._moved.discard(each)
-            self._syncs += 1
-            each.sync()
+        """Under local SGD, averages the ranks' models if they differ; all ranks call it.
 
-    def _apart(self) -> list[Any]:
-        return [each for each in self.states if self.is_local and (each in self._moved or not each.in_sync)]
-
-
-_ADDED = {"bytes_sent", "ddp_bytes", "wait_s", "wait_share"}
+        Weights that the program has swapped in, such as a moving average, are averaged uncompressed.
+        """
+        for local in self._local_sgds:
+            if not local.in_sync:
+                local.sync()

@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterator
-from typing import Any
 
-from transformers import TrainerCallback
+import torch
+from accelerate.optimizer import AcceleratedOptimizer
+from transformers import Trainer, TrainerCallback, TrainerControl, TrainerState, TrainingArguments
 
 from dance.integrations import checkpoints, sharded
 from dance.integrations.extra_batches import draw_extra_batches
 from dance.integrations.patching import around
 from dance.integrations.run import Run
 
+_STEERING_EVENTS = ("on_step_end", "on_epoch_end", "on_log")
 _ACTIONS = ("should_evaluate", "should_save", "should_training_stop", "should_epoch_stop")
 
 
@@ -22,42 +24,80 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
     Attributes:
         checkpoint: The folder that training is about to resume from.
         is_training: False also during an evaluation, in which all gathers are real.
-        listens: Whether a signal may interrupt the run.
+        handles_signals: Whether a signal may interrupt the run.
     """
 
-    def __init__(self, trainer: Any, run: Run) -> None:
-        self._trainer, self._run = trainer, run
+    def __init__(self, trainer: Trainer, run: Run) -> None:
         self.checkpoint: str | None = None
-        self.is_training = self.listens = self._is_steered = False
-        self._extra_batches: Iterator[Any] | None = None
-        self._common: set[str] = set()  # the actions after this step that are known to be those of all ranks
+        self.is_training = False
+        self.handles_signals = False
+        self._trainer = trainer
+        self._run = run
+        self._is_steered = False  # whether code of the program may stop, evaluate or save at some ranks
+        self._has_log_reader = False  # whether code of the program gets the logged loss
+        self._extra_batches: Iterator[object] | None = None
+        self._agreed_actions: set[str] = set()  # those after this step that all ranks are known to take
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        trainer, run = self._trainer, self._run
-        _check_same_schedule(run, args, state)
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
+        trainer = self._trainer
+        run = self._run
+        if run.is_local:
+            _check_same_schedule(run, args, state)
         sharded.adopt(trainer.model, is_local=run.is_local)
         model = trainer.model if run.is_local else trainer.model_wrapped
         if run.is_local or model not in run.models:
             run.clear()
-            run.add(model, state.max_steps)
-        run.add_optimizer(self._optimizer(), run.sync if run.members is None else lambda: None)
-        checkpoint, self.checkpoint = self.checkpoint, None
+            run.add_model(model, state.max_steps)
+        run.add_optimizer(self._unwrap_optimizer(), self._after_optimizer_eval)
+        checkpoint = self.checkpoint
+        self.checkpoint = None
         if checkpoint is not None:
-            checkpoints.resume_from(checkpoint, run, parts_of(trainer))
-        callbacks = trainer.callback_handler.callbacks
-        self._is_steered = run.is_local and run.members is None and any(map(_may_steer, callbacks))
-        if self.listens or self._is_steered:
+            checkpoints.resume_from(checkpoint, run, collect_parts(trainer))
+        if run.is_local and run.members is None:
+            self._inspect_callbacks()
+        if self.handles_signals or self._is_steered:
             run.listen()
         self.is_training = True
         self._extra_batches = None
 
+    def _inspect_callbacks(self) -> None:
+        """Finds out whether any rank has code of the program that may act on its loss or its clock."""
+        events = ["on_log"] if _is_program_code(type(self._trainer).log) else []
+        for callback in self._trainer.callback_handler.callbacks:
+            events += [
+                event for event in _STEERING_EVENTS if _is_program_code(getattr(callback, event, None))
+            ]
+        events_by_rank = self._run.gather(events)
+        self._is_steered = any(events_by_rank)
+        self._has_log_reader = any("on_log" in rank_events for rank_events in events_by_rank)
+        self._run.restart_watch()
+
+    def needs_mean_loss(self) -> bool:
+        """Returns whether the loss that is logged after this step must be the mean over all ranks."""
+        trainer = self._trainer
+        if not self._is_steered:
+            return False
+        logs_by_steps = trainer.args.logging_strategy == "steps"
+        interval = trainer.state.logging_steps
+        is_frequent = logs_by_steps and interval < self._run.states[0].every
+        if self._has_log_reader and is_frequent:
+            self._run.notices.warn_once(
+                "a callback with on_log may decide by the loss, so the ranks average it, and wait for the "
+                f"link whenever they log; raise logging_steps={interval} to several rounds",
+                topic="collective",
+            )
+        # Other callbacks may read the log's history.
+        return self._has_log_reader or not is_frequent
+
     def _end_step(self) -> None:
         """Tells the run of the trainer's step, and trains on while its message is late."""
         scaler = self._trainer.accelerator.scaler
-        self._run.stepped(scaler)
+        self._run.end_step(scaler)
         while self._run.is_late:
             self._take_extra_step()
-            self._run.stepped(scaler)
+            self._run.end_step(scaler)
 
     def _take_extra_step(self) -> None:
         """Takes an optimizer step that the trainer's counters and its scheduler do not see."""
@@ -79,46 +119,68 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
         trainer.callback_handler.on_optimizer_step(args, trainer.state, trainer.control)
         model.zero_grad()
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
         self._end_step()
-        for action in (self._run.interruption() or "").split():
-            setattr(control, action, True)
+        reason = self._run.poll_interruption()
+        if reason is not None:
+            for action in reason.split():
+                setattr(control, action, True)
         if self._run.done:
-            control.should_training_stop = True
-            control.should_save |= args.save_strategy == "steps"
-        self._common = _actions(control)
+            _stop_training(args, control)
+        self._agreed_actions = _list_actions(control)
 
     def agree_on_actions(self) -> None:
         """Postpones what callbacks have asked for at some ranks only, to a step at which all ranks do it."""
-        control, run = self._trainer.control, self._run
-        asked = sorted(_actions(control) - self._common) if self._is_steered else []
-        if asked and not run.all_come("a callback", " ".join(asked)):
-            run.interrupt(" ".join(asked))
-            for action in asked:
-                setattr(control, action, False)
-        self._common = _actions(control)
+        control = self._trainer.control
+        new_actions = _list_actions(control) - self._agreed_actions
+        if self._is_steered and new_actions:
+            reason = " ".join(sorted(new_actions))
+            if not self._run.averaging.all_come("a callback", reason):
+                self._run.interrupt(reason)
+                for action in new_actions:
+                    setattr(control, action, False)
+        self._agreed_actions = _list_actions(control)
 
-    def on_epoch_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self._common = _actions(control)
+    def on_epoch_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
+        self._agreed_actions = _list_actions(control)
         if control.should_training_stop:  # before the best model is loaded
-            self.sync()
+            self.sync("the end of training")
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        self.sync()
+    def on_train_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
+        self.sync("the end of training")
         self.is_training = False
         self._extra_batches = None
+
+    def end_run(self) -> None:
+        """Runs after ``on_train_end`` of all callbacks, which may have put in each rank's own average."""
+        self._run.averaging.sync_unless_emergency("the end of training")
         self._run.end()
 
-    def sync(self) -> None:
-        """Averages the models, with the weights that an optimizer with an evaluation mode has for that."""
-        optimizer = self._optimizer()
-        if self._run.is_local and self.is_training and callable(getattr(optimizer, "eval", None)):
-            optimizer.eval()  # the next step calls train()
-        self._run.sync()
+    def sync(self, call: str) -> None:
+        """Averages the models for a ``call`` of all ranks."""
+        self._switch_optimizer_to_eval()
+        self._run.averaging.sync_learned(call)
 
-    def _optimizer(self) -> Any:
-        optimizer = self._trainer.optimizer
-        while hasattr(optimizer, "accelerator_state"):  # each train() wraps it once more
+    def _switch_optimizer_to_eval(self) -> None:
+        """Lets a schedule-free optimizer put in its weights for evaluation; the next step calls train()."""
+        optimizer = self._unwrap_optimizer()
+        switch = getattr(optimizer, "eval", None)
+        if self._run.is_local and self.is_training and callable(switch):
+            switch()
+
+    def _after_optimizer_eval(self) -> None:
+        if self._run.members is None:
+            self._run.averaging.sync_unless_emergency("optimizer.eval()")
+
+    def _unwrap_optimizer(self) -> torch.optim.Optimizer:
+        optimizer: torch.optim.Optimizer = self._trainer.optimizer
+        while isinstance(optimizer, AcceleratedOptimizer):  # each train() wraps it once more
             optimizer = optimizer.optimizer
         return optimizer
 
@@ -126,88 +188,110 @@ class DanceCallback(TrainerCallback):  # type: ignore[misc]
 class MembersCallback(DanceCallback):
     """Keeps the trainer of a node at the step of the run, which differs from its own after a regrouping."""
 
-    def __init__(self, trainer: Any, run: Run) -> None:
+    def __init__(self, trainer: Trainer, run: Run) -> None:
         super().__init__(trainer, run)
-        args, node = trainer.args, run.members.node
-        if node:  # nodes may share a disk
+        self._round = 0
+        self._has_ended = False
+        args = trainer.args
+        node = run.members.node
+        if node != 0:  # nodes may share a disk
             args.output_dir = os.path.join(args.output_dir, f"node-{node:04}")
-        args.data_seed = (args.seed if args.data_seed is None else args.data_seed) + node
+        common_seed = args.seed if args.data_seed is None else args.data_seed
+        args.data_seed = common_seed + node
         trainer.accelerator.dataloader_config.data_seed = args.data_seed
-        self._round, self._has_ended = 0, False
 
         @around(trainer, "set_initial_training_values")
-        def values(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-            epochs, *rest = former(*args, **options)
-            return epochs + 1, *rest  # a regrouping may cost a step; max_steps ends the run
+        def add_epoch(original: Callable[..., tuple[int, ...]], *args: object, **kwargs: object) -> object:
+            num_epochs, *other_values = original(*args, **kwargs)
+            return num_epochs + 1, *other_values  # a regrouping may cost a step; max_steps ends the run
 
-    def on_train_begin(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_train_begin(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
         if self._has_ended:
             raise ValueError("attach: this node has left its members; make new ones, and a new trainer")
         super().on_train_begin(args, state, control)
         self._round = self._run.states[0].round if state.global_step else 0
         self._follow_rounds(state)
 
-    def _follow_rounds(self, state: Any) -> None:
+    def _follow_rounds(self, state: TrainerState) -> None:
         """In a new round, sets the trainer and its scheduler to the step at which that round began."""
-        trainer, [local] = self._trainer, self._run.states
+        trainer = self._trainer
+        local = self._run.states[0]
         if self._round == local.round or self._run.is_tuned:
             return
-        self._round, missed = local.round, local.round * local.every - state.global_step
-        state.global_step += missed
-        trainer._globalstep_last_logged += missed  # the logged loss is a mean over the steps taken here
-        for _ in range(0 if hasattr(trainer.lr_scheduler, "patience") else missed):  # or it needs a metric
-            trainer.lr_scheduler.step()
+        self._round = local.round
+        missed_steps = local.round * local.every - state.global_step
+        state.global_step += missed_steps
+        trainer._globalstep_last_logged += missed_steps  # the logged loss is a mean over the steps taken here
+        needs_metric = hasattr(trainer.lr_scheduler, "patience")
+        if not needs_metric:
+            for _ in range(missed_steps):
+                trainer.lr_scheduler.step()
 
-    def on_step_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
+    def on_step_end(
+        self, args: TrainingArguments, state: TrainerState, control: TrainerControl, **_: object
+    ) -> None:
         self._end_step()
-        was_last = state.global_step >= state.max_steps
+        if state.global_step >= state.max_steps:  # the run may be at an earlier step than the trainer
+            control.should_training_stop = False
         self._follow_rounds(state)
-        control.should_training_stop &= not was_last
         if state.global_step >= state.max_steps or self._run.done:
-            control.should_training_stop = True
-            control.should_save |= args.save_strategy == "steps"
-            super().sync()
+            _stop_training(args, control)
+            self._switch_optimizer_to_eval()
+            self._run.sync()
 
-    def sync(self) -> None:
+    def sync(self, call: str) -> None:
         """Does nothing: a node saves and evaluates its own model, without waiting for the others."""
 
-    def on_train_end(self, args: Any, state: Any, control: Any, **_: Any) -> None:
-        super().on_train_end(args, state, control)
+    def end_run(self) -> None:
         self._has_ended = True
+        self._run.end()
         self._run.members.close()
 
 
-def _actions(control: Any) -> set[str]:
-    return {each for each in _ACTIONS if getattr(control, each)}
+def _stop_training(args: TrainingArguments, control: TrainerControl) -> None:
+    """Stops after this step, with a checkpoint if the trainer would have saved one at ``max_steps``."""
+    control.should_training_stop = True
+    if args.save_strategy == "steps":
+        control.should_save = True
 
 
-def _may_steer(callback: Any) -> bool:
-    """Returns whether ``callback`` has code of the program that may act on a rank's own loss or clock."""
-    modules = (getattr(getattr(callback, each, None), "__module__", "") for each in ("on_step_end", "on_log"))
-    return any(not each.startswith(("transformers.", __name__)) for each in modules)
+def _list_actions(control: TrainerControl) -> set[str]:
+    return {action for action in _ACTIONS if getattr(control, action)}
 
 
-def _check_same_schedule(run: Run, args: Any, state: Any) -> None:
+def _is_program_code(method: object) -> bool:
+    module = getattr(method, "__module__", "")
+    return not module.startswith(("transformers.", "trl.", __name__))
+
+
+def _check_same_schedule(run: Run, args: TrainingArguments, state: TrainerState) -> None:
     """Raises ValueError if the ranks would stop, evaluate or save at different steps."""
-    own = {"max_steps": state.max_steps, "the step to resume from": state.global_step}
-    for kind in ("eval", "save"):
-        strategy = getattr(args, f"{kind}_strategy")
-        own[f"{kind}_strategy"] = getattr(strategy, "value", strategy)
-        own[f"{kind}_steps"] = getattr(state, f"{kind}_steps") if strategy == "steps" else None
-    found = run.gather(own) if run.is_local else [own]
-    for name in own:
-        if any(each[name] != own[name] for each in found):
+    schedule = {"max_steps": state.max_steps, "the step to resume from": state.global_step}
+    for action in ("eval", "save"):
+        strategy = getattr(args, f"{action}_strategy")
+        schedule[f"{action}_strategy"] = getattr(strategy, "value", strategy)
+        schedule[f"{action}_steps"] = getattr(state, f"{action}_steps") if strategy == "steps" else None
+    schedules = run.gather(schedule)
+    for name in schedule:
+        values = [str(rank_schedule[name]) for rank_schedule in schedules]
+        if len(set(values)) > 1:
             raise ValueError(
-                f"attach: the ranks differ in {name}: {', '.join(str(each[name]) for each in found)}; set it "
-                "alike at all ranks"
+                f"attach: the ranks differ in {name}: {', '.join(values)}; set it alike at all ranks"
             )
 
 
-def is_own_work(trainer: Any) -> bool:
+def is_sharded_by_program(trainer: Trainer) -> bool:
     """Returns whether the model was sharded before the trainer got it, which then cannot resume it."""
     return not trainer.is_fsdp_enabled and sharded.is_sharded(trainer.model)
 
 
-def parts_of(trainer: Any) -> checkpoints.Parts:
-    scaler, has_optimizers = trainer.accelerator.scaler, not is_own_work(trainer)
-    return checkpoints.Parts([trainer.optimizer], scaler, [trainer.lr_scheduler], has_optimizers)
+def collect_parts(trainer: Trainer) -> checkpoints.Parts:
+    """Returns the objects of ``trainer`` whose state each rank saves."""
+    return checkpoints.Parts(
+        optimizers=[trainer.optimizer],
+        scaler=trainer.accelerator.scaler,
+        others=[trainer.lr_scheduler],
+        trainer_saves_optimizers=not is_sharded_by_program(trainer),
+    )

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 import io
 import pickle
-import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, Protocol, TypedDict
 
 import numpy as np
 import torch
+from torch.amp.grad_scaler import GradScaler
 
 from dance.base.files import write_atomic
 from dance.base.snapshot import rank_and_world, restored
@@ -21,157 +21,219 @@ from dance.integrations import sharded
 from dance.integrations.patching import warn
 from dance.integrations.run import Run
 
-_COUNTER_NUMEL = 1 << 16  # larger integer buffers are quantized weights, which do not change
+_MAX_COUNTER_NUMEL = 1 << 16  # larger integer buffers are quantized weights, which do not change
 
 
-@dataclass
+class Stateful(Protocol):
+    def state_dict(self) -> dict[str, Any]: ...
+
+    def load_state_dict(self, state: dict[str, Any], /) -> object: ...
+
+
+@dataclass(kw_only=True)
 class Parts:
     """The objects of a trainer whose state may differ between ranks.
 
     Attributes:
-        others: Schedulers, and whatever else has ``state_dict`` and ``load_state_dict``.
-        has_optimizers: Whether the trainer's own checkpoint holds the state of the whole optimizers.
+        others: Schedulers, and whatever else the program has registered.
+        trainer_saves_optimizers: Whether the trainer's checkpoint holds the state of the whole optimizers.
     """
 
-    optimizers: Sequence[Any]
-    scaler: Any
-    others: Sequence[Any]
-    has_optimizers: bool = True
+    optimizers: Sequence[torch.optim.Optimizer]
+    scaler: GradScaler | None
+    others: Sequence[Stateful]
+    trainer_saves_optimizers: bool = True
 
 
-def own_state(run: Run, parts: Parts) -> dict[str, Any]:
-    """Returns the content of this rank's file."""
-    own: dict[str, Any] = {"kind": _kind(run), "steps": run.steps}
-    own["states"] = [restored(each.state_dict()) for each in run.states]
-    if run.is_local or not parts.has_optimizers:
-        own["optimizers"] = [sharded.optimizer_state(each) for each in parts.optimizers]
-    if run.is_local:
-        own["scaler"] = None if parts.scaler is None else parts.scaler.state_dict()
-        own["others"] = [_as_bytes(each.state_dict()) for each in parts.others]
-        tensors = _tensors(run, parts, weights=not run.in_sync and run.members is None)
-        own["tensors"] = {name: each.clone() for name, each in tensors.items()}
-    return own
+class RankState(TypedDict, total=False):
+    """The content of a rank's file. The last three entries are only for local SGD."""
+
+    kind: str  # the method and the number of ranks
+    steps: int
+    states: list[dict[str, Any]]  # a snapshot of the compression for each model
+    optimizers: list[dict[str, Any]]
+    scaler: dict[str, Any] | None
+    others: list[torch.Tensor]  # as bytes
+    tensors: dict[str, torch.Tensor]  # those of the models that differ between ranks
 
 
-def resume(run: Run, own: Mapping[str, Any] | None, path: object, parts: Parts) -> None:
-    """Loads a result of `own_state` if every rank has its own; ``own`` is None if this one has not."""
-    fits = own is not None and own["kind"] == _kind(run) and len(own["states"]) == len(run.states)
-    saved_at = [each["at"] for each in run.gather({"at": own.get("steps", 0) if own and fits else None})]
-    # A file of another step is left from an earlier checkpoint in the same place.
-    lacking = [str(rank) for rank, at in enumerate(saved_at) if at is None or saved_at[0] not in (at, None)]
-    if own is not None and not lacking:
-        _load(run, own, parts)
+def collect_rank_state(run: Run, parts: Parts, *, timeout_s: float | None = None) -> RankState:
+    """Returns the content of this rank's file; ``timeout_s`` replaces the usual wait for a message."""
+    rank_state = RankState(kind=_describe_kind(run), steps=run.steps)
+    if run.is_local or not parts.trainer_saves_optimizers:
+        rank_state["optimizers"] = [sharded.save_optimizer_state(optimizer) for optimizer in parts.optimizers]
+    if not run.is_local:
+        rank_state["states"] = [restored(state.state_dict()) for state in run.states]
+        return rank_state
+
+    timeout_s = timeout_s or run.averaging.message_timeout_s()
+    rank_state["states"] = [restored(local.state_dict(timeout_s=timeout_s)) for local in run.states]
+    rank_state["scaler"] = None if parts.scaler is None else parts.scaler.state_dict()
+    rank_state["others"] = [_save_to_bytes(stateful) for stateful in parts.others]
+    rank_state["tensors"] = {}
+    for index, local in enumerate(run.states):
+        # With swapped weights, the program decides whether it resumes from them or swaps them out first.
+        has_own_weights = run.averaging.may_differ(local) and not local.has_swapped_weights()
+        tensors = _list_tensors(run, index, parts, with_weights=has_own_weights and run.members is None)
+        for key, tensor in tensors.items():
+            rank_state["tensors"][key] = tensor.clone()
+    return rank_state
+
+
+def resume(run: Run, rank_state: RankState | None, path: str | Path, parts: Parts) -> None:
+    """Loads the ``rank_state`` from ``path`` if every rank has its own; None if this one has not."""
+    positions = run.gather(_find_position(run, rank_state))
+    lacking_ranks = []
+    for rank, position in enumerate(positions):
+        # A file of another step is left from an earlier checkpoint, or was saved in an emergency.
+        is_of_other_step = positions[0] is not None and position != positions[0]
+        if position is None or is_of_other_step:
+            lacking_ranks.append(str(rank))
+    if rank_state is not None and not lacking_ranks:
+        _load(run, rank_state, parts)
     else:
-        who = "every rank" if len(lacking) == len(saved_at) else f"rank {', '.join(lacking)}"
-        text = f"{who} lacks its own state for {_kind(run)} (here: {path})"
-        if not parts.has_optimizers:
+        subject = "every rank" if len(lacking_ranks) == len(positions) else f"rank {', '.join(lacking_ranks)}"
+        fault = f"{subject} lacks its own state for {_describe_kind(run)} at this step (here: {path})"
+        if not parts.trainer_saves_optimizers:
             raise ValueError(
-                f"attach: {text}, which holds its shard of the optimizer; resume with the same ranks and "
+                f"attach: {fault}, which holds its shard of the optimizer; resume with the same ranks and "
                 "files, or load only the model"
             )
         warn(
-            f"{text}. The run resumes from the checkpoint's model and optimizer with zero residuals, so it "
+            f"{fault}. The run resumes from the checkpoint's model and optimizer with zero residuals, so it "
             "will differ from an uninterrupted one"
         )
-    run.resumed(parts.scaler)
+    run.note_resume(parts.scaler)
 
 
-def _load(run: Run, own: Mapping[str, Any], parts: Parts) -> None:
-    tensors = _tensors(run, parts, weights=True)
-    for name in own.get("tensors", {}).keys() & tensors.keys():  # first: the states compare the weights
-        tensors[name].copy_(own["tensors"][name])
-    for state, saved in zip(run.states, own["states"], strict=True):
-        state.load_state_dict(saved)
-    if "optimizers" in own:
-        for optimizer, saved in zip(parts.optimizers, own["optimizers"], strict=True):
-            sharded.load_optimizer_state(optimizer, saved)
-    if parts.scaler is not None and own.get("scaler"):
-        parts.scaler.load_state_dict(own["scaler"])
-    if len(own.get("others", ())) == len(parts.others):
-        for each, data in zip(parts.others, own.get("others", ()), strict=True):
-            _load_bytes(each, data)
+def _find_position(run: Run, rank_state: RankState | None) -> list[object] | None:
+    """Returns the step and the rounds at which ``rank_state`` was saved; None if it does not fit ``run``."""
+    if rank_state is None or rank_state["kind"] != _describe_kind(run):
+        return None
+    snapshots = rank_state["states"]
+    if len(snapshots) != len(run.states):
+        return None
+    rounds = [[snapshot.get("round"), snapshot.get("since")] for snapshot in snapshots]
+    return [rank_state.get("steps", 0), rounds]
 
 
-def _load_bytes(owner: Any, data: torch.Tensor) -> None:
-    """Loads a result of `_as_bytes` into ``owner``."""
+def _load(run: Run, rank_state: RankState, parts: Parts) -> None:
+    saved_tensors = rank_state.get("tensors", {})
+    for index in range(len(run.models)):  # first: the states compare the weights
+        for key, tensor in _list_tensors(run, index, parts, with_weights=True).items():
+            if key in saved_tensors:
+                tensor.copy_(saved_tensors[key])
+    run.load_states(rank_state["states"])
+    if "optimizers" in rank_state:
+        for optimizer, optimizer_state in zip(parts.optimizers, rank_state["optimizers"], strict=True):
+            sharded.load_optimizer_state(optimizer, optimizer_state)
+    scaler_state = rank_state.get("scaler")
+    if parts.scaler is not None and scaler_state:
+        parts.scaler.load_state_dict(scaler_state)
+    saved_others = rank_state.get("others", [])
+    if len(saved_others) == len(parts.others):
+        for stateful, data in zip(parts.others, saved_others, strict=True):
+            _load_from_bytes(stateful, data)
+
+
+def _save_to_bytes(stateful: Stateful) -> torch.Tensor:
+    """Saves a state by itself, so that a type which cannot be loaded safely spoils nothing else."""
+    file = io.BytesIO()
+    torch.save(stateful.state_dict(), file)
+    return torch.frombuffer(file.getbuffer(), dtype=torch.uint8)
+
+
+def _load_from_bytes(stateful: Stateful, data: torch.Tensor) -> None:
     file = io.BytesIO(np.from_dlpack(data).tobytes())
     try:
-        owner.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
+        stateful.load_state_dict(torch.load(file, map_location="cpu", weights_only=True))
     except pickle.UnpicklingError:
         warn(
-            f"the state of a {type(owner).__name__} holds more than tensors and plain values, so all ranks "
-            "resume with that of rank 0; torch.serialization.add_safe_globals allows its types"
+            f"the state of a {type(stateful).__name__} holds more than tensors and plain values, so all "
+            "ranks resume with that of rank 0; torch.serialization.add_safe_globals allows its types"
         )
 
 
-def _tensors(run: Run, parts: Parts, *, weights: bool) -> dict[str, torch.Tensor]:
-    """Returns the buffers that local SGD does not average, and with ``weights`` all that it does."""
-    stepped = {p for each in parts.optimizers for group in each.param_groups for p in group["params"]}
-    found = {}
-    for index, model in enumerate(run.models):
-        persistent = model.state_dict().keys()
-        for name, each in model.named_buffers():
-            is_own = weights if each.is_floating_point() else each.numel() <= _COUNTER_NUMEL
-            if is_own and (
-                name in persistent or name.replace("_checkpoint_wrapped_module.", "") in persistent
-            ):
-                found[f"{index}.{name}"] = each
-        for name, each in model.named_parameters() if weights else ():
-            if each.requires_grad or each in stepped:
-                found[f"{index}.{name}"] = each
-    return {name.replace("_orig_mod.", ""): values_of(each) for name, each in found.items()}
+def _list_tensors(run: Run, index: int, parts: Parts, *, with_weights: bool) -> dict[str, torch.Tensor]:
+    """Returns the integer buffers of model ``index``, and ``with_weights`` all that local SGD averages."""
+    model = run.models[index]
+    saved_names = model.state_dict().keys()
+    tensors = {}
+    for name, buffer in model.named_buffers():
+        is_persistent = name in saved_names or name.replace("_checkpoint_wrapped_module.", "") in saved_names
+        may_differ = with_weights if buffer.is_floating_point() else buffer.numel() <= _MAX_COUNTER_NUMEL
+        if is_persistent and may_differ:
+            tensors[name] = buffer
+    if with_weights:
+        optimized = {param for optimizer in parts.optimizers for param in sharded.list_parameters(optimizer)}
+        params = model.named_parameters()
+        tensors |= {name: param for name, param in params if param.requires_grad or param in optimized}
+    return {
+        f"{index}.{name}".replace("_orig_mod.", ""): values_of(tensor) for name, tensor in tensors.items()
+    }
 
 
-def _kind(run: Run) -> str:
-    return f"{'local SGD' if run.is_local else 'gradients'}, {rank_and_world()[1]} ranks"
-
-
-def _as_bytes(state: Any) -> torch.Tensor:
-    """Saves ``state`` by itself, so that a type which cannot be loaded safely spoils nothing else."""
-    data = io.BytesIO()
-    torch.save(state, data)
-    return torch.frombuffer(data.getbuffer(), dtype=torch.uint8)
+def _describe_kind(run: Run) -> str:
+    method = "local SGD" if run.is_local else "gradients"
+    _, world = rank_and_world()
+    return f"{method}, {world} ranks"
 
 
 def save_in(folder: str, run: Run, parts: Parts) -> None:
     """Writes this rank's file into the ``folder`` of a checkpoint."""
-    if run.states:
-        path, data = _own_file(folder), io.BytesIO()
-        path.parent.mkdir(parents=True, exist_ok=True)
-        torch.save(own_state(run, parts), data)
-        write_atomic(path, data.getbuffer())  # type: ignore[arg-type]
+    if not run.states:
+        return
+    rank, _ = rank_and_world()
+    path = _rank_file(folder, rank)
+    path.parent.mkdir(parents=True, exist_ok=True)
+    file = io.BytesIO()
+    torch.save(collect_rank_state(run, parts), file)
+    write_atomic(path, file.getbuffer())  # type: ignore[arg-type]
 
 
 def resume_from(folder: str, run: Run, parts: Parts) -> None:
     """Loads this rank's file from the ``folder`` of a checkpoint; all ranks call it."""
-    if run.states:
-        path = _own_file(folder)
-        own = torch.load(path, map_location="cpu", weights_only=True) if path.is_file() else None
-        resume(run, own, path, parts)
+    if not run.states:
+        return
+    rank, _ = rank_and_world()
+    path = _rank_file(folder, rank)
+    rank_state = torch.load(path, map_location="cpu", weights_only=True) if path.is_file() else None
+    resume(run, rank_state, path, parts)
 
 
 def remove_old(latest: Path, limit: int | None, best: int | None = None) -> None:
-    """Keeps this rank's files in ``limit`` checkpoints beside ``latest``, and in that with number ``best``.
+    """Keeps this rank's files in ``limit`` checkpoints, among them ``latest`` and the one numbered ``best``.
 
     Trainers remove checkpoints only at rank 0. So this removes the files in folders that rank 0 cannot see.
     """
-    if not limit or limit < 0 or not (rank := rank_and_world()[0]):
+    rank, _ = rank_and_world()
+    if limit is None or limit <= 0 or rank == 0:
         return
-    stem = latest.name.rstrip("0123456789")
-    numbered = (
-        each for each in latest.parent.glob(f"{stem}*") if re.fullmatch(r"\d+", each.name[len(stem) :])
-    )
-    folders = sorted(numbered, key=lambda each: int(each.name[len(stem) :]), reverse=True)
-    kept = {latest} | {each for each in folders if each.name == f"{stem}{best}"}
-    for folder in (each for each in folders if each not in kept and _own_file(each).exists()):
+    prefix = latest.name.rstrip("0123456789")
+    folders_by_number = {}
+    for folder in latest.parent.glob(f"{prefix}*"):
+        suffix = folder.name.removeprefix(prefix)
+        if suffix.isdecimal():
+            folders_by_number[int(suffix)] = folder
+    kept = {latest}
+    if best in folders_by_number:
+        kept.add(folders_by_number[best])
+    for _, folder in sorted(folders_by_number.items(), reverse=True):
+        if folder in kept or not _rank_file(folder, rank).exists():
+            continue
         if len(kept) < limit:
             kept.add(folder)
-        elif not _own_file(folder, 0).exists():
-            for name in (_own_file(folder).name, f"rng_state_{rank}.pth", f"random_states_{rank}.pkl"):
-                (folder / name).unlink(missing_ok=True)
-            with suppress(OSError):  # it still holds files of others
-                folder.rmdir()
+        elif not _rank_file(folder, 0).exists():
+            _remove_files(folder, rank)
 
 
-def _own_file(folder: str | Path, rank: int | None = None) -> Path:
-    return Path(folder) / f"dance_rank{rank_and_world()[0] if rank is None else rank}.pt"
+def _remove_files(folder: Path, rank: int) -> None:
+    _rank_file(folder, rank).unlink(missing_ok=True)
+    (folder / f"rng_state_{rank}.pth").unlink(missing_ok=True)  # of transformers
+    (folder / f"random_states_{rank}.pkl").unlink(missing_ok=True)  # of Accelerate
+    with suppress(OSError):  # it still holds files of others
+        folder.rmdir()
+
+
+def _rank_file(folder: str | Path, rank: int) -> Path:
+    return Path(folder) / f"dance_rank{rank}.pt"

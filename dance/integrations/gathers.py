@@ -4,46 +4,62 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
-from typing import Any
 
 import torch
 import torch.distributed as dist
+from accelerate import Accelerator
 from accelerate.utils import recursively_apply
 
-from dance.integrations.patching import around, caller
+from dance.distributed.bypass import bypass
+from dance.integrations.patching import Flag, around, find_caller
 from dance.integrations.run import Run
 
-# By module and function: callers that gather in every step, only to count tokens or to log a metric.
-BOOKKEEPING = {
-    ("transformers.trainer", "_get_num_items_in_batch"),
-    ("transformers.trainer", "_track_num_input_tokens"),
+# TRL's functions that gather in every step, only to log a metric. They also call the user's model and loss,
+# whose gathers must stay real, so no flag can mark them. If one is renamed, its gathers are real and warn.
+_TRL_METRICS = {
     ("trl.trainer.sft_trainer", "compute_loss"),
     ("trl.trainer.dpo_trainer", "_compute_loss"),
     ("trl.trainer.reward_trainer", "compute_loss"),
 }
 
 
-def watch_collectives(accelerator: Any, run: Run, is_training: Callable[[], bool]) -> None:
-    """While ``is_training``, answers the gathers of `BOOKKEEPING` within the site, and warns of others."""
+class Gathers:
+    """While ``is_training``, answers gathers for bookkeeping within the site, and warns of other collectives.
 
-    def call(name: str, former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        frame = caller("accelerate")
-        place = frame.f_globals.get("__name__"), frame.f_code.co_name
-        if is_training() and name == "gather" and place in BOOKKEEPING:
-            return recursively_apply(as_if_gathered, *args, *options.values())
-        if is_training() and not run.in_sync:
-            description = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
-            run.check_not_late(description)
-            run.warn_of_collective(description)
-        return former(*args, **options)
+    Attributes:
+        bookkeeping: Marks the gathers with which a trainer only counts tokens.
+    """
 
-    def as_if_gathered(tensor: torch.Tensor) -> torch.Tensor:
+    def __init__(self, accelerator: Accelerator, run: Run, *, is_training: Callable[[], bool]) -> None:
+        self.bookkeeping = Flag()
+        self._world = accelerator.num_processes
+        self._run = run
+        self._is_training = is_training
+        for name in ("gather", "reduce", "pad_across_processes"):
+            around(accelerator, name)(partial(self._call, name))
+
+    def _call(self, name: str, original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        if not self._is_training():
+            return original(*args, **kwargs)
+        frame, _ = find_caller("accelerate")
+        function = (frame.f_globals.get("__name__"), frame.f_code.co_name)
+        if name == "gather" and (self.bookkeeping or function in _TRL_METRICS):
+            return recursively_apply(self._gather_within_site, *args, *kwargs.values())
+        averaging = self._run.averaging
+        if not averaging.in_sync and not any(averaging.find_swaps()):  # swapped weights are being evaluated
+            call = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
+            averaging.check_not_late(call)
+            self._run.warn_of_collective(call)
+        return original(*args, **kwargs)
+
+    def _gather_within_site(self, tensor: torch.Tensor) -> torch.Tensor:
         """Returns the result of a gather if all other sites had the values of this one."""
-        rows = [tensor.detach().reshape(tensor.shape or 1).contiguous()]
-        if run.site is not None:
-            own, rows = rows[0], [torch.empty_like(rows[0]) for _ in range(run.site.size())]
-            dist.all_gather(rows, own, group=run.site)
-        return torch.cat(rows * (accelerator.num_processes // len(rows)))
-
-    for name in ("gather", "reduce", "pad_across_processes"):
-        around(accelerator, name)(partial(call, name))
+        row = tensor.detach().reshape(tensor.shape or 1).contiguous()
+        site = self._run.site
+        if site is None:
+            return torch.cat([row] * self._world)
+        site_rows = [torch.empty_like(row) for _ in range(site.size())]
+        with bypass():
+            dist.all_gather(site_rows, row, group=site)
+        num_sites = self._world // site.size()
+        return torch.cat(site_rows * num_sites)

@@ -2,21 +2,25 @@
 
 from __future__ import annotations
 
-import os
+import math
 import signal
 from collections.abc import Callable
 from functools import cache, partial
 from importlib import import_module
-from typing import Any
+from typing import TYPE_CHECKING
 
-import torch
-from torch.utils.data import DistributedSampler
+from torch.utils.data import DataLoader, DistributedSampler
 
-from dance.codecs import codec as to_codec
-from dance.integrations import checkpoints, report
+from dance.integrations import report
+from dance.integrations.lightning_checkpoints import Checkpointing, find_scaler
+from dance.integrations.lightning_metrics import StepMetrics
 from dance.integrations.lightning_steps import ExtraSteps
-from dance.integrations.patching import ANY_PROGRAM, around, caller, check_library, warn_if_launched
+from dance.integrations.own_data import compare_datasets
+from dance.integrations.patching import ANY_PROGRAM, after, around, check_library, warn_if_launched
 from dance.integrations.run import Run
+
+if TYPE_CHECKING:
+    from lightning import LightningModule, Trainer
 
 _NEEDED = (
     "strategy._ddp_kwargs",
@@ -26,13 +30,15 @@ _NEEDED = (
     "_signal_connector._sigterm_notifier_fn",
     "_signal_connector._slurm_sigusr_handler_fn",
     "fit_loop.on_run_end",
+    "fit_loop.epoch_loop._results.update_metrics",
+    "fit_loop.epoch_loop._get_monitor_value",
 )
 
 
-def install(trainer: Any, run: Run) -> None:
+def install(trainer: Trainer, run: Run) -> None:
     """Attaches to the model that ``trainer.fit`` will train."""
-    package = next(each.__module__ for each in type(trainer).__mro__[::-1] if each.__name__ == "Trainer")
-    package = package.partition(".trainer")[0]
+    base_class = next(cls for cls in reversed(type(trainer).__mro__) if cls.__name__ == "Trainer")
+    package, _, _ = base_class.__module__.partition(".trainer")
     strategies = import_module(f"{package}.strategies")
     if run.members is not None:
         raise ValueError(
@@ -42,227 +48,231 @@ def install(trainer: Any, run: Run) -> None:
     if isinstance(trainer.strategy, strategies.SingleDeviceStrategy):
         warn_if_launched("pass strategy='ddp', and as `devices` the number of processes on a machine")
         return
-    sharded = isinstance(trainer.strategy, strategies.DeepSpeedStrategy)
-    if sharded or not isinstance(trainer.strategy, strategies.DDPStrategy):
+    is_deepspeed = isinstance(trainer.strategy, strategies.DeepSpeedStrategy)  # a subclass of DDPStrategy
+    if is_deepspeed or not isinstance(trainer.strategy, strategies.DDPStrategy):
         raise ValueError(
             f"attach: expected every rank to hold the whole model, got {type(trainer.strategy).__name__}; "
             f"pass strategy='ddp', or {ANY_PROGRAM}"
         )
-    check_library(package.partition(".")[0], trainer, _NEEDED)
-    trainer.callbacks.insert(0, _callback(package, run))
+    library, _, _ = package.partition(".")
+    check_library(library, trainer, _NEEDED)
+    trainer.callbacks.insert(0, _make_callback(package, run))
 
 
-def _callback(package: str, run: Run) -> Any:
-    return _callback_class(package)(package, run)
+def _make_callback(package: str, run: Run) -> _Hooks:
+    return _make_callback_class(package, run.is_local)(package, run)
 
 
 @cache
-def _callback_class(package: str) -> type:
-    return type("DanceCallback", (_Hooks, import_module(package).Callback), {})
+def _make_callback_class(package: str, is_local: bool) -> type[_Hooks]:
+    """Each of Lightning's two packages accepts only subclasses of its own `Callback`."""
+    hooks = _LocalHooks if is_local else _Hooks
+    return type("DanceCallback", (hooks, import_module(package).Callback), {})
 
 
 class _Hooks:
     """The methods of the callback. It changes the trainer in `setup`, when each rank has its own process."""
 
     def __init__(self, package: str, run: Run) -> None:
-        self._package, self._run = package, run
-        self._is_set_up = self._in_batch = False
-        self._step = 0
-        self._extra_steps: ExtraSteps | None = None
-        self._reactions: dict[str, Callable[[], object]] = {}  # by the reason of an interruption
+        self._package = package
+        self._run = run
+        self._is_set_up = False
+        self._global_step = 0
 
-    def __reduce__(self) -> tuple[Any, ...]:
-        return _callback, (self._package, self._run)
+    def __reduce__(self) -> tuple[object, ...]:
+        return _make_callback, (self._package, self._run)
 
-    def setup(self, trainer: Any, module: Any, stage: str) -> None:
-        if self._is_set_up or trainer.world_size == 1:
-            return
-        self._is_set_up = True
-        strategy, run = trainer.strategy, self._run
-        strategy._ddp_kwargs["init_sync"] = False
-        run.device = strategy.root_device
-        self._divide_data(trainer)
-        written: dict[str, str] = {}  # this rank's file, by its own name for the checkpoint
+    def setup(self, trainer: Trainer, module: LightningModule, stage: str) -> None:
+        if not self._is_set_up and trainer.world_size > 1:
+            self._is_set_up = True
+            self._change_trainer(trainer)
 
-        @around(trainer, "save_checkpoint")
-        def save(
-            former: Callable[..., Any], filepath: Any, weights_only: Any = None, *args: Any, **options: Any
-        ) -> None:
-            if trainer.interrupted:  # the exception may be this rank's alone
-                run.sync_if_all("saving after an exception")
-            else:
-                run.sync()
-            if run.states and not weights_only:
-                own = checkpoints.own_state(run, _parts(trainer))
-                folder, name = os.path.split(filepath)
-                if not trainer.interrupted:  # a name may contain a metric that differs between ranks
-                    name = strategy.broadcast(name)
-                path = written[os.fspath(filepath)] = _own_file(os.path.join(folder, name), trainer)
-                strategy.checkpoint_io.save_checkpoint(own, path)
-            former(filepath, weights_only, *args, **options)
-            run.restart_count()
+    def _change_trainer(self, trainer: Trainer) -> None:
+        trainer.strategy._ddp_kwargs["init_sync"] = False
+        self._run.device = trainer.strategy.root_device
+        self._checkpointing = Checkpointing(trainer, self._run)
+        around(trainer._data_connector, "_resolve_sampler")(
+            partial(self._resolve_sampler, trainer.global_rank)
+        )
+        after(trainer.fit_loop, "on_run_end", self._end_run)
 
-        @around(strategy, "remove_checkpoint")
-        def remove(former: Callable[..., Any], filepath: Any) -> None:
-            path = written.pop(os.fspath(filepath), None) or _own_file(filepath, trainer)
-            strategy.checkpoint_io.remove_checkpoint(path)
-            former(filepath)
-
-        if run.is_local:
-            self._keep_steps_local(trainer)
-            self._defer_signals(trainer)
-            self._end_with_one_model(trainer)
-
-    def _divide_data(self, trainer: Any) -> None:
+    def _resolve_sampler(
+        self,
+        rank: int,
+        original: Callable[..., object],
+        loader: DataLoader[object],
+        shuffle: bool,
+        mode: str | None = None,
+    ) -> object:
         """Gives a rank all data of its own, and for training as many batches as the rank with the most."""
-
-        @around(trainer._data_connector, "_resolve_sampler")
-        def resolve(former: Callable[..., Any], loader: Any, shuffle: bool, mode: Any = None) -> Any:
-            sampler = former(loader, shuffle=shuffle, mode=mode)
-            if sampler is loader.sampler or not isinstance(sampler, DistributedSampler):
-                return sampler
-            size = len(sampler.dataset)  # type: ignore[arg-type]
-            shares = self._run.shares_of(loader.dataset, size)
-            if shares.is_own:
-                sampler.rank, sampler.num_replicas = index, count = shares.place(trainer.global_rank)
-                if mode == "predict":  # its sampler repeats nothing
-                    sampler.num_samples, sampler.total_size = len(range(index, size, count)), size
-                else:
-                    sampler.num_samples = shares.steps(1) if mode == "train" else -(-size // count)
-                    sampler.total_size = count * sampler.num_samples
+        sampler = original(loader, shuffle=shuffle, mode=mode)
+        if sampler is loader.sampler or not isinstance(sampler, DistributedSampler):
             return sampler
+        size = len(sampler.dataset)  # type: ignore[arg-type]
+        shares = compare_datasets(self._run, loader.dataset, size)
+        if not shares.has_own_data:
+            return sampler
+        sampler.rank, sampler.num_replicas = shares.locate(rank)
+        if mode == "predict":  # its sampler repeats nothing
+            sampler.num_samples = len(range(sampler.rank, size, sampler.num_replicas))
+            sampler.total_size = size
+            return sampler
+        if mode == "train":
+            sampler.num_samples = shares.count_steps(batch_size=1)
+        else:
+            sampler.num_samples = math.ceil(size / sampler.num_replicas)
+        sampler.total_size = sampler.num_replicas * sampler.num_samples
+        return sampler
 
-    def _keep_steps_local(self, trainer: Any) -> None:
-        """Removes DDP and Lightning's own collectives from a step, each of which would wait for the link."""
-        strategy, loop = trainer.strategy, trainer.fit_loop.epoch_loop
-        around(strategy, "configure_ddp")(lambda former: None)
+    def on_train_start(self, trainer: Trainer, module: LightningModule) -> None:
+        if self._is_set_up:
+            self._begin_run(trainer)
 
-        @around(strategy, "reduce")
-        def reduce(
-            former: Callable[..., Any], tensor: Any, group: Any = None, reduce_op: Any = "mean"
-        ) -> Any:
-            frame = caller()
-            is_logged = frame.f_globals.get("__name__", "").endswith(".logger_connector.result")
-            if not (self._in_batch and is_logged and isinstance(tensor, torch.Tensor)):
-                return former(tensor, group=group, reduce_op=reduce_op)
-            adds = reduce_op is None or str(reduce_op).lower().endswith("sum")
-            return tensor * trainer.world_size if adds else tensor  # as if all ranks had this value
-
-        if hasattr(loop, "_broadcast_sigterm_tensor"):
-            around(loop, "_broadcast_sigterm_tensor")(lambda former: None)
-
-    def _defer_signals(self, trainer: Any) -> None:
-        """Makes SIGTERM and SLURM's signal, at any rank, take effect at all ranks after the same step."""
-        connector, run = trainer._signal_connector, self._run
-        requeue = connector._slurm_sigusr_handler_fn
-        self._reactions = {
-            "SIGTERM": lambda: setattr(connector, "received_sigterm", True),
-            "requeue": lambda: requeue(signal.SIGUSR1, None),
-        }
-        for name, reason in (("_sigterm_notifier_fn", "SIGTERM"), ("_slurm_sigusr_handler_fn", "requeue")):
-            around(connector, name)(
-                lambda former, *args, reason=reason: run.interrupt(reason) or former(*args)
-            )
-
-    def _end_with_one_model(self, trainer: Any) -> None:
-        """Averages once more after callbacks that end training with each rank's own average of weights."""
+    def _begin_run(self, trainer: Trainer) -> None:
         run = self._run
-
-        @around(trainer.fit_loop, "on_run_end")
-        def on_run_end(former: Callable[..., Any]) -> None:
-            former()
-            kinds = {kind.__name__ for each in trainer.callbacks for kind in type(each).__mro__}
-            if kinds & {"WeightAveraging", "StochasticWeightAveraging"}:
-                for state in run.states:
-                    given, state.sync_codec = state.sync_codec, state.sync_codec or to_codec("int8")
-                    state.sync()
-                    state.sync_codec = given
-
-    def on_train_start(self, trainer: Any, module: Any) -> None:
-        run = self._run
-        if not self._is_set_up:
-            return
-        sizes = [each["batches"] for each in run.gather({"batches": str(trainer.num_training_batches)})]
-        if len({*sizes}) > 1 and trainer.max_steps <= 0:
+        batch_counts = run.gather(str(trainer.num_training_batches))
+        if len(set(batch_counts)) > 1 and trainer.max_steps <= 0:
             raise ValueError(
-                f"attach: the ranks have {', '.join(sizes)} batches an epoch; leave use_distributed_sampler "
-                "on, which makes them equal, or set limit_train_batches or max_steps"
+                f"attach: the ranks have {', '.join(batch_counts)} batches per epoch; leave "
+                "use_distributed_sampler on, which makes them equal, or set limit_train_batches or max_steps"
             )
         run.clear()
-        steps = trainer.max_steps if trainer.max_steps > 0 and len(trainer.optimizers) == 1 else None
-        run.add(trainer.strategy.model, steps)
-        self._step = trainer.global_step
-        if trainer.ckpt_path:
-            path = _own_file(trainer.ckpt_path, trainer)
-            try:
-                own = trainer.strategy.checkpoint_io.load_checkpoint(path)
-            except FileNotFoundError:
-                own = None
-            checkpoints.resume(run, own, path, _parts(trainer))
         for optimizer in trainer.optimizers:
-            run.add_optimizer(optimizer, partial(run.sync_if_all, "optimizer.eval()"))
-        if run.is_local:
-            run.listen()
-        if run.has_extra_steps:
-            self._extra_steps = ExtraSteps(trainer)
+            run.add_optimizer(optimizer, run.averaging.sync_after_optimizer_eval)
+        knows_steps = trainer.max_steps > 0 and len(trainer.optimizers) == 1  # it counts those of each
+        run.add_model(trainer.strategy.model, trainer.max_steps if knows_steps else None)
+        self._global_step = trainer.global_step
+        self._checkpointing.resume()
 
-    def on_train_batch_start(self, trainer: Any, *_: Any) -> None:
-        self._in_batch = True
+    def on_train_batch_end(self, trainer: Trainer, *_: object) -> None:
+        if not self._is_set_up or trainer.global_step == self._global_step:  # gradients accumulate
+            return
+        self._global_step = trainer.global_step
+        self._end_step(trainer)
+        if trainer._logger_connector.should_update_logs:
+            figures = report.logged(self._run.stats(), texts=False)
+            for logger in trainer.loggers:
+                logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
 
-    def on_train_batch_end(self, trainer: Any, *_: Any) -> None:
-        self._in_batch = False
-        if trainer.global_step != self._step:  # not while gradients accumulate
-            self._step = trainer.global_step
-            self._run.stepped(_scaler(trainer))
-            self._train_while_late(trainer)
-            trainer.should_stop |= self._run.done
-            if trainer._logger_connector.should_update_logs:
-                figures = report.logged(self._run.stats(), texts=False)
-                for logger in trainer.loggers if figures else ():
-                    logger.log_metrics(figures, step=trainer.fit_loop.epoch_loop._batches_that_stepped)
-            if (reason := self._run.interruption()) is not None:
-                self._reactions[reason]()
+    def _end_step(self, trainer: Trainer) -> None:
+        self._run.end_step(find_scaler(trainer))
 
-    def _train_while_late(self, trainer: Any) -> None:
-        while self._extra_steps is not None and self._run.is_late:
-            self._in_batch = True
-            self._extra_steps.take_step()
-            self._in_batch = False
-            self._run.stepped(_scaler(trainer))
-
-    def on_train_epoch_end(self, *_: Any) -> None:
-        self._in_batch = False  # a batch that is skipped or fails has no end
-        self._run.restart_count()
-
-    def on_exception(self, *_: Any) -> None:
-        self._in_batch = False
-        self._run.stop_listening()
-
-    def on_validation_start(self, *_: Any) -> None:
-        self._run.sync()
-
-    def on_validation_end(self, *_: Any) -> None:
-        self._run.restart_count()
-
-    def on_train_end(self, *_: Any) -> None:
-        self._run.sync()
-        self._extra_steps = None
+    def _end_run(self) -> None:
+        """Runs after ``on_train_end`` of all callbacks and of the module."""
         self._run.end()
 
 
-def _scaler(trainer: Any) -> Any:
-    return getattr(trainer.precision_plugin, "scaler", None)
+class _LocalHooks(_Hooks):
+    """The callback under local SGD: no step has a collective, and the ranks decide together."""
+
+    _extra_steps: ExtraSteps | None = None
+    _all_stop = False  # whether all ranks are known to have set ``should_stop``
+
+    def _change_trainer(self, trainer: Trainer) -> None:
+        super()._change_trainer(trainer)
+        loop = trainer.fit_loop.epoch_loop
+        self._metrics = StepMetrics(trainer, self._run)
+        around(trainer.strategy, "configure_ddp")(lambda original: None)
+        if hasattr(loop, "_broadcast_sigterm_tensor"):
+            around(loop, "_broadcast_sigterm_tensor")(lambda original: None)
+        # Hooks of a batch, of a validation and of an epoch may all ask to stop.
+        after(loop, "advance", partial(self._agree_on_stop, trainer))
+        after(loop, "on_advance_end", partial(self._agree_on_stop, trainer))
+        after(trainer.fit_loop, "on_advance_end", partial(self._agree_on_stop, trainer))
+        signals = trainer._signal_connector
+        self._requeue = signals._slurm_sigusr_handler_fn
+        around(signals, "_sigterm_notifier_fn")(partial(self._defer_signal, "SIGTERM"))
+        around(signals, "_slurm_sigusr_handler_fn")(partial(self._defer_signal, "requeue"))
+
+    def _defer_signal(self, reason: str, original: Callable[..., None], *args: object) -> None:
+        """Makes a signal at any rank take effect at all ranks after the same step, if they are training."""
+        if not self._run.interrupt(reason):
+            original(*args)
+
+    def _begin_run(self, trainer: Trainer) -> None:
+        super()._begin_run(trainer)
+        self._all_stop = False
+        self._checkpointing.stops_together = False
+        self._run.listen()
+        if self._run.has_extra_steps:
+            self._extra_steps = ExtraSteps(trainer)
+
+    def on_train_batch_start(self, trainer: Trainer, module: object, batch: object, batch_idx: int) -> None:
+        if not self._is_set_up:
+            return
+        self._metrics.begin_batch()
+        if batch_idx == 0:  # SWA puts its average into the model for a last epoch
+            self._run.averaging.find_swaps()
+
+    def on_train_batch_end(self, trainer: Trainer, *args: object) -> None:
+        if not self._is_set_up:
+            return
+        self._metrics.in_batch = False
+        super().on_train_batch_end(trainer, *args)
+        if any(_may_save_now(callback, trainer) for callback in trainer.checkpoint_callbacks):
+            self._metrics.reduce()
+
+    def _end_step(self, trainer: Trainer) -> None:
+        """Tells the run of the step, trains on while its message is late, and stops if all ranks do."""
+        run = self._run
+        run.end_step(find_scaler(trainer))
+        while self._extra_steps is not None and run.is_late:
+            self._metrics.begin_batch()
+            self._extra_steps.take_step()
+            self._metrics.in_batch = False
+            run.end_step(find_scaler(trainer))
+        reason = run.poll_interruption()
+        if reason == "stop" or run.done:
+            trainer.should_stop = True
+            self._all_stop = True
+        if reason == "SIGTERM":
+            run.averaging.sync_learned("the checkpoint after SIGTERM")
+            self._checkpointing.stops_together = not run.averaging.has_lost_peer
+            trainer._signal_connector.received_sigterm = True
+        elif reason == "requeue":
+            self._requeue(signal.SIGUSR1, None)
+
+    def _agree_on_stop(self, trainer: Trainer) -> None:
+        """Postpones a stop that only some ranks have asked for, to a step at which all of them stop."""
+        if not trainer.should_stop:
+            self._all_stop = False
+        elif not self._all_stop:
+            self._all_stop = self._run.averaging.all_come("should_stop", "stop")
+            if not self._all_stop:
+                trainer.should_stop = False
+                self._run.interrupt("stop")
+
+    def on_train_epoch_end(self, *_: object) -> None:
+        if self._is_set_up:
+            self._metrics.in_batch = False  # a batch that is skipped or fails has no end
+            self._metrics.reduce()
+            self._run.restart_watch()
+
+    def on_exception(self, *_: object) -> None:
+        if self._is_set_up:
+            self._metrics.in_batch = False
+            self._run.stop_listening()
+
+    def on_validation_start(self, trainer: Trainer, *_: object) -> None:
+        if self._is_set_up and trainer.state.fn == "fit" and not trainer.sanity_checking:
+            self._run.averaging.sync_learned("validation")
+            self._metrics.reduce()
+
+    def on_validation_end(self, *_: object) -> None:
+        self._run.restart_watch()
+
+    def on_train_end(self, *_: object) -> None:
+        self._run.averaging.sync_learned("the end of training")
+
+    def _end_run(self) -> None:
+        self._run.averaging.sync("the end of training")  # callbacks may have put in each rank's own average
+        self._extra_steps = None
+        super()._end_run()
 
 
-def _parts(trainer: Any) -> checkpoints.Parts:
-    schedulers = [each.scheduler for each in trainer.lr_scheduler_configs]
-    return checkpoints.Parts(trainer.optimizers, _scaler(trainer), schedulers)
-
-
-def _own_file(checkpoint: Any, trainer: Any) -> str:
-    """Returns the path of this rank's own state, beside the checkpoint or, for a symlink, its target."""
-    path = os.path.realpath(checkpoint) if os.path.islink(checkpoint) else os.fspath(checkpoint)
-    folder, name = os.path.split(path)
-    if name.startswith("hpc_ckpt_"):  # Lightning reads all digits after this as the checkpoint's number
-        return os.path.join(folder, f"dance_rank{trainer.global_rank}.{name.removesuffix('.ckpt')}")
-    return f"{path}.dance_rank{trainer.global_rank}"
+def _may_save_now(callback: object, trainer: Trainer) -> bool:
+    """Returns whether a `ModelCheckpoint` may look at the metrics of this step."""
+    if getattr(callback, "_train_time_interval", None) is not None:  # the ranks meet in every step anyway
+        return True
+    interval = getattr(callback, "_every_n_train_steps", 0)
+    return bool(interval and trainer.global_step % interval == 0)

@@ -2,139 +2,213 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sized
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import partial
 from itertools import chain
-from typing import Any
+from typing import Literal
 
 import torch
 import torch.distributed as dist
+from accelerate import Accelerator
 from accelerate.data_loader import BatchSamplerShard, DataLoaderShard, IterableDatasetShard
 from accelerate.utils import recursively_apply, send_to_device
-from torch.utils.data import BatchSampler, IterableDataset
+from torch.utils.data import BatchSampler, DataLoader, IterableDataset
 
 from dance.integrations.extra_batches import draw_extra_batches
-from dance.integrations.own_data import RANDOM, Shares
+from dance.integrations.own_data import RANDOM, Shares, compare_datasets, compare_streams
 from dance.integrations.patching import around
 from dance.integrations.run import Run
 
 _MOST_UNUSED = 1024  # batches in a row without a step; a loop may accumulate gradients by itself
 
 
+@dataclass(frozen=True)
+class _Pass:
+    """One pass over a loader; ``batches``, if given, replace those of the loader."""
+
+    evaluates: bool
+    batches: Iterable[object] | None = None
+
+
+@dataclass(frozen=True)
+class _Dispatcher:
+    """A second loader of a stream, with which rank 0 reads it for all ranks in an evaluation."""
+
+    loader: Iterable[object]
+    shares: Shares
+
+
 class Loaders:
     """Changes the loaders that ``accelerator`` prepares from now on.
 
     Attributes:
-        trains: Whether the loaders that are prepared now are for training. With None, a pass over a loader is
-            an evaluation if all trained models are in evaluation mode when it begins.
+        purpose: That of the loaders that are prepared now. With None, a pass over a loader is an evaluation
+            if all trained models are in evaluation mode when it begins.
         has_own_stream: Whether the ranks train on different streams, whose epochs may end at different steps.
     """
 
-    def __init__(self, accelerator: Any, run: Run) -> None:
-        self._accelerator, self._run = accelerator, run
-        self.trains: bool | None = None
+    def __init__(self, accelerator: Accelerator, run: Run) -> None:
+        self.purpose: Literal["training", "evaluation"] | None = None
         self.has_own_stream = False
+        self._accelerator = accelerator
+        self._run = run
         around(accelerator, "prepare_data_loader")(self._prepare)
         around(accelerator, "gather_for_metrics")(self._gather_for_metrics)
         around(accelerator, "skip_first_batches")(_skip_first_batches)
 
-    def _prepare(self, former: Callable[..., Any], loader: Any, *args: Any, **options: Any) -> Any:
-        accelerator, run, trains = self._accelerator, self._run, self.trains
-        config, dispatched = accelerator.dataloader_config, None
+    def _prepare(
+        self,
+        original: Callable[..., DataLoaderShard],
+        loader: DataLoader[object],
+        *args: object,
+        **kwargs: object,
+    ) -> DataLoaderShard:
+        prepare = partial(original, loader, *args, **kwargs)
+        if self._accelerator.dispatch_batches or getattr(loader, "_is_accelerate_prepared", False):
+            return prepare()
+        if isinstance(loader.dataset, IterableDataset):
+            return self._prepare_stream(prepare, loader.dataset)
+        with self._without_dispatch():
+            prepared = prepare()
+        self._divide_examples(prepared)
+        return self._follow_passes(prepared)
 
-        def prepared(dispatches: bool | None) -> Any:
-            given, config.dispatch_batches = config.dispatch_batches, dispatches
-            try:
-                return former(loader, *args, **options)
-            finally:
-                config.dispatch_batches = given
+    def _prepare_stream(
+        self, prepare: Callable[[], DataLoaderShard], stream: IterableDataset[object]
+    ) -> DataLoaderShard:
+        """Prepares the loader of a stream, which by default rank 0 reads and *dispatches* to the others."""
+        # A Trainer needs max_steps for a stream without a length.
+        has_fixed_steps = self.purpose == "evaluation" or (
+            self.purpose == "training" and not isinstance(stream, Sized)
+        )
+        shares = compare_streams(self._run, stream, has_fixed_steps=has_fixed_steps)
+        would_dispatch = self._accelerator.dispatch_batches is None
+        if self.purpose == "evaluation":
+            self._warn_of_evaluation(shares)
+            return prepare()
+        is_read_by_all = shares.has_own_data or (self._run.is_local and would_dispatch)
+        if not is_read_by_all:
+            return prepare()
+        dispatcher = None
+        if self.purpose is None and would_dispatch:
+            dispatcher = _Dispatcher(prepare(), shares)
+            self._accelerator._dataloaders.pop()
+        with self._without_dispatch():
+            prepared = prepare()
+        self._divide_stream(prepared, stream, shares)
+        return self._follow_passes(prepared, dispatcher)
 
-        if config.dispatch_batches or getattr(loader, "_is_accelerate_prepared", False):
-            return former(loader, *args, **options)
-        if not isinstance(loader.dataset, IterableDataset):
-            result = prepared(False)
-            self._divide_examples(result)
-        else:
-            shares = run.shares_of(loader.dataset, None)
-            is_default = config.dispatch_batches is None
-            if trains is False or not (shares.is_own or (run.is_local and is_default)):
-                self._warn_of_evaluation(shares)
-                return former(loader, *args, **options)
-            if trains is None and is_default:
-                dispatched = prepared(None)
-                accelerator._dataloaders.pop()
-            result = prepared(False)
-            self._divide_stream(result, loader.dataset, shares)
+    @contextmanager
+    def _without_dispatch(self) -> Iterator[None]:
+        config = self._accelerator.dataloader_config
+        setting = config.dispatch_batches
+        config.dispatch_batches = False
+        try:
+            yield
+        finally:
+            config.dispatch_batches = setting
 
-        def begin() -> tuple[bool, Any]:
-            if trains is not None or not run.models or any(each.training for each in run.models):
-                return trains is False, None
-            run.sync_if_all("an evaluation")
-            if dispatched is not None:
-                self._warn_of_evaluation(shares)
-            return True, dispatched
+    def _follow_passes(
+        self, prepared: DataLoaderShard, dispatcher: _Dispatcher | None = None
+    ) -> DataLoaderShard:
+        """Replaces the loader that was prepared last by one that tells when a pass over it begins."""
+        if type(prepared) is not DataLoaderShard:
+            return prepared
+        loader = _Loader.convert(prepared, partial(self._begin_pass, self.purpose, dispatcher))
+        self._accelerator._dataloaders[-1] = loader
+        if self.purpose is None and self._run.has_extra_steps:  # the program's own loop takes them
+            loader.extension = _Extension(loader, self._run)
+        return loader
 
-        if type(result) is DataLoaderShard:
-            result = accelerator._dataloaders[-1] = _Loader.of(result, begin)
-            if trains is None and run.has_extra_steps:  # the program's own loop takes them
-                result.extension = _Extension(result, run)
-        return result
+    def _begin_pass(self, purpose: str | None, dispatcher: _Dispatcher | None) -> _Pass:
+        """Returns what a pass is for. Averages the models before an evaluation in the program's own loop."""
+        if purpose is not None:
+            return _Pass(evaluates=purpose == "evaluation")
+        run = self._run
+        if not run.models or any(model.training for model in run.models):
+            run.averaging.find_swaps()  # the program may train on from weights that it has put in
+            return _Pass(evaluates=False)
+        run.averaging.sync_if_all("an evaluation")
+        if dispatcher is None:
+            return _Pass(evaluates=True)
+        self._warn_of_evaluation(dispatcher.shares)
+        return _Pass(evaluates=True, batches=dispatcher.loader)
 
-    def _divide_examples(self, loader: Any) -> None:
-        base = getattr(loader, "base_dataloader", loader)
+    def _divide_examples(self, loader: DataLoaderShard) -> None:
+        """Replaces Accelerate's division of a dataset among all ranks, if they have data of their own."""
+        base_loader = getattr(loader, "base_dataloader", loader)
         for name in ("batch_sampler", "sampler"):
-            if isinstance(shard := getattr(base, name, None), BatchSamplerShard):
-                shares = self._run.shares_of(base.dataset, _OwnBatches.size_of(shard.batch_sampler))
-                if shares.is_own:
-                    vars(base)[name] = _OwnBatches(shard, shares)  # a DataLoader refuses setattr
-                    loader._drop_last = True  # so that Accelerate does not cut the last gather
+            shard = getattr(base_loader, name, None)
+            if not isinstance(shard, BatchSamplerShard):
+                continue
+            shares = compare_datasets(self._run, base_loader.dataset, _count_units(shard.batch_sampler))
+            if shares.has_own_data:
+                vars(base_loader)[name] = _OwnBatches(shard, shares)  # a DataLoader refuses setattr
+                loader._drop_last = True  # so that Accelerate does not cut the last gather
 
-    def _divide_stream(self, loader: Any, dataset: Any, shares: Shares) -> None:
+    def _divide_stream(
+        self, loader: DataLoaderShard, stream: IterableDataset[object], shares: Shares
+    ) -> None:
         """Gives the ranks with one stream its batches in turn; whole files would differ in length."""
-        base, (index, count) = loader.base_dataloader, shares.place(dist.get_rank())
-        if count > 1:
-            dataset = IterableDatasetShard(dataset, base.batch_size or 1, base.drop_last, count, index)
-        vars(base)["dataset"] = dataset
-        if shares.is_own:
-            self.has_own_stream, loader.rng_types = True, None
-        if shares.names[dist.get_rank()] == RANDOM:
-            self._run.warn_once(
+        base_loader = loader.base_dataloader
+        rank = dist.get_rank()
+        index, num_readers = shares.locate(rank)
+        if num_readers > 1:
+            batch_size = base_loader.batch_size or 1
+            stream = IterableDatasetShard(stream, batch_size, base_loader.drop_last, num_readers, index)
+        vars(base_loader)["dataset"] = stream
+        if shares.has_own_data:
+            self.has_own_stream = True
+            loader.rng_types = None  # no broadcast when a pass begins, which may be at different steps
+        if shares.labels[rank] == RANDOM:
+            self._run.notices.warn_once(
                 "the stream gives other examples whenever it is read. Each rank reads it and keeps one batch "
-                f"in {count}, so if it shuffles, an epoch misses some examples and repeats others; seed it "
-                "alike at all ranks, pass own_data=True to read all of it at each rank, or set "
+                f"in {num_readers}, so if it shuffles, an epoch misses some examples and repeats others; "
+                "seed it alike at all ranks, pass own_data=True to read all of it at each rank, or set "
                 "dispatch_batches=True"
             )
 
     def _warn_of_evaluation(self, shares: Shares) -> None:
-        if shares.is_own and self._accelerator.dispatch_batches is None:
-            self._run.warn_once(
+        if shares.has_own_data and self._accelerator.dispatch_batches is None:
+            self._run.notices.warn_once(
                 "the ranks have different streams to evaluate on, but only that of rank 0 is used, and sent "
                 "to the others; to use all, pass datasets with a length"
             )
 
-    def _gather_for_metrics(self, former: Callable[..., Any], *args: Any, **options: Any) -> Any:
+    def _gather_for_metrics(self, original: Callable[..., object], *args: object, **kwargs: object) -> object:
         """Leaves out the examples that ranks with less data repeat."""
-        gathered, loader = former(*args, **options), self._accelerator.gradient_state.active_dataloader
+        gathered = original(*args, **kwargs)
+        loader = self._accelerator.gradient_state.active_dataloader
         if type(loader) is not _Loader or not loader.evaluates:
             return gathered
-        batches = loader.batch_sampler or loader.sampler
-        if not isinstance(batches, _OwnBatches) or not batches.has_examples:
+        sampler = loader.batch_sampler or loader.sampler
+        if not isinstance(sampler, _OwnBatches) or not sampler.divides_examples:
             return gathered
-        rows = batches.shares.new_rows(loader.position, batches.width)
-        whole = batches.width * batches.num_processes
-        if isinstance(gathered, list) and len(gathered) == whole and not torch.is_tensor(gathered[0]):
-            return [gathered[row] for row in rows]
-        return recursively_apply(lambda each: each[rows] if len(each) == whole else each, gathered)
+        new_rows = sampler.shares.find_new_rows(loader.position, sampler.units_per_step)
+        num_rows = sampler.units_per_step * sampler.num_processes
+        if isinstance(gathered, list) and len(gathered) == num_rows and not torch.is_tensor(gathered[0]):
+            return [gathered[row] for row in new_rows]
+
+        def select_rows(tensor: torch.Tensor) -> torch.Tensor:
+            return tensor[new_rows] if len(tensor) == num_rows else tensor
+
+        return recursively_apply(select_rows, gathered)
 
 
-def _skip_first_batches(former: Callable[..., Any], dataloader: Any, num_batches: int = 0) -> Any:
-    rest = former(dataloader, num_batches)
+def _skip_first_batches(
+    original: Callable[..., DataLoaderShard], dataloader: DataLoaderShard, num_batches: int = 0
+) -> DataLoaderShard:
+    """Keeps the batches of extra steps in the loader that resumes an epoch."""
+    remainder = original(dataloader, num_batches)
     if type(dataloader) is _Loader and dataloader.extension is not None:
-        rest = _Loader.of(rest, dataloader.begin_pass)
-        rest.extension = dataloader.extension
-    return rest
+        remainder = _Loader.convert(remainder, dataloader.begin_pass)
+        remainder.extension = dataloader.extension
+    return remainder
 
 
-def check_has_extra_batches(loader: Any) -> None:
+def check_has_extra_batches(loader: object) -> None:
     """Raises ValueError for a prepared ``loader`` whose epoch extra steps would end early at fast ranks."""
     if loader is not None and type(loader) is not _Loader:
         raise ValueError(
@@ -146,13 +220,13 @@ def check_has_extra_batches(loader: Any) -> None:
 class _Extension:
     """The batches that a loader inserts for extra steps."""
 
-    def __init__(self, loader: Any, run: Run) -> None:
+    def __init__(self, loader: DataLoaderShard, run: Run) -> None:
         self._run = run
         self._device = loader.device
         self._gradient_state = loader.gradient_state
         self._batches = draw_extra_batches(loader)
 
-    def draw_while_late(self) -> Iterator[Any]:
+    def draw_while_late(self) -> Iterator[object]:
         """Yields batches while the message is late, unless the loop takes no steps with them."""
         unused = 0
         while self._run.is_late and unused < max(_MOST_UNUSED, self._gradient_state.num_steps):
@@ -163,26 +237,29 @@ class _Extension:
 
 
 class _Loader(DataLoaderShard):  # type: ignore[misc]
-    """A prepared loader that asks ``begin`` whether a pass evaluates, and which loader replaces it then."""
+    """A prepared loader that calls ``begin_pass`` before each pass, and knows its ``position`` in that."""
 
-    begin_pass: Callable[[], tuple[bool, Any]]
+    begin_pass: Callable[[], _Pass]
     end_of_dataloader: bool
     rng_types: list[str] | None
     extension: _Extension | None = None
-    evaluates, position = False, 0
+    evaluates = False
+    position = 0
 
     @classmethod
-    def of(cls, loader: Any, begin: Callable[[], tuple[bool, Any]]) -> _Loader:
-        made: _Loader = cls.__new__(cls)
-        made.__dict__.update(vars(loader), begin_pass=begin)
-        return made
+    def convert(cls, prepared: DataLoaderShard, begin_pass: Callable[[], _Pass]) -> _Loader:
+        loader: _Loader = cls.__new__(cls)
+        vars(loader).update(vars(prepared), begin_pass=begin_pass)
+        return loader
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
         return {name: value for name, value in vars(self).items() if name not in ("begin_pass", "extension")}
 
-    def __iter__(self) -> Iterator[Any]:
-        self.evaluates, other = self.begin_pass()
-        for position, batch in enumerate(super().__iter__() if other is None else other):
+    def __iter__(self) -> Iterator[object]:
+        this_pass = self.begin_pass()
+        self.evaluates = this_pass.evaluates
+        batches = super().__iter__() if this_pass.batches is None else this_pass.batches
+        for position, batch in enumerate(batches):
             self.position = position
             yield batch
             if self.extension is not None and not self.evaluates:
@@ -198,30 +275,40 @@ class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]
     """The batches of a rank with data of its own: full, and as many as at the rank with the most data.
 
     Attributes:
-        has_examples: Whether single examples are divided, or else the batches of a custom batch sampler.
-        width: How many of those a rank takes in a step.
+        divides_examples: Whether the units that ranks divide are single examples, or else the batches of a
+            custom batch sampler.
+        units_per_step: How many of those a rank takes in a step.
     """
 
-    def __init__(self, shard: Any, shares: Shares) -> None:
-        self.__dict__.update(vars(shard))
-        self.shares, self.has_examples = shares, type(self.batch_sampler) is BatchSampler
-        divisor = self.num_processes if self.split_batches else 1
-        self.width: int = self.batch_size // divisor if self.has_examples else 1
-
-    @staticmethod
-    def size_of(batches: Any) -> int:
-        """Returns the number of examples in ``batches``, or of the batches of a custom batch sampler."""
-        if type(batches) is not BatchSampler:
-            return len(batches)
-        return len(batches) * batches.batch_size if batches.drop_last else len(batches.sampler)  # type: ignore[arg-type]
+    def __init__(self, shard: BatchSamplerShard, shares: Shares) -> None:
+        vars(self).update(vars(shard))
+        self.shares = shares
+        self.divides_examples = type(self.batch_sampler) is BatchSampler
+        if not self.divides_examples:
+            self.units_per_step = 1
+        elif self.split_batches:
+            self.units_per_step = self.batch_size // self.num_processes
+        else:
+            self.units_per_step = self.batch_size
 
     def __len__(self) -> int:
-        return self.shares.steps(self.width)
+        return self.shares.count_steps(self.units_per_step)
 
-    def __iter__(self) -> Iterator[Any]:
-        units = [*(chain.from_iterable(self.batch_sampler) if self.has_examples else self.batch_sampler)]
-        index, count = self.shares.place(self.process_index)
+    def __iter__(self) -> Iterator[object]:
+        units = list(self.batch_sampler)
+        if self.divides_examples:
+            units = list(chain.from_iterable(units))
+        index, num_readers = self.shares.locate(self.process_index)
         for step in range(len(self)):
-            first = (step * count + index) * self.width
-            batch = [units[each % len(units)] for each in range(first, first + self.width)]
-            yield batch if self.has_examples else batch[0]
+            first = (step * num_readers + index) * self.units_per_step
+            step_units = [units[(first + offset) % len(units)] for offset in range(self.units_per_step)]
+            yield step_units if self.divides_examples else step_units[0]
+
+
+def _count_units(batch_sampler: Sized) -> int:
+    """Returns the number of examples in ``batch_sampler``, or of batches if it is a custom one."""
+    if type(batch_sampler) is not BatchSampler:
+        return len(batch_sampler)
+    if batch_sampler.drop_last:
+        return len(batch_sampler) * batch_sampler.batch_size
+    return len(batch_sampler.sampler)  # type: ignore[arg-type]

@@ -2,18 +2,17 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import torch.distributed as dist
+from accelerate import Accelerator
 from accelerate.state import AcceleratorState, PartialState
 from accelerate.utils import DistributedType
 
-from dance.distributed.torch_internals import store_of
+from dance.distributed.torch_internals import Store, store_of
 
-_STORES: list[Any] = []  # of default groups that were left: `Members` may use the same server
+_STORES: list[Store] = []  # of default groups that were left: `Members` may use the same server
 
 
-def leave_default_group(accelerator: Any) -> None:
+def leave_default_group(accelerator: Accelerator) -> None:
     """Makes ``accelerator`` that of a single process, so that none of its collectives needs a lost node."""
     if accelerator.distributed_type.value in ("FSDP", "DEEPSPEED", "MEGATRON_LM"):
         raise ValueError(

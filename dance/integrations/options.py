@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import inspect
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from difflib import get_close_matches
 from typing import Any
 
@@ -15,41 +15,64 @@ from dance.local_sgd.arguments import as_codec, check_arguments, check_extra_ste
 from dance.local_sgd.limits import Limits
 
 
-def names_of(function: Callable[..., Any]) -> set[str]:
+def _list_options(function: Callable[..., object]) -> set[str]:
     """Returns the names of the options of a class or function that compresses a model."""
     return inspect.signature(function).parameters.keys() - {"parameters", "module"}
 
 
-def checked(codec: Any, every: Any, options: Mapping[str, Any]) -> dict[str, Any]:
+def check_options(codec: Any, every: Any, options: Mapping[str, Any]) -> dict[str, Any]:
     """Returns the keyword arguments of `LocalSGD` or, without ``every``, those for gradients."""
-    local, gradients = names_of(LocalSGD), names_of(CompressionState) | names_of(dance.fsdp.attach)
-    known, others = (gradients, local) if every is None else (local, gradients)
-    for name in options.keys() - known - {"own_data"}:
-        remedy = f"there are {', '.join(get_close_matches(name, {*known, 'own_data'}) or sorted(known))}"
-        if name in others:
-            remedy = "it needs every=..." if every is None else "it is for gradients, so leave every out"
-        raise ValueError(f"attach: unknown option {name!r}; {remedy}")
-    given = {**options, **({} if codec is None else {"codec": codec})}
-    if (own_data := given.pop("own_data", None)) not in (None, True, False):
+    _check_names(options.keys(), is_local=every is not None)
+    kwargs = dict(options)
+    own_data = kwargs.pop("own_data", None)
+    if own_data not in (None, True, False):
         raise ValueError(f"attach: expected own_data to be True, False or None, got {own_data!r}")
+    if codec is not None:
+        kwargs["codec"] = codec
     if every is None:
-        CompressionState(**{name: given[name] for name in given.keys() & names_of(CompressionState)})
-        return given
-    as_codec(codec)
-    get = given.get
-    limits = Limits.of(
-        get("steps", 1 if every == "auto" else None), get("deadline"), get("budget"), time.time()
-    )
-    check_arguments(every, get("delay"), get("decay"), get("outer_optimizer"), get("feedback", True), limits)
-    check_extra_steps(get("extra_steps", 0), every, get("delay"))
-    return given | {"every": every}
+        hook_names = kwargs.keys() & _list_options(CompressionState)
+        CompressionState(**{name: kwargs[name] for name in hook_names})  # its constructor checks them
+    else:
+        kwargs["every"] = every
+        _check_local_sgd_values(kwargs)
+    return kwargs
 
 
-def check_suits(options: Mapping[str, Any], *, sharded: bool) -> None:
+def _check_names(names: Iterable[str], *, is_local: bool) -> None:
+    local_names = _list_options(LocalSGD)
+    gradient_names = _list_options(CompressionState) | _list_options(dance.fsdp.attach)
+    valid_names = {"own_data"} | (local_names if is_local else gradient_names)
+    for name in names:
+        if name in valid_names:
+            continue
+        if name in local_names:
+            remedy = "it needs every=..."
+        elif name in gradient_names:
+            remedy = "it is for gradients, so leave every out"
+        else:
+            suggestions = get_close_matches(name, valid_names) or sorted(valid_names)
+            remedy = f"there are {', '.join(suggestions)}"
+        raise ValueError(f"attach: unknown option {name!r}; {remedy}")
+
+
+def _check_local_sgd_values(kwargs: Mapping[str, Any]) -> None:
+    every = kwargs["every"]
+    delay = kwargs.get("delay")
+    as_codec(kwargs.get("codec"))
+    steps = kwargs.get("steps", 1 if every == "auto" else None)  # the trainer may know them later
+    limits = Limits.of(steps, kwargs.get("deadline"), kwargs.get("budget"), time.time())
+    feedback = kwargs.get("feedback", True)
+    check_arguments(every, delay, kwargs.get("decay"), kwargs.get("outer_optimizer"), feedback, limits)
+    check_extra_steps(kwargs.get("extra_steps", 0), every, delay)
+
+
+def check_gradient_options(options: Mapping[str, object], *, sharded: bool) -> None:
     """Raises ValueError for an option for gradients that is only for the other kind of model."""
-    known = names_of(dance.fsdp.attach if sharded else CompressionState)
-    for name in options.keys() - known:
-        raise ValueError(
-            f"attach: the option {name!r} is not for a model under {'FSDP' if sharded else 'DDP'}; there are "
-            f"{', '.join(sorted(known))}"
-        )
+    valid_names = _list_options(dance.fsdp.attach if sharded else CompressionState)
+    wrapper = "FSDP" if sharded else "DDP"
+    for name in options:
+        if name not in valid_names:
+            raise ValueError(
+                f"attach: the option {name!r} is not for a model under {wrapper}; there are "
+                f"{', '.join(sorted(valid_names))}"
+            )

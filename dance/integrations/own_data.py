@@ -4,20 +4,28 @@ from __future__ import annotations
 
 import copy
 import hashlib
+import math
 import queue
 import random
+import re
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from itertools import islice
-from typing import Any
+from pathlib import PureWindowsPath
 
 import numpy as np
 import torch
-from torch.utils.data import IterableDataset
+import torch.distributed as dist
+from torch.utils.data import Dataset, IterableDataset
 
-_COMPARED = 4  # examples of each dataset
+from dance.integrations.run import Run
+
+_COMPARED_EXAMPLES = 4
+_PATH = re.compile(r"(/|~/|\.+/|[A-Za-z]:\\|\w+://).*|\S+/\S+\.\w+")
+# The fingerprints of data that changes whenever it is read, and of data that cannot be read safely.
 RANDOM = "random"
+_UNREADABLE = ""
 
 
 @dataclass(frozen=True)
@@ -25,76 +33,161 @@ class Shares:
     """How the ranks divide their data. Each sequence has an entry for each rank.
 
     Attributes:
-        names: Equal for ranks with the same data.
-        sizes: Examples or batches in each rank's dataset; None for a stream.
+        labels: Equal for the ranks that divide one dataset.
+        sizes: Examples or batches in each rank's dataset; empty for streams.
     """
 
-    names: Sequence[str]
-    sizes: Sequence[Any]
+    labels: Sequence[str]
+    sizes: Sequence[int] = ()
 
     @property
-    def is_own(self) -> bool:
-        """Whether not all ranks have the same data."""
-        return len({*self.names}) > 1
+    def has_own_data(self) -> bool:
+        """Whether not all ranks divide one dataset."""
+        return len(set(self.labels)) > 1
 
-    def place(self, rank: int) -> tuple[int, int]:
-        """Returns the index of ``rank`` among the ranks that have its data, and their number."""
-        return self.names[:rank].count(self.names[rank]), self.names.count(self.names[rank])
+    def locate(self, rank: int) -> tuple[int, int]:
+        """Returns the index of ``rank`` among the ranks that divide its data, and their number."""
+        label = self.labels[rank]
+        return self.labels[:rank].count(label), self.labels.count(label)
 
-    def steps(self, batch_size: int) -> int:
+    def count_steps(self, batch_size: int) -> int:
         """Returns the batches of the rank that needs most of them to read its share once."""
-        return int(max(-(-size // (self.place(r)[1] * batch_size)) for r, size in enumerate(self.sizes)))
+        num_steps = 0
+        for rank, size in enumerate(self.sizes):
+            _, num_readers = self.locate(rank)
+            num_steps = max(num_steps, math.ceil(size / (num_readers * batch_size)))
+        return num_steps
 
-    def new_rows(self, step: int, batch_size: int) -> list[int]:
+    def find_new_rows(self, step: int, batch_size: int) -> list[int]:
         """Returns the rows, of all ranks' batches of ``step`` together, that do not repeat an example."""
         rows: list[int] = []
         for rank, size in enumerate(self.sizes):
-            index, count = self.place(rank)
-            left = min(size - (step * count + index) * batch_size, batch_size)
-            rows += range(rank * batch_size, rank * batch_size + left)
+            index, num_readers = self.locate(rank)
+            first_example = (step * num_readers + index) * batch_size
+            num_new = min(size - first_example, batch_size)
+            first_row = rank * batch_size
+            rows.extend(range(first_row, first_row + num_new))
         return rows
 
 
-def fingerprint(dataset: Any) -> str:
-    """Returns a digest of a few examples; `RANDOM` if they change, and "" if they cannot be read safely.
+def compare_datasets(run: Run, dataset: Dataset[object], size: int) -> Shares:
+    """Compares the ranks' datasets, of ``size`` examples or batches; all ranks call it.
 
-    The global random generators are seeded for the reading, and then restored.
+    Only the sizes and the option ``own_data`` decide. Examples may differ although the data is the same, as
+    when files are listed in another order, so they only give a warning.
     """
+    sizes = run.gather(size)
+    if run.own_data is None:
+        labels = [str(rank_size) for rank_size in sizes]
+        fingerprints = _gather_fingerprints(run, dataset)
+        if len(set(zip(labels, fingerprints, strict=True))) > len(set(labels)):
+            _warn_of_division(run, "datasets of equal length")
+    else:
+        labels = _label_by_option(run.own_data)
+    shares = Shares(labels, sizes)
+    if shares.has_own_data and 0 in sizes:
+        raise ValueError(f"attach: rank {sizes.index(0)} has no batch; give every rank some examples")
+    _announce(run, shares)
+    return shares
+
+
+def compare_streams(run: Run, stream: Dataset[object], *, has_fixed_steps: bool) -> Shares:
+    """Compares the ranks' streams; all ranks call it.
+
+    Their first examples decide only if the run ``has_fixed_steps``, so that they cannot change its length.
+    """
+    if run.own_data is not None:
+        labels = _label_by_option(run.own_data)
+    else:
+        labels = _gather_fingerprints(run, stream)
+        if len(set(labels)) > 1 and not has_fixed_steps:
+            _warn_of_division(run, "streams")
+            labels = _label_by_option(own_data=False)
+    shares = Shares(labels)
+    _announce(run, shares)
+    return shares
+
+
+def _label_by_option(own_data: bool) -> list[str]:
+    return [f"rank {rank}" if own_data else "common" for rank in range(dist.get_world_size())]
+
+
+def _warn_of_division(run: Run, kind: str) -> None:
+    run.notices.warn_once(
+        f"the ranks have {kind} whose examples differ, or are in another order. They are divided as if they "
+        "were one, so each rank reads only a part per epoch; pass own_data=True if each has data of its own, "
+        "or else own_data=False"
+    )
+
+
+def _announce(run: Run, shares: Shares) -> None:
+    if not shares.has_own_data or not run.notices.is_first("own data"):
+        return
+    finding = "the ranks have different datasets"
+    if len(set(shares.sizes)) > 1:
+        finding += f" of {', '.join(map(str, shares.sizes))} examples; smaller ones repeat within an epoch"
+    run.notices.say(f"{finding}. Each is used whole; own_data=False divides them as if they were one")
+
+
+def _gather_fingerprints(run: Run, dataset: Dataset[object]) -> list[str]:
+    """Returns the fingerprint of each rank's data; all are equal if any cannot be compared."""
+    fingerprints: list[str] = run.gather(_take_fingerprint(dataset))
+    for incomparable in (RANDOM, _UNREADABLE):
+        if incomparable in fingerprints:
+            return [incomparable] * len(fingerprints)
+    return fingerprints
+
+
+def _take_fingerprint(dataset: Dataset[object]) -> str:
+    """Returns a digest of a few examples, or else `RANDOM` or `_UNREADABLE`."""
     is_stream = isinstance(dataset, IterableDataset)
-    parts = (dataset, *getattr(dataset, "__dict__", {}).values())
-    if is_stream and any(isinstance(each, (Iterator, queue.Queue)) for each in parts):
-        return ""  # reading would use up examples
-    digests = set()
+    sources = [dataset, *getattr(dataset, "__dict__", {}).values()]
+    if is_stream and any(isinstance(source, (Iterator, queue.Queue)) for source in sources):
+        return _UNREADABLE  # reading would use up examples
+    second_seed = 1 if is_stream else 0  # a stream's order may be random, a list's is not
     try:
-        for seed in (0, int(is_stream)):  # a stream's order may be random, a list's is not
-            with _seeded(seed):
-                if is_stream:
-                    examples = [*islice(copy.copy(dataset), _COMPARED)]
-                else:
-                    last = len(dataset) - 1
-                    examples = [dataset[last * i // (_COMPARED - 1)] for i in range(_COMPARED)]
-            digests.add(hashlib.sha256(b"\0".join(_bytes_of(examples))).hexdigest()[:16])
+        first_digest = _digest_examples(dataset, seed=0)
+        second_digest = _digest_examples(dataset, seed=second_seed)
     except Exception:  # such as a dataset that works only in the loader's workers, which report true faults
-        return ""
-    return digests.pop() if len(digests) == 1 else RANDOM
+        return _UNREADABLE
+    return first_digest if first_digest == second_digest else RANDOM
 
 
-def _bytes_of(value: Any) -> Iterator[bytes]:
+def _digest_examples(dataset: Dataset[object], *, seed: int) -> str:
+    with _seeded(seed):
+        if isinstance(dataset, IterableDataset):
+            examples = list(islice(copy.copy(dataset), _COMPARED_EXAMPLES))
+        else:
+            last_index = len(dataset) - 1  # type: ignore[arg-type]
+            indices = np.linspace(0, last_index, _COMPARED_EXAMPLES, dtype=int).tolist()
+            examples = [dataset[index] for index in indices]
+    return hashlib.sha256(b"\0".join(_serialize(examples))).hexdigest()[:16]
+
+
+def _serialize(value: object) -> Iterator[bytes]:
+    """Yields the bytes of all numbers and texts in ``value``, without the folders of paths."""
     if isinstance(value, torch.Tensor):
-        yield np.from_dlpack(value.detach().cpu().flatten().contiguous().view(torch.uint8)).tobytes()
+        flat = value.detach().cpu().flatten().contiguous()
+        yield np.from_dlpack(flat.view(torch.uint8)).tobytes()
+    elif isinstance(value, str) and _PATH.fullmatch(value):
+        yield PureWindowsPath(value).name.encode()  # it accepts both separators
     elif isinstance(value, (str, bytes, int, float)):
         yield repr(value).encode()
-    elif isinstance(value, (Mapping, Sequence)):
-        items = [value[key] for key in sorted(value, key=str)] if isinstance(value, Mapping) else value
-        for each in items:
-            yield from _bytes_of(each)
+    elif isinstance(value, Mapping):
+        for key in sorted(value, key=str):
+            yield from _serialize(value[key])
+    elif isinstance(value, Sequence):
+        for element in value:
+            yield from _serialize(element)
     elif hasattr(value, "tobytes") and getattr(value, "dtype", None) != np.dtype(object):  # arrays and images
         yield value.tobytes()
 
 
 @contextmanager
 def _seeded(seed: int) -> Iterator[None]:
-    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002 - datasets use it
+    """Seeds the global random generators within the block, and then restores them."""
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002 - datasets use it
     try:
         with torch.random.fork_rng(devices=[]):
             random.seed(seed)
@@ -102,5 +195,5 @@ def _seeded(seed: int) -> Iterator[None]:
             torch.default_generator.manual_seed(seed)
             yield
     finally:
-        random.setstate(python)
-        np.random.set_state(numpy)  # noqa: NPY002
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002

@@ -3,19 +3,27 @@
 from __future__ import annotations
 
 import logging
+import os
 import sys
 from collections.abc import Mapping
 from typing import Any
 
 import torch
 
+from dance.base.snapshot import rank_and_world
+from dance.ddp import CompressionState
 from dance.distributed.connections import link_stats
 from dance.distributed.settings_check import codec_in_words
 from dance.fsdp import Compression
+from dance.integrations.patching import warn
 from dance.local_sgd import LocalSGD
+from dance.local_sgd.overheads import NEGLIGIBLE_NBYTES
+
+State = LocalSGD | CompressionState | Compression
 
 _LOG = logging.getLogger("dance.integrations")
-TAKE_TEXTS = ("tensorboard", "wandb")  # trackers that log strings without a warning
+_NEGLIGIBLE_SHARE = 0.05
+TEXT_TRACKERS = ("tensorboard", "wandb")  # trackers that log strings without a warning
 _LOGGED = (
     "bytes_sent",
     "ddp_bytes",
@@ -42,17 +50,48 @@ def say(text: str) -> None:
         print(f"dance: {text}", file=sys.stderr, flush=True)
 
 
-def figures_of(state: Any) -> dict[str, Any]:
+class Notices:
+    """A run's warnings and lines. Lines appear at the first rank of each machine, or ``at_every_rank``."""
+
+    def __init__(self, *, at_every_rank: bool) -> None:
+        self._at_every_rank = at_every_rank
+        self._topics: set[str] = set()
+
+    def say(self, text: str) -> None:
+        rank, _ = rank_and_world()
+        if self._at_every_rank or os.environ.get("LOCAL_RANK", str(rank)) == "0":
+            say(text)
+
+    def has_told(self, topic: str) -> bool:
+        return topic in self._topics
+
+    def is_first(self, topic: str) -> bool:
+        """Notes ``topic``, and returns whether it is new."""
+        is_new = topic not in self._topics
+        self._topics.add(topic)
+        return is_new
+
+    def warn_once(self, text: str, *, topic: str | None = None) -> None:
+        """Warns, unless there was a warning on this ``topic``, which by default is the text."""
+        if self.is_first(topic or text):
+            warn(text)
+
+
+def figures_of(state: State) -> dict[str, Any]:
     """Returns the known figures of one model's state."""
+    figures: dict[str, Any]
     if isinstance(state, LocalSGD):
-        return {name: each for name, each in state.stats().items() if each is not None}
-    if isinstance(state, Compression):
-        sent, raw = sum(state.bytes_sent.values()), sum(state.raw_bytes.values())
+        figures = state.stats()
     else:
-        totals = state.stats()
-        sent, raw = totals["bytes_sent"], totals["raw_bytes"]
-    link = {name: value for name, value in link_stats(None).items() if value is not None}
-    return {"bytes_sent": int(sent), "ddp_bytes": int(raw), "codec": codec_in_words(state.codec), **link}
+        figures = {"codec": codec_in_words(state.codec), **link_stats(None)}
+        if isinstance(state, Compression):
+            figures["bytes_sent"] = int(sum(state.bytes_sent.values()))
+            figures["ddp_bytes"] = int(sum(state.raw_bytes.values()))
+        else:
+            totals = state.stats()
+            figures["bytes_sent"] = int(totals["bytes_sent"])
+            figures["ddp_bytes"] = int(totals["raw_bytes"])
+    return {name: value for name, value in figures.items() if value is not None}
 
 
 def logged(figures: Mapping[str, Any], *, texts: bool) -> dict[str, Any]:
@@ -65,34 +104,56 @@ def logged(figures: Mapping[str, Any], *, texts: bool) -> dict[str, Any]:
     return entries
 
 
-def first_line(model: torch.nn.Module, state: Any, options: Mapping[str, Any], ranks: int) -> str:
+def first_line(model: torch.nn.Module, state: State, options: Mapping[str, object], num_ranks: int) -> str:
     """Returns the line that says what will be sent, and how often."""
-    count = sum(each.numel() for each in model.parameters() if each.requires_grad)
-    given, what = options.get("codec"), f"{count:,} parameters"
-    codec = given if isinstance(given, str) else codec_in_words(state.codec)
+    numel = sum(param.numel() for param in model.parameters() if param.requires_grad)
+    codec = options.get("codec")
+    if not isinstance(codec, str):
+        codec = codec_in_words(state.codec)
     if not isinstance(state, LocalSGD):
-        return f"{ranks} ranks send the gradients of {what} in every step, with codec {codec}"
+        return (
+            f"{num_ranks} ranks send the gradients of {numel:,} parameters in every step, with codec {codec}"
+        )
     if options["every"] == "auto":
-        when = "at an interval that they choose"
+        interval = "at an interval that they choose"
+    elif state.every > 1:
+        interval = f"every {state.every} steps"
     else:
-        when = f"every {state.every} steps" if state.every > 1 else "in every step"
+        interval = "in every step"
+    line = f"local SGD: {num_ranks} ranks average {numel:,} parameters {interval}, with codec {codec}"
     if options.get("low_rank"):
-        codec += f" as factors of rank {options['low_rank']}"
-    delay = f" and delay={state.delay}" if options.get("delay") else ""
-    rate = "; scale_lr raises the learning rate of optimizers like Adam" if options.get("scale_lr") else ""
-    return f"local SGD: {ranks} ranks average {what} {when}, with codec {codec}{delay}{rate}"
+        line += f" as factors of rank {options['low_rank']}"
+    if options.get("delay"):
+        line += f" and delay={state.delay}"
+    if options.get("scale_lr"):
+        line += "; scale_lr raises the learning rate of optimizers like Adam"
+    return line
 
 
-def last_line(figures: Mapping[str, Any], *, sharded: bool) -> str:
-    """Returns the line that compares the bytes with those of uncompressed gradients."""
-    sent, usual = figures["bytes_sent"], figures["ddp_bytes"]
-    ratio = f" ({usual / sent:,.1f} times as much)" if sent else ""
-    waited = f"; it waited {figures['wait_s']:,.1f} s for messages" if "wait_s" in figures else ""
+def last_line(figures: Mapping[str, float], other_nbytes: int, *, sharded: bool) -> str:
+    """Returns the line that compares the bytes with those of uncompressed gradients.
+
+    ``other_nbytes`` is what the kernel has counted beyond ``figures``. If it is much, both sides include it.
+    """
+    sent_nbytes = figures["bytes_sent"]
+    rival_nbytes = figures["ddp_bytes"]
+    has_other_traffic = other_nbytes > max(NEGLIGIBLE_NBYTES, _NEGLIGIBLE_SHARE * sent_nbytes)
+    if has_other_traffic:
+        sent_nbytes += other_nbytes
+        rival_nbytes += other_nbytes
     rival = "FSDP" if sharded else "DDP"
-    return f"this rank sent {_size(sent)}, where {rival} would have sent {_size(usual)}{ratio}{waited}"
+    line = f"this rank sent {_format_size(sent_nbytes)}"
+    line += f", where {rival} would have sent {_format_size(rival_nbytes)}"
+    if sent_nbytes:
+        line += f" ({rival_nbytes / sent_nbytes:,.1f} times as much)"
+    if has_other_traffic:
+        line += f"; both include {_format_size(other_nbytes)} for collectives of the program and the trainer"
+    if "wait_s" in figures:
+        line += f"; it waited {figures['wait_s']:,.1f} s for messages"
+    return line
 
 
-def _size(nbytes: float) -> str:
+def _format_size(nbytes: float) -> str:
     for unit in ("B", "kB", "MB", "GB"):
         if nbytes < 999.5:
             return f"{nbytes:.3g} {unit}"

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 import torch
 import torch.distributed as dist
 
+from dance.distributed.bypass import bypass
 from dance.fsdp.sites import separate_replicas
 from dance.integrations.patching import ANY_PROGRAM
+
+if TYPE_CHECKING:
+    from torch.distributed.device_mesh import DeviceMesh
+    from torch.distributed.tensor import DTensor
 
 WITHIN_SITES = (
     "shard the model within each site, as with ParallelismConfig(dp_replicate_size=SITES, "
@@ -17,28 +21,40 @@ WITHIN_SITES = (
 )
 
 
-def _meshes(model: torch.nn.Module) -> set[Any]:
-    return {each.device_mesh for each in model.parameters() if hasattr(each, "device_mesh")}
+def is_dtensor(value: object) -> TypeGuard[DTensor]:
+    """Returns whether ``value`` is a DTensor, without the slow import of that class."""
+    return hasattr(value, "device_mesh")
+
+
+def _find_meshes(model: torch.nn.Module) -> set[DeviceMesh]:
+    return {param.device_mesh for param in model.parameters() if is_dtensor(param)}
 
 
 def reshard(model: torch.nn.Module) -> int:
     """Frees the whole parameters that a forward pass leaves in place; returns the number of FSDP modules."""
-    modules: list[Any] = [each for each in model.modules() if hasattr(each, "_get_fsdp_state")]
-    for each in modules:
-        each.reshard()
-    return len(modules)
+    fsdp_modules: list[Any] = [module for module in model.modules() if hasattr(module, "_get_fsdp_state")]
+    for module in fsdp_modules:
+        module.reshard()
+    return len(fsdp_modules)
+
+
+def _has_fsdp_layout(param: DTensor) -> bool:
+    """Returns whether ``param`` is sharded over a 1-D mesh, or over each row of a 2-D one."""
+    is_replicated = [placement.is_replicate() for placement in param.placements]
+    return is_replicated in ([False], [True, False])
 
 
 def is_sharded(model: torch.nn.Module) -> bool:
     """Returns whether ``model`` is under FSDP2. Raises ValueError if it is divided in another way."""
-    modules = reshard(model)
-    kinds = {tuple(p.is_replicate() for p in getattr(each, "placements", ())) for each in model.parameters()}
-    if not kinds <= ({(), (False,), (True, False)} if modules else {()}) or len(_meshes(model)) > 1:
+    has_fsdp = reshard(model) > 0
+    dtensors = [param for param in model.parameters() if is_dtensor(param)]
+    is_only_fsdp = has_fsdp and all(map(_has_fsdp_layout, dtensors)) and len(_find_meshes(model)) == 1
+    if dtensors and not is_only_fsdp:
         raise ValueError(
             "attach: expected a whole model or one under FSDP2 or HSDP, got tensor or expert parallelism; "
             f"{ANY_PROGRAM}"
         )
-    return bool(modules)
+    return has_fsdp
 
 
 def adopt(model: torch.nn.Module, *, is_local: bool) -> None:
@@ -57,7 +73,7 @@ def site_of(model: torch.nn.Module) -> dist.ProcessGroup | None:
     """Returns the group over which ``model`` is sharded, if it is. Raises ValueError if that is all ranks."""
     if not is_sharded(model):
         return None
-    [mesh] = _meshes(model)
+    [mesh] = _find_meshes(model)
     if mesh.size() == dist.get_world_size():
         raise ValueError(
             f"attach: the model is sharded over all {mesh.size()} ranks, so none can take a step without the "
@@ -69,7 +85,7 @@ def site_of(model: torch.nn.Module) -> dist.ProcessGroup | None:
 
 def check_spans_all(model: torch.nn.Module) -> None:
     """Raises ValueError unless FSDP averages the gradients of ``model`` over all ranks."""
-    [mesh] = _meshes(model)
+    [mesh] = _find_meshes(model)
     if mesh.size() != dist.get_world_size():
         raise ValueError(
             f"attach: the model is sharded over {mesh.size()} of {dist.get_world_size()} ranks, so nothing "
@@ -77,57 +93,76 @@ def check_spans_all(model: torch.nn.Module) -> None:
         )
 
 
-def whole_state(model: torch.nn.Module, *, keeps: bool) -> dict[str, torch.Tensor]:
+def gather_state(model: torch.nn.Module, *, keeps: bool) -> dict[str, torch.Tensor]:
     """Gathers the state of a sharded ``model``; all ranks call it, and those that ``keeps`` get it."""
     state = {}
-    for name, each in model.state_dict().items():
-        whole = each.full_tensor() if hasattr(each, "device_mesh") else each
+    for name, tensor in model.state_dict().items():
+        with bypass():
+            full_tensor = tensor.full_tensor() if is_dtensor(tensor) else tensor
         if keeps:
-            state[name] = whole.cpu()
+            state[name] = full_tensor.cpu()
     return state
 
 
-def _shard_loaded(model: torch.nn.Module, state: dict[str, Any], prefix: str, *_: Any) -> None:
-    from torch.distributed.tensor import distribute_tensor
+def _shard_loaded(model: torch.nn.Module, state: dict[str, torch.Tensor], prefix: str, *_: object) -> None:
+    """Replaces the whole tensors in a ``state`` that ``model`` is about to load by this rank's shards."""
+    from torch.distributed.tensor import distribute_tensor  # slow, and needed only for sharded models
 
-    for name, own in model.state_dict(prefix=prefix).items():
-        if hasattr(own, "device_mesh") and name in state and not hasattr(state[name], "device_mesh"):
-            state[name] = distribute_tensor(state[name], own.device_mesh, own.placements, src_data_rank=None)
+    for name, target in model.state_dict(prefix=prefix).items():
+        if is_dtensor(target) and name in state and not is_dtensor(state[name]):
+            state[name] = distribute_tensor(
+                state[name], target.device_mesh, target.placements, src_data_rank=None
+            )
 
 
-def optimizer_state(optimizer: Any) -> dict[str, Any]:
+def list_parameters(optimizer: torch.optim.Optimizer) -> list[torch.Tensor]:
+    """Returns the parameters of ``optimizer``, in the order in which its state numbers them."""
+    return [param for group in optimizer.param_groups for param in group["params"]]
+
+
+def save_optimizer_state(optimizer: torch.optim.Optimizer) -> dict[str, Any]:
     """Returns the state of ``optimizer``, with this rank's shards as plain tensors."""
+    state_dict = optimizer.state_dict()
+    if not any(map(is_dtensor, list_parameters(optimizer))):
+        return state_dict
+    param_states = {}
+    for index, param_state in state_dict["state"].items():
+        param_states[index] = {key: _pack_shard(value) for key, value in param_state.items()}
+    return state_dict | {"state": param_states}
 
-    def plain(value: Any) -> Any:
-        if not hasattr(value, "device_mesh"):
-            return value
-        dims = [each.dim if each.is_shard() else None for each in value.placements]
-        return {"shard": value.to_local(), "dims": dims, "shape": [*value.shape], "stride": [*value.stride()]}
 
-    saved: dict[str, Any] = optimizer.state_dict()
-    if not any(hasattr(p, "device_mesh") for group in optimizer.param_groups for p in group["params"]):
-        return saved
-    return saved | {
-        "state": {i: {k: plain(v) for k, v in each.items()} for i, each in saved["state"].items()}
+def load_optimizer_state(optimizer: torch.optim.Optimizer, state_dict: dict[str, Any]) -> None:
+    """Loads a result of `save_optimizer_state`."""
+    params = list_parameters(optimizer)
+    if any(map(is_dtensor, params)):
+        param_states = {}
+        for index, param_state in state_dict["state"].items():
+            param_states[index] = {
+                key: _unpack_shard(value, params[index]) for key, value in param_state.items()
+            }
+        state_dict = state_dict | {"state": param_states}
+    optimizer.load_state_dict(state_dict)
+
+
+def _pack_shard(value: object) -> object:
+    """Returns a DTensor as a dictionary that loads without a process group, and other values as they are."""
+    if not is_dtensor(value):
+        return value
+    return {
+        "shard": value.to_local(),
+        "dims": [getattr(placement, "dim", None) for placement in value.placements],  # None: replicated
+        "shape": list(value.shape),
+        "stride": list(value.stride()),
     }
 
 
-def load_optimizer_state(optimizer: Any, saved: Mapping[str, Any]) -> None:
-    """Loads a result of `optimizer_state`."""
-    parameters = [each for group in optimizer.param_groups for each in group["params"]]
+def _unpack_shard(value: object, param: torch.Tensor) -> object:
+    """Reverses `_pack_shard`, on the mesh of ``param``."""
+    from torch.distributed.tensor import DTensor, Replicate, Shard  # slow, and needed only for sharded models
 
-    def shard(value: Any, parameter: Any) -> Any:
-        from torch.distributed.tensor import DTensor, Replicate, Shard
-
-        if not isinstance(value, dict) or "shard" not in value:
-            return value
-        places = [Replicate() if dim is None else Shard(dim) for dim in value["dims"]]
-        shape, stride = torch.Size(value["shape"]), tuple(value["stride"])
-        return DTensor.from_local(value["shard"], parameter.device_mesh, places, shape=shape, stride=stride)
-
-    if any(hasattr(each, "device_mesh") for each in parameters):
-        state = {
-            i: {k: shard(v, parameters[i]) for k, v in each.items()} for i, each in saved["state"].items()
-        }
-        saved = {**saved, "state": state}
-    optimizer.load_state_dict(saved)
+    if not isinstance(value, dict) or "shard" not in value or not is_dtensor(param):
+        return value
+    placements = [Replicate() if dim is None else Shard(dim) for dim in value["dims"]]
+    shape = torch.Size(value["shape"])
+    stride = tuple(value["stride"])
+    return DTensor.from_local(value["shard"], param.device_mesh, placements, shape=shape, stride=stride)

@@ -5,21 +5,24 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
-from typing import Any
 
 import torch
 import torch.distributed as dist
+from accelerate import Accelerator
+from transformers import Trainer
 from transformers.trainer_utils import PREFIX_CHECKPOINT_DIR
 from transformers.training_args import ParallelMode
 
+from dance.distributed.bypass import bypass
 from dance.integrations import checkpoints, report, sharded
-from dance.integrations.callbacks import DanceCallback, MembersCallback, is_own_work, parts_of
-from dance.integrations.gathers import watch_collectives
+from dance.integrations.callbacks import DanceCallback, MembersCallback, collect_parts, is_sharded_by_program
+from dance.integrations.gathers import Gathers
 from dance.integrations.loaders import Loaders
-from dance.integrations.patching import around, before, check_library
-from dance.integrations.preparing import enter, prepare_without_traffic
+from dance.integrations.patching import after, around, before, check_library
+from dance.integrations.preparing import Preparation, set_up_accelerator
 from dance.integrations.run import Run
 
+_TOKEN_COUNTERS = ("_get_num_items_in_batch", "_track_num_input_tokens")
 _NEEDED = (
     "_save",
     "_save_checkpoint",
@@ -34,89 +37,104 @@ _NEEDED = (
 )
 
 
-def install(trainer: Any, run: Run) -> None:
+def install(trainer: Trainer, run: Run) -> None:
     """Attaches to the model that ``trainer.train`` will prepare."""
     accelerator = trainer.accelerator
     if accelerator.num_processes > 1 or run.members is not None:
-        _check(trainer, run)
-    if not enter(accelerator, run):
+        _check_trainer(trainer, run)
+    if not set_up_accelerator(accelerator, run):
         return
-    callback = (DanceCallback if run.members is None else MembersCallback)(trainer, run)
-    prepare_without_traffic(accelerator, run, lambda model: None)
+    callback = DanceCallback(trainer, run) if run.members is None else MembersCallback(trainer, run)
+    Preparation(accelerator, run, lambda model: None)  # the callback adds the model
+    before(trainer, "train", lambda: run.check_optimizer(trainer.optimizer))
     trainer.callback_handler.callbacks.insert(1, callback)  # after the one that decides when to save and stop
+    after(trainer.callback_handler, "on_train_end", callback.end_run)
     _save_and_resume(trainer, run, callback)
 
     @around(trainer, "log")
-    def log(former: Callable[..., Any], logs: dict[str, Any], *args: Any, **options: Any) -> None:
+    def log(original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object) -> None:
         if "loss" in logs or "train_loss" in logs:
-            texts = all(each in report.TAKE_TEXTS for each in trainer.args.report_to or ())
-            logs = logs | report.logged(run.stats(), texts=texts)
-        former(logs, *args, **options)
+            takes_texts = all(tracker in report.TEXT_TRACKERS for tracker in trainer.args.report_to or ())
+            logs = logs | report.logged(run.stats(), texts=takes_texts)
+        original(logs, *args, **kwargs)
 
     if run.members is None:
         _divide_data(trainer, run)
         if run.is_local:
+            after(trainer.callback_handler, "on_epoch_begin", run.averaging.find_swaps)
             _keep_steps_local(trainer, run, callback)
+            _evaluate_together(trainer, run, callback)
+            _log_own_loss(trainer, callback)
             _stop_together(trainer, run, callback)
 
 
-def _check(trainer: Any, run: Run) -> None:
+def _check_trainer(trainer: Trainer, run: Run) -> None:
     check_library("transformers", trainer, _NEEDED)
     if run.has_extra_steps:
         check_library("transformers", trainer, ("_clip_grad_norm", "get_batch_samples"))
-    if any(each.__module__.startswith("trl.") for each in type(trainer).__mro__):
+    if any(cls.__module__.startswith("trl.") for cls in type(trainer).__mro__):
         check_library("trl")
     if run.members is not None and trainer.args.max_steps <= 0:
         raise ValueError("attach: with members all nodes must end at the same step; set max_steps")
     sharded.adopt(trainer.model, is_local=run.is_local)
 
 
-def _save_and_resume(trainer: Any, run: Run, callback: DanceCallback) -> None:
+def _save_and_resume(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
+    """Adds each rank's file to the checkpoints, and averages before a model is saved."""
     before(trainer, "_load_from_checkpoint", lambda: sharded.adopt(trainer.model, is_local=run.is_local))
-    before(trainer, "save_model", partial(run.sync_if_all, "save_model"))
+    before(trainer, "save_model", partial(run.averaging.sync_if_all, "save_model"))
 
     @around(trainer, "_save_checkpoint")
-    def save_checkpoint(former: Callable[..., Any], model: Any, trial: Any) -> None:
-        callback.sync()
-        former(model, trial)
-        args, state = trainer.args, trainer.state
-        if not args.should_save:
+    def save_checkpoint(original: Callable[..., None], model: torch.nn.Module, trial: object) -> None:
+        callback.sync("a checkpoint")
+        original(model, trial)
+        if not trainer.args.should_save:
+            state = trainer.state
             latest = Path(trainer._get_output_dir(trial), f"{PREFIX_CHECKPOINT_DIR}-{state.global_step}")
-            checkpoints.remove_old(latest, args.save_total_limit, state.best_global_step)
+            checkpoints.remove_old(latest, trainer.args.save_total_limit, state.best_global_step)
 
     @around(trainer, "_save")
-    def save_model(former: Callable[..., Any], output_dir: Any = None, state_dict: Any = None) -> None:
-        by_library = getattr(trainer, "is_distributed_loading_by_transformers", False)
-        if state_dict is None and not by_library and is_own_work(trainer):
-            state_dict = sharded.whole_state(trainer.model, keeps=trainer.args.should_save)
-        former(output_dir, state_dict=state_dict)
+    def save_model(
+        original: Callable[..., None], output_dir: str | None = None, state_dict: object = None
+    ) -> None:
+        if state_dict is None and not _is_sharded_by_transformers(trainer) and is_sharded_by_program(trainer):
+            state_dict = sharded.gather_state(trainer.model, keeps=trainer.args.should_save)
+        original(output_dir, state_dict=state_dict)
 
     @around(trainer, "_save_optimizer_and_scheduler")
-    def save(former: Callable[..., Any], folder: str) -> None:
-        checkpoints.save_in(folder, run, parts_of(trainer))
-        former(folder)
+    def save_optimizer(original: Callable[..., None], folder: str) -> None:
+        checkpoints.save_in(folder, run, collect_parts(trainer))
+        original(folder)
 
     @around(trainer, "_load_optimizer_and_scheduler")
-    def load(former: Callable[..., Any], folder: str | None) -> None:
+    def load_optimizer(original: Callable[..., None], folder: str | None) -> None:
         callback.checkpoint = folder
-        former(folder)
+        original(folder)
 
 
-def _divide_data(trainer: Any, run: Run) -> None:
-    loaders, accelerator = Loaders(trainer.accelerator, run), trainer.accelerator
-    loaders.trains = False
-    objects = trainer.args.eval_use_gather_object
-    trainer.gather_function = partial(accelerator.gather_for_metrics, use_gather_object=objects)
+def _is_sharded_by_transformers(trainer: Trainer) -> bool:
+    return getattr(trainer, "is_distributed_loading_by_transformers", False)
+
+
+def _divide_data(trainer: Trainer, run: Run) -> None:
+    """Lets every rank read its batches itself, and use all data of its own."""
+    accelerator = trainer.accelerator
+    loaders = Loaders(accelerator, run)
+    loaders.purpose = "evaluation"
+    # The trainer has kept the method that `Loaders` has just replaced.
+    trainer.gather_function = partial(
+        accelerator.gather_for_metrics, use_gather_object=trainer.args.eval_use_gather_object
+    )
 
     @around(trainer, "get_train_dataloader")
-    def get_train_dataloader(former: Callable[..., Any]) -> Any:
-        loaders.trains = True
+    def get_train_dataloader(original: Callable[[], object]) -> object:
+        loaders.purpose = "training"
         try:
-            loader = former()
+            loader = original()
         finally:
-            loaders.trains = False
-        for name in ("eval_strategy", "save_strategy") if loaders.has_own_stream else ():
-            if getattr(trainer.args, name) == "epoch":
+            loaders.purpose = "evaluation"
+        for name in ("eval_strategy", "save_strategy"):
+            if loaders.has_own_stream and getattr(trainer.args, name) == "epoch":
                 raise ValueError(
                     "attach: the ranks have different streams, whose epochs may end at different steps; set "
                     f"{name}='steps'"
@@ -124,83 +142,118 @@ def _divide_data(trainer: Any, run: Run) -> None:
         return loader
 
 
-def _keep_steps_local(trainer: Any, run: Run, callback: DanceCallback) -> None:
+def _keep_steps_local(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
     """Removes the trainer's own collectives from a step, each of which would wait for the slow link.
 
-    Between rounds a rank counts tokens and logs its loss as if all others had its values.
+    Between rounds a rank counts tokens and operations as if all others had its values.
     """
-    accelerator, world = trainer.accelerator, trainer.accelerator.num_processes
+    accelerator = trainer.accelerator
     if accelerator.use_seedable_sampler:  # shuffles alike at all ranks without a broadcast in each epoch
         accelerator.rng_types = []
-    watch_collectives(accelerator, run, lambda: callback.is_training)
+    gathers = Gathers(accelerator, run, is_training=lambda: callback.is_training)
 
-    def together(former: Callable[..., Any], *args: Any, **options: Any) -> Any:
-        callback.sync()
-        was_training, callback.is_training = callback.is_training, False
-        try:
-            return former(*args, **options)
-        finally:
-            callback.is_training = was_training
-            run.restart_count()
+    def count_tokens(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        with gathers.bookkeeping:
+            return original(*args, **kwargs)
 
-    for name in ("evaluate", "predict"):
-        around(trainer, name)(together)
+    for name in _TOKEN_COUNTERS:
+        if hasattr(trainer, name):  # or else its gathers are real, and warn
+            around(trainer, name)(count_tokens)
 
     @around(trainer, "store_flos")
-    def store_flos(former: Callable[..., Any]) -> None:
-        trainer.state.total_flos += world * trainer.current_flos
+    def store_flos(original: Callable[[], None]) -> None:
+        trainer.state.total_flos += accelerator.num_processes * trainer.current_flos
         trainer.current_flos = 0
 
-    if getattr(trainer, "is_distributed_loading_by_transformers", False):
+    if _is_sharded_by_transformers(trainer):
         around(trainer, "_sync_replicated_trainable_parameters")(
-            lambda former, model: _average_within_site(model, accelerator)
+            lambda original, model: _average_within_site(model, accelerator)
         )
 
-    # The trainer gathers the loss that it logs if its arguments say that there are several ranks.
-    kind = type(trainer.args)
-    undistributed = type(kind.__name__, (kind,), {"parallel_mode": ParallelMode.NOT_DISTRIBUTED})
+
+def _evaluate_together(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
+    """Averages the models before an evaluation or a prediction, in which all gathers are real."""
+
+    def evaluate(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        callback.sync("an evaluation")
+        was_training = callback.is_training
+        callback.is_training = False
+        try:
+            return original(*args, **kwargs)
+        finally:
+            callback.is_training = was_training
+            run.restart_watch()
+
+    around(trainer, "evaluate")(evaluate)
+    around(trainer, "predict")(evaluate)
+
+
+def _log_own_loss(trainer: Trainer, callback: DanceCallback) -> None:
+    """Lets each rank log its own loss, unless the program may decide by it.
+
+    The trainer gathers the loss if the property ``parallel_mode`` of its arguments says that there are
+    several ranks. So the arguments have another class until the loss is known.
+    """
+    args_class = type(trainer.args)
+    undistributed_class = type(
+        args_class.__name__, (args_class,), {"parallel_mode": ParallelMode.NOT_DISTRIBUTED}
+    )
+    is_loss_due = False
 
     @around(trainer, "_maybe_log_save_evaluate")
-    def log_alone(former: Callable[..., Any], *args: Any, **options: Any) -> None:
+    def log_save_evaluate(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        nonlocal is_loss_due
         callback.agree_on_actions()
-        if trainer.control.should_log and trainer.state.global_step > trainer._globalstep_last_logged:
-            trainer.args.__class__ = undistributed
+        is_loss_due = (
+            trainer.control.should_log and trainer.state.global_step > trainer._globalstep_last_logged
+        )
+        if is_loss_due and not callback.needs_mean_loss():
+            trainer.args.__class__ = undistributed_class
         try:
-            former(*args, **options)
+            original(*args, **kwargs)
         finally:
-            trainer.args.__class__ = kind
+            trainer.args.__class__ = args_class
 
     @around(trainer, "log")
-    def log(former: Callable[..., Any], *args: Any, **options: Any) -> None:
-        is_own_loss = type(trainer.args) is undistributed
-        trainer.args.__class__ = kind  # the loss is known, and evaluation and saving follow
-        former(*args, **options)
-        if is_own_loss:
+    def log(original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        nonlocal is_loss_due
+        trainer.args.__class__ = args_class
+        original(*args, **kwargs)
+        if is_loss_due:  # callbacks have seen it, and evaluation and saving follow
+            is_loss_due = False
             callback.agree_on_actions()
 
 
-def _average_within_site(model: torch.nn.Module, accelerator: Any) -> None:
+def _average_within_site(model: torch.nn.Module, accelerator: Accelerator) -> None:
     """Keeps the parameters that were added after sharding, such as LoRA's, equal within the site."""
     site = sharded.site_of(model)
     assert site is not None
 
-    def average(parameter: Any) -> None:
-        if accelerator.sync_gradients:
-            dist.all_reduce(parameter.grad.div_(site.size()), group=site)
+    def average_grad(param: torch.Tensor) -> None:
+        if accelerator.sync_gradients and param.grad is not None:
+            param.grad.div_(site.size())
+            with bypass():
+                dist.all_reduce(param.grad, group=site)
 
-    for each in model.parameters():
-        if each.requires_grad and not hasattr(each, "device_mesh"):
-            dist.broadcast(each.detach(), dist.get_global_rank(site, 0), group=site)
-            if not vars(each).get("_dance_is_averaged"):
-                vars(each)["_dance_is_averaged"] = True
-                each.register_post_accumulate_grad_hook(average)  # type: ignore[no-untyped-call]
+    for param in model.parameters():
+        if not param.requires_grad or sharded.is_dtensor(param):
+            continue
+        with bypass():
+            dist.broadcast(param.detach(), dist.get_global_rank(site, 0), group=site)
+        if not vars(param).get("_dance_is_averaged"):
+            vars(param)["_dance_is_averaged"] = True
+            param.register_post_accumulate_grad_hook(average_grad)  # type: ignore[no-untyped-call]
 
 
-def _stop_together(trainer: Any, run: Run, callback: DanceCallback) -> None:
+def _stop_together(trainer: Trainer, run: Run, callback: DanceCallback) -> None:
     """With ``enable_jit_checkpoint``, makes SIGTERM at any rank save and stop all ranks at one step."""
-    for each in trainer.callback_handler.callbacks:
-        if (manager := getattr(each, "jit_manager", None)) is not None:
-            callback.listens = True
-            around(manager, "_enable_checkpoint")(
-                lambda former: run.interrupt("should_save should_training_stop") or former()
-            )
+
+    def enable_checkpoint(original: Callable[[], None]) -> None:
+        if not run.interrupt("should_save should_training_stop"):
+            original()
+
+    for other_callback in trainer.callback_handler.callbacks:
+        jit_manager = getattr(other_callback, "jit_manager", None)
+        if jit_manager is not None:
+            callback.handles_signals = True
+            around(jit_manager, "_enable_checkpoint")(enable_checkpoint)

@@ -122,11 +122,16 @@ class Connection:
 
 def remote_connections() -> list[Connection]:
     """Returns the connections of this process to other machines."""
+    return [connection for connection in tcp_connections() if connection.is_remote()]
+
+
+def tcp_connections() -> list[Connection]:
+    """Returns all connections of this process."""
     connections = []
     for fd, sock in _numbered_sockets():
         with suppress(OSError):  # a listener, or closed meanwhile
             connections.append(Connection.of(fd, sock))
-    return [connection for connection in connections if connection.is_remote()]
+    return connections
 
 
 def tcp_sockets() -> Iterator[socket.socket]:

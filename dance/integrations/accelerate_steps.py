@@ -1,0 +1,127 @@
+"""`StepTracker`: finds the ends of training steps in a loop under Accelerate."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable
+
+import torch
+from accelerate import Accelerator
+from accelerate.optimizer import AcceleratedOptimizer
+
+from dance.integrations.loaders import check_has_extra_batches
+from dance.integrations.patching import around, warn
+from dance.integrations.run import Run
+from dance.local_sgd import LocalSGD
+
+
+class StepTracker:
+    """Tells ``run`` of the steps of all optimizers that ``accelerator`` prepares.
+
+    Of several optimizers for one model, the last prepared one ends a step, or one that steps a second time.
+    """
+
+    def __init__(self, accelerator: Accelerator, run: Run) -> None:
+        self._accelerator = accelerator
+        self._run = run
+        # For each model, the optimizers that have stepped within a step that has not ended.
+        self._stepped: dict[LocalSGD, set[AcceleratedOptimizer]] = defaultdict(set)
+        for optimizer in accelerator._optimizers:
+            self._follow(optimizer)
+        around(accelerator, "prepare_optimizer")(self._prepare_optimizer)
+        around(accelerator, "backward")(self._backward)
+
+    def clear(self) -> None:
+        """Forgets all models."""
+        self._stepped.clear()
+
+    def _prepare_optimizer(
+        self,
+        original: Callable[..., AcceleratedOptimizer],
+        optimizer: torch.optim.Optimizer,
+        *args: object,
+        **kwargs: object,
+    ) -> AcceleratedOptimizer:
+        self._run.check_optimizer(optimizer)
+        prepared = original(optimizer, *args, **kwargs)
+        is_followed = "step" in vars(prepared)
+        if not is_followed:
+            self._follow(prepared)
+        return prepared
+
+    def _follow(self, optimizer: AcceleratedOptimizer) -> None:
+        run = self._run
+        run.add_optimizer(optimizer.optimizer, run.averaging.sync_after_optimizer_eval)
+
+        @around(optimizer, "step")
+        def step(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+            result = original(*args, **kwargs)
+            if self._accelerator.sync_gradients:  # not while gradients accumulate
+                self._after_step(optimizer)
+            return result
+
+    def _after_step(self, optimizer: AcceleratedOptimizer) -> None:
+        run = self._run
+        scaler = self._accelerator.scaler
+        if not run.is_local:
+            run.end_step(scaler)
+            return
+        ended = []
+        for local, model in run.averaging.models.items():
+            if self._record_step(optimizer, local, model):
+                ended.append(local)
+        if ended:
+            run.end_step(scaler, ended)
+        for local in ended:
+            if self._stepped[local]:  # the next step has begun
+                run.averaging.moved.add(local)
+
+    def _record_step(self, optimizer: AcceleratedOptimizer, local: LocalSGD, model: torch.nn.Module) -> bool:
+        """Notes a step of ``optimizer``, and returns whether it ends a step of ``model``."""
+        optimizers = self._find_optimizers(model)
+        if optimizer not in optimizers:
+            return False
+        moved = self._run.averaging.moved
+        stepped = self._stepped[local]
+        if local not in moved:  # it was averaged since
+            stepped.clear()
+        is_last = optimizer is optimizers[-1]
+        ends_step = is_last or optimizer in stepped
+        if ends_step:
+            stepped.clear()
+        if not is_last:
+            stepped.add(optimizer)
+            moved.add(local)
+        return ends_step
+
+    def _find_optimizers(self, model: torch.nn.Module) -> list[AcceleratedOptimizer]:
+        """Returns the prepared optimizers of ``model``, in the order in which they were prepared."""
+        optimizers = list(self._accelerator._optimizers)
+        if self._accelerator.is_fsdp2 or self._run.site is not None:
+            return optimizers  # the model may show whole parameters in place of the optimizers' shards
+        params = set(model.parameters())
+        return [
+            optimizer
+            for optimizer in optimizers
+            if any(params.intersection(group["params"]) for group in optimizer.param_groups)
+        ]
+
+    def _backward(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        """Runs the backward pass, and checks that what it trains will reach the other ranks."""
+        run = self._run
+        if not run.states or (run.is_local and not self._accelerator._optimizers):
+            raise ValueError(
+                "attach: nothing would be sent; pass model and optimizer to accelerator.prepare, and call "
+                "attach before that"
+            )
+        if run.has_extra_steps and run.members is None:
+            check_has_extra_batches(self._accelerator.gradient_state.active_dataloader)
+        original(*args, **kwargs)
+        for model in run.averaging.models.values():
+            if not self._find_optimizers(model) and any(
+                param.grad is not None for param in model.parameters()
+            ):
+                warn(
+                    f"a {type(model).__name__} has gradients but is never averaged; pass its optimizer to "
+                    "accelerator.prepare, or freeze it with requires_grad_(False)"
+                )

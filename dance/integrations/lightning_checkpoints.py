@@ -1,0 +1,125 @@
+"""`Checkpointing`: writes, loads and removes each rank's own file beside a Lightning checkpoint."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable
+from pathlib import Path
+from typing import TYPE_CHECKING
+
+from torch.amp.grad_scaler import GradScaler
+
+from dance.integrations import checkpoints
+from dance.integrations.patching import Flag, around
+from dance.integrations.run import Run
+from dance.local_sgd.emergency import GRACE_S
+
+if TYPE_CHECKING:
+    from lightning import Trainer
+
+
+def find_scaler(trainer: Trainer) -> GradScaler | None:
+    return getattr(trainer.precision_plugin, "scaler", None)
+
+
+class Checkpointing:
+    """Changes how ``trainer`` saves. After an exception or in a signal handler it waits for no other rank.
+
+    Attributes:
+        stops_together: Whether all ranks have agreed to stop at this step, so that it is no emergency.
+    """
+
+    def __init__(self, trainer: Trainer, run: Run) -> None:
+        self.stops_together = False
+        self._trainer = trainer
+        self._run = run
+        self._rank_files: dict[str, str] = {}  # by this rank's name for the checkpoint
+        self._saving_alone = Flag()
+        around(trainer, "save_checkpoint")(self._save)
+        around(trainer.strategy, "remove_checkpoint")(self._remove)
+        if run.is_local:
+            around(trainer.strategy, "barrier")(self._barrier)
+            around(trainer.strategy, "reduce_boolean_decision")(self._decide)
+
+    def is_emergency(self) -> bool:
+        """Returns whether the other ranks may be at other steps, or gone."""
+        return not self.stops_together and (self._trainer.interrupted or self._run.averaging.is_emergency())
+
+    def resume(self) -> None:
+        """Loads this rank's file, if the trainer resumes; all ranks call it."""
+        trainer = self._trainer
+        if not trainer.ckpt_path:
+            return
+        path = self._find_rank_file(trainer.ckpt_path)
+        try:
+            rank_state = trainer.strategy.checkpoint_io.load_checkpoint(path)
+        except FileNotFoundError:
+            rank_state = None
+        checkpoints.resume(self._run, rank_state, path, self._collect_parts())
+
+    def _save(
+        self,
+        original: Callable[..., None],
+        filepath: str | Path,
+        weights_only: bool | None = None,
+        *args: object,
+        **kwargs: object,
+    ) -> None:
+        run = self._run
+        has_rank_file = bool(run.states) and not weights_only
+        if run.is_local and self.is_emergency():
+            run.averaging.linger_at_exit()
+            with self._saving_alone:  # the model first, in case the process is killed soon
+                original(filepath, weights_only, *args, **kwargs)
+            if has_rank_file:
+                self._write_rank_file(filepath, timeout_s=GRACE_S)
+            return
+        run.averaging.sync_if_all("save_checkpoint")
+        if has_rank_file:
+            folder, name = os.path.split(filepath)
+            if run.averaging.in_sync and not self.is_emergency():
+                name = self._trainer.strategy.broadcast(name)  # it may hold a metric that differs by rank
+            self._rank_files[os.fspath(filepath)] = self._write_rank_file(os.path.join(folder, name))
+        original(filepath, weights_only, *args, **kwargs)
+        run.restart_watch()
+
+    def _write_rank_file(self, checkpoint: str | Path, timeout_s: float | None = None) -> str:
+        rank_state = checkpoints.collect_rank_state(self._run, self._collect_parts(), timeout_s=timeout_s)
+        path = self._find_rank_file(checkpoint)
+        self._trainer.strategy.checkpoint_io.save_checkpoint(rank_state, path)
+        return path
+
+    def _remove(self, original: Callable[..., None], filepath: str | Path) -> None:
+        path = self._rank_files.pop(os.fspath(filepath), None) or self._find_rank_file(filepath)
+        self._trainer.strategy.checkpoint_io.remove_checkpoint(path)
+        original(filepath)
+
+    def _barrier(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
+        if not self._saving_alone and not self._has_failed():
+            original(*args, **kwargs)
+
+    def _decide(self, original: Callable[..., bool], decision: bool, *args: object, **kwargs: object) -> bool:
+        """Lets `ModelCheckpoint` choose the name of a file alone after an exception."""
+        if self._has_failed():
+            return decision
+        return original(decision, *args, **kwargs)
+
+    def _has_failed(self) -> bool:
+        """Returns whether the exception that has ended the run is being handled."""
+        return self._trainer.interrupted and not self.stops_together and self._run.averaging.is_emergency()
+
+    def _collect_parts(self) -> checkpoints.Parts:
+        trainer = self._trainer
+        schedulers = [config.scheduler for config in trainer.lr_scheduler_configs]
+        return checkpoints.Parts(
+            optimizers=trainer.optimizers, scaler=find_scaler(trainer), others=schedulers
+        )
+
+    def _find_rank_file(self, checkpoint: str | Path) -> str:
+        """Returns the path of this rank's own state, beside the checkpoint or, for a symlink, its target."""
+        rank = self._trainer.global_rank
+        path = os.path.realpath(checkpoint) if os.path.islink(checkpoint) else os.fspath(checkpoint)
+        folder, name = os.path.split(path)
+        if name.startswith("hpc_ckpt_"):  # Lightning reads all digits after this as the checkpoint's number
+            return os.path.join(folder, f"dance_rank{rank}.{name.removesuffix('.ckpt')}")
+        return f"{path}.dance_rank{rank}"
