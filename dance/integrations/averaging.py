@@ -39,7 +39,7 @@ class Averaging:
         optimizers: Those that train the models.
         moved: The states whose models have changed, at all ranks, since their latest step.
         meetings: Tells whether all ranks make a call; None with ``members``.
-        has_lost_peer: Whether a rank has not answered the request to stop or save at this step.
+        is_alone: Whether Ctrl-C has ended training, or a rank has not answered a request to stop or save.
     """
 
     def __init__(
@@ -56,7 +56,7 @@ class Averaging:
         self.optimizers: list[torch.optim.Optimizer] = []
         self.moved: set[LocalSGD] = set()
         self.meetings: Meetings | None = None
-        self.has_lost_peer = False
+        self.is_alone = False
         self.emergencies = EmergencyDetector()
         self._swapped: set[LocalSGD] = set()  # averaged with swapped weights, which may be swapped back
         self._step_times_s: deque[float] = deque(maxlen=1024)
@@ -92,7 +92,7 @@ class Averaging:
 
     def is_emergency(self) -> bool:
         """Returns whether the caller must not count on its peers."""
-        return self.has_lost_peer or self.emergencies.is_emergency()
+        return self.is_alone or self.emergencies.is_emergency()
 
     def find_swaps(self) -> list[bool]:
         """Returns for each model whether this rank has swapped weights, which no codec gets from now on."""

@@ -46,10 +46,11 @@ class Gathers:
         if name == "gather" and (self.bookkeeping or function in _TRL_METRICS):
             return recursively_apply(self._gather_within_site, *args, *kwargs.values())
         averaging = self._run.averaging
-        if not averaging.in_sync and not any(averaging.find_swaps()):  # swapped weights are being evaluated
+        if not averaging.in_sync:
             call = f"accelerator.{name} ({frame.f_code.co_filename}:{frame.f_lineno})"
             averaging.check_not_late(call)
-            self._run.warn_of_collective(call)
+            if not any(averaging.find_swaps()):  # or else they are being evaluated
+                self._run.warn_of_collective(call)
         return original(*args, **kwargs)
 
     def _gather_within_site(self, tensor: torch.Tensor) -> torch.Tensor:

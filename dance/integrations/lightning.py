@@ -227,7 +227,7 @@ class _LocalHooks(_Hooks):
             self._all_stop = True
         if reason == "SIGTERM":
             run.averaging.sync_learned("the checkpoint after SIGTERM")
-            self._checkpointing.stops_together = not run.averaging.has_lost_peer
+            self._checkpointing.stops_together = not run.averaging.is_alone
             trainer._signal_connector.received_sigterm = True
         elif reason == "requeue":
             self._requeue(signal.SIGUSR1, None)

@@ -95,18 +95,14 @@ class Checkpointing:
         original(filepath)
 
     def _barrier(self, original: Callable[..., None], *args: object, **kwargs: object) -> None:
-        if not self._saving_alone and not self._has_failed():
+        if not self._saving_alone:
             original(*args, **kwargs)
 
     def _decide(self, original: Callable[..., bool], decision: bool, *args: object, **kwargs: object) -> bool:
         """Lets `ModelCheckpoint` choose the name of a file alone after an exception."""
-        if self._has_failed():
+        if self._trainer.interrupted and not self.stops_together:
             return decision
         return original(decision, *args, **kwargs)
-
-    def _has_failed(self) -> bool:
-        """Returns whether the exception that has ended the run is being handled."""
-        return self._trainer.interrupted and not self.stops_together and self._run.averaging.is_emergency()
 
     def _collect_parts(self) -> checkpoints.Parts:
         trainer = self._trainer

@@ -73,7 +73,7 @@ class SocketCounter:
         for connection in self._totals:
             counters = connection.read()
             if counters is not None:
-                self._totals[connection] = counters.sent_bytes - int(counters.lost_bytes)
+                self._totals[connection] = counters.delivered_bytes
         return sum(self._totals.values()) - self._initial_nbytes
 
 

@@ -270,7 +270,7 @@ class Run(Attachment):
         if self._interruptions is None:
             return None
         reason = self._interruptions.count_step()
-        self.averaging.has_lost_peer = reason is not None and not self._interruptions.all_answered
+        self.averaging.is_alone = reason is not None and not self._interruptions.all_answered
         return reason
 
     def restart_watch(self) -> None:

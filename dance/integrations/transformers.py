@@ -46,10 +46,18 @@ def install(trainer: Trainer, run: Run) -> None:
         return
     callback = DanceCallback(trainer, run) if run.members is None else MembersCallback(trainer, run)
     Preparation(accelerator, run, lambda model: None)  # the callback adds the model
-    before(trainer, "train", lambda: run.check_optimizer(trainer.optimizer))
     trainer.callback_handler.callbacks.insert(1, callback)  # after the one that decides when to save and stop
     after(trainer.callback_handler, "on_train_end", callback.end_run)
     _save_and_resume(trainer, run, callback)
+
+    @around(trainer, "train")
+    def train(original: Callable[..., object], *args: object, **kwargs: object) -> object:
+        run.check_optimizer(trainer.optimizer)
+        try:
+            return original(*args, **kwargs)
+        except KeyboardInterrupt:  # it finds the ranks at different steps
+            run.averaging.is_alone = True
+            raise
 
     @around(trainer, "log")
     def log(original: Callable[..., None], logs: dict[str, object], *args: object, **kwargs: object) -> None:

@@ -24,6 +24,7 @@ from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.members import Members
 from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.settings_check import codec_in_words
+from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
 from dance.local_sgd.auto import TunedRounds, tuner_for
 from dance.local_sgd.checks import Checks
@@ -41,6 +42,7 @@ from dance.local_sgd.shards import check_shards
 from dance.local_sgd.shared_model import Options, SharedModel
 from dance.local_sgd.sites import place
 from dance.local_sgd.stats import stats_of
+from dance.local_sgd.warning import warn
 
 _T = TypeVar("_T")
 
@@ -418,7 +420,11 @@ class LocalSGD(HasRankState):
             return snapshot.save(self._rounds, with_message=False)
         if self._replica is not None:
             self._replica.wait()
-        return snapshot.save(self._rounds)
+        try:
+            return snapshot.save(self._rounds)
+        except PeerError as error:  # as when a signal has stopped the ranks at different steps
+            warn(f"the snapshot lacks the latest message, so a resume will not be exact: {error}")
+            return snapshot.save(self._rounds, with_message=False)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot. With the states of module and inner optimizer, the run resumes bit for bit.

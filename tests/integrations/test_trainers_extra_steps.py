@@ -17,7 +17,7 @@ from dance.integrations import attach
 from dance.integrations.extra_batches import draw_extra_batches
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
-LINE = {"every": 2, "delay": 1, "extra_steps": 3, "scale_lr": True}
+LINE = {"every": 2, "delay": 1, "extra_steps": 3, "scale_lr": True, "own_data": True}
 EXAMPLES = 4  # in a step of two accumulated batches
 STEPS = 8  # in two epochs
 
