@@ -249,7 +249,7 @@ class _Loader(DataLoaderShard):  # type: ignore[misc]
     @classmethod
     def convert(cls, prepared: DataLoaderShard, begin_pass: Callable[[], _Pass]) -> _Loader:
         loader: _Loader = cls.__new__(cls)
-        vars(loader).update(vars(prepared), begin_pass=begin_pass)
+        loader.__dict__.update(vars(prepared), begin_pass=begin_pass)
         return loader
 
     def __getstate__(self) -> dict[str, object]:
@@ -281,7 +281,7 @@ class _OwnBatches(BatchSamplerShard):  # type: ignore[misc]
     """
 
     def __init__(self, shard: BatchSamplerShard, shares: Shares) -> None:
-        vars(self).update(vars(shard))
+        self.__dict__.update(vars(shard))
         self.shares = shares
         self.divides_examples = type(self.batch_sampler) is BatchSampler
         if not self.divides_examples:

@@ -6,10 +6,13 @@ from collections.abc import Callable, Mapping, Sequence
 from copy import deepcopy
 from typing import Any
 
+import torch
+
 from dance.base.snapshot import check_place, rank_and_world, resharded, restored, with_whole
 from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
+from dance.distributed.device_packets import coding_device
 from dance.distributed.model_tensors import digest, values_of
 from dance.local_sgd.checks import Resumed
 from dance.local_sgd.message import Message
@@ -87,7 +90,7 @@ def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
         rounds.pending.wait()  # its residuals must not change any more
     if feedback is not None and state["feedback"] is not None:
         check_place((state["rank"], state["world"]), (rank, world), "local_sgd", "dance.local_sgd.reshard")
-        feedback.load_state_dict(state["feedback"])
+        feedback.load_state_dict(_move_to_coding_device(state["feedback"]))
     with model.inference_mode():
         if trained.keys() != model.trained.keys():  # layers were unfrozen, before or after it was saved
             model.retrack(trained)
@@ -106,6 +109,17 @@ def load(rounds: Rounds, state: Mapping[str, Any]) -> None:
     rounds.checks.resumed = Resumed(
         weights["digests"], weights["sample"].cpu(), _digest_weights(model), model.sample()
     )
+
+
+def _move_to_coding_device(feedback_state: Mapping[str, Any]) -> dict[str, Any]:
+    """Returns a snapshot of error feedback without tensors on a GPU for which this build has no kernels."""
+    moved = dict(restored(feedback_state))
+    for kind in moved.keys() & {"residuals", "velocities"}:
+        moved[kind] = dict(moved[kind])
+        for name, tensor in moved[kind].items():
+            if isinstance(tensor, torch.Tensor) and tensor.is_cuda:
+                moved[kind][name] = tensor.to(coding_device(tensor.device))
+    return moved
 
 
 def _check_options(state: Mapping[str, Any], shared: SharedModel) -> None:

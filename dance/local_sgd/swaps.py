@@ -180,4 +180,4 @@ def _notify_watchers(optimizer: torch.optim.Optimizer, args: object, kwargs: obj
 def _register_optimizer_hook() -> None:
     """Follows all optimizers of this process, since `LocalSGD` is not told which ones train its model."""
     # Unlike torch.compiler.disable, this does not import the compiler.
-    register_optimizer_step_pre_hook(torch._disable_dynamo(_notify_watchers))
+    register_optimizer_step_pre_hook(torch._disable_dynamo(_notify_watchers))  # type: ignore[attr-defined]
