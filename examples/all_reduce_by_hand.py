@@ -20,27 +20,35 @@ def exchange(rank, inboxes, outbox):
     """Sends outbox[r] to each rank r, itself included; returns what came, in order of ranks."""
     for inbox, data in zip(inboxes, outbox, strict=True):
         inbox.put((rank, data))
-    return [data for _, data in sorted(inboxes[rank].get(timeout=60) for _ in inboxes)]
+    messages = [inboxes[rank].get(timeout=60) for _ in inboxes]
+    return [data for _, data in sorted(messages)]
 
 
-def work(rank, phases, results, numel, codec):
-    world, seed = len(phases[0]), dance.derive_seed(0, 0, rank, "x", "all_reduce")
-    arrays = [np.random.default_rng(r).standard_normal(numel, dtype="float32") for r in range(world)]
-    shards = np.array_split(arrays[rank], world)
+def run_rank(rank, scatter_inboxes, gather_inboxes, reports, numel, codec):
+    world = len(scatter_inboxes)
+    seed = dance.derive_seed(0, 0, rank, "x", "all_reduce")
+    # The inputs of the other ranks serve only to measure the error.
+    inputs = [np.random.default_rng(peer).standard_normal(numel, dtype="float32") for peer in range(world)]
+
+    # Reduce-scatter. What comes from a peer is checked before it is decoded.
+    shards = np.array_split(inputs[rank], world)
     outbox = [dance.encode(shard, codec, seed=seed).to_bytes() for shard in shards]
-    expect = (codec, shards[rank].shape, "float32")  # what comes from a peer is checked before it is decoded
-    inbox = [dance.Packet.from_bytes(data, expect=expect) for data in exchange(rank, phases[0], outbox)]
+    messages = exchange(rank, scatter_inboxes, outbox)
+    expect = (codec, shards[rank].shape, "float32")
+    packets = [dance.Packet.from_bytes(message, expect=expect) for message in messages]
+    shard_sum = dance.reduce(packets, codec=codec, seed=seed).to_bytes()
 
-    total = dance.reduce(inbox, codec=codec, seed=seed).to_bytes()
-    sums = [dance.Packet.from_bytes(data) for data in exchange(rank, phases[1], [total] * world)]
-    result = np.concatenate([dance.decode(packet) for packet in sums])  # its own, too: equal bits everywhere
+    # All-gather. A rank decodes its own sum too, so that all end with equal bits.
+    messages = exchange(rank, gather_inboxes, [shard_sum] * world)
+    packets = [dance.Packet.from_bytes(message) for message in messages]
+    result = np.concatenate([dance.decode(packet) for packet in packets])
 
-    num_bytes = sum(map(len, outbox)) - len(outbox[rank]) + (world - 1) * len(total)
-    lost = np.linalg.norm(result - sum(arrays)) / np.linalg.norm(sum(arrays))
+    num_bytes = sum(len(outbox[peer]) + len(shard_sum) for peer in range(world) if peer != rank)
+    exact_sum = sum(inputs)
+    error = np.linalg.norm(result - exact_sum) / np.linalg.norm(exact_sum)
+    checksum = zlib.crc32(result)
     assert "torch" not in sys.modules
-    results.put(
-        f"rank {rank}: checksum {zlib.crc32(result):08x}, {num_bytes} bytes, relative error {lost:.5f}"
-    )
+    reports.put(f"rank {rank}: checksum {checksum:08x}, {num_bytes} bytes, relative error {error:.5f}")
 
 
 def main():
@@ -49,11 +57,16 @@ def main():
     parser.add_argument("--numel", type=int, default=1_000_003, help="float32 elements")
     parser.add_argument("--codec", default="int8")
     options = parser.parse_args()
-    results, phases = Queue(), [[Queue() for _ in range(options.world)] for _ in range(2)]
+    codec = dance.codec(options.codec)
+
+    reports = Queue()
+    scatter_inboxes = [Queue() for _ in range(options.world)]
+    gather_inboxes = [Queue() for _ in range(options.world)]
     for rank in range(options.world):
-        arguments = (rank, phases, results, options.numel, dance.codec(options.codec))
-        Process(target=work, args=arguments, daemon=True).start()
-    print(*sorted(results.get(timeout=60) for _ in range(options.world)), sep="\n")
+        arguments = (rank, scatter_inboxes, gather_inboxes, reports, options.numel, codec)
+        Process(target=run_rank, args=arguments, daemon=True).start()
+    lines = [reports.get(timeout=60) for _ in range(options.world)]
+    print("\n".join(sorted(lines)))
 
 
 if __name__ == "__main__":

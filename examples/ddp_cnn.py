@@ -22,7 +22,8 @@ options = parser.parse_args()
 
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
-rank, world = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+world = dist.get_world_size()
 torch.manual_seed(0)
 model = nn.Sequential(
     nn.Conv2d(1, 32, 3, padding=1),
@@ -54,6 +55,8 @@ for step in range(options.steps):
         print(f"step {step + 1:3d}  loss {loss.item():.4f}")
 if rank == 0:
     accuracy = (model(images[test]).argmax(1) == labels[test]).float().mean().item()
-    sent, raw = (state.stats()[name] / 1e6 for name in ("bytes_sent", "raw_bytes"))
+    stats = state.stats()
+    sent = stats["bytes_sent"] / 1e6
+    raw = stats["raw_bytes"] / 1e6
     print(f"accuracy {accuracy:.3f}  sent {sent:.1f} MB instead of {raw:.1f} MB ({raw / sent:.1f}x less)")
 dist.destroy_process_group()

@@ -16,12 +16,16 @@ import runpy
 import sys
 import threading
 import time
+from collections.abc import Callable
 from concurrent.futures import Future
 from contextlib import redirect_stdout
+from datetime import timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 import dance
 from dance.base.launch import launch
@@ -33,43 +37,70 @@ SLOW_MBPS = 4.0
 STEPS_PER_EPOCH = 11
 
 
+class DelayedSend:
+    """Stands in for gloo's handle of a send that has not begun yet."""
+
+    def __init__(self, start: Callable[[], dist.Work], num_bytes: int) -> None:
+        self.num_bytes = num_bytes
+        self._start = start
+        self._work: Future[dist.Work] = Future()
+
+    def start(self) -> None:
+        try:
+            self._work.set_result(self._start())
+        except RuntimeError as error:
+            self._work.set_exception(error)
+
+    def wait(self, *timeout: timedelta) -> bool:
+        return self._work.result().wait(*timeout)
+
+
 class SlowLink:
     """Makes gloo's sends of this process queue up behind a link of ``mbps``."""
 
     def __init__(self) -> None:
-        self.mbps, self._queue = FAST_MBPS, queue.SimpleQueue[Any]()
-        self._send = torch.distributed.ProcessGroup.send
-        torch.distributed.ProcessGroup.send = lambda *arguments: self._later(arguments)
-        threading.Thread(target=self._carry, daemon=True).start()
+        self.mbps = FAST_MBPS
+        self._queue: queue.SimpleQueue[DelayedSend] = queue.SimpleQueue()
+        original_send = dist.ProcessGroup.send
 
-    def _later(self, arguments: tuple[Any, ...]) -> Any:
-        self._queue.put((sent := Future[Any](), arguments))
-        return argparse.Namespace(wait=lambda *timeout: sent.result().wait(*timeout))
+        def send_later(group: dist.ProcessGroup, tensors: list[torch.Tensor], *args: int) -> DelayedSend:
+            send = DelayedSend(partial(original_send, group, tensors, *args), tensors[0].nbytes)
+            self._queue.put(send)
+            return send
 
-    def _carry(self) -> None:
+        dist.ProcessGroup.send = send_later
+        threading.Thread(target=self._transmit, daemon=True).start()
+
+    def _transmit(self) -> None:
         while True:
-            sent, arguments = self._queue.get()
-            time.sleep(8 * arguments[1][0].nbytes / (1e6 * self.mbps))
-            try:
-                sent.set_result(self._send(*arguments))
-            except RuntimeError as error:
-                sent.set_exception(error)
+            send = self._queue.get()
+            time.sleep(8 * send.num_bytes / (1e6 * self.mbps))
+            send.start()
 
 
-def example(*arguments: object) -> dict[str, Any]:
+def run_example(*arguments: object) -> dict[str, Any]:
+    """Runs dcgan_sites.py silently in this process, and returns its variables."""
     sys.argv = [str(EXAMPLE), *map(str, arguments)]
     with open(os.devnull, "w") as nowhere, redirect_stdout(nowhere):
         return runpy.run_path(str(EXAMPLE), run_name="__main__")
 
 
-def at_rank(out: Path, epochs: int) -> None:
+def run_rank(out: Path, epochs: int) -> None:
     """Trains together, and notes the link and the codecs before each batch; then trains alone."""
-    link, attach, history = SlowLink(), dance.gan.attach, []
+    link = SlowLink()
+    original_attach = dance.gan.attach
+    history = []
 
-    def observed(*arguments: Any, **options: Any) -> Any:
-        gan = attach(*arguments, **options)
+    def attach_and_record(
+        generator: torch.nn.Module,
+        discriminator: torch.nn.Module,
+        g_optimizer: torch.optim.Optimizer,
+        d_optimizer: torch.optim.Optimizer,
+        **options: Any,
+    ) -> Any:
+        gan = original_attach(generator, discriminator, g_optimizer, d_optimizer, **options)
 
-        def note(*_: Any) -> None:
+        def record_step(*_: object) -> None:
             stats = gan.stats()
             link.mbps = SLOW_MBPS if stats["steps"] >= epochs * STEPS_PER_EPOCH // 2 else FAST_MBPS
             history.append({**stats, "true_mbps": link.mbps})
@@ -77,17 +108,19 @@ def at_rank(out: Path, epochs: int) -> None:
                 codec = stats["links"][1]["codecs"]["image"].partition(":")[0]
                 print(f"step {stats['steps']}: {link.mbps:g} Mbit/s, samples in {codec}", file=sys.stderr)
 
-        arguments[2 if gan.is_main else 3].register_step_post_hook(note)
+        optimizer = g_optimizer if gan.is_main else d_optimizer
+        optimizer.register_step_post_hook(record_step)
         return gan
 
-    torch.distributed.init_process_group("gloo")
-    dance.gan.attach = observed
-    gan = example("--epochs", epochs, "--out", out / "together.pt")["gan"]
+    dist.init_process_group("gloo")
+    dance.gan.attach = attach_and_record
+    gan = run_example("--epochs", epochs, "--out", out / "together.pt")["gan"]
     gan.close()
     (out / f"rank-{gan.rank}.json").write_text(json.dumps(history))
-    torch.distributed.destroy_process_group()
-    dance.gan.attach, os.environ["WORLD_SIZE"] = attach, "1"
-    example("--epochs", epochs, "--out", out / f"site-{gan.rank}.pt")
+    dist.destroy_process_group()
+    dance.gan.attach = original_attach
+    os.environ["WORLD_SIZE"] = "1"
+    run_example("--epochs", epochs, "--out", out / f"site-{gan.rank}.pt")
 
 
 def main() -> None:
@@ -96,15 +129,15 @@ def main() -> None:
     parser.add_argument("--out", type=Path, default=Path("runs/demo"))
     options = parser.parse_args()
     if "RANK" in os.environ:
-        return at_rank(options.out, options.epochs)
+        return run_rank(options.out, options.epochs)
     options.out.mkdir(parents=True, exist_ok=True)
     print("Three sites with different digits train a DCGAN; then each site trains alone.")
     path = os.pathsep.join(filter(None, [str(EXAMPLE.parent), os.environ.get("PYTHONPATH")]))
     if launch("demo", sys.argv[1:], num_processes=len(SITES), environment={"PYTHONPATH": path}):
         sys.exit(130)
-    from demo_results import show
+    from demo_results import show  # here, so that the ranks do not load matplotlib
 
-    return show(options.out, example("--epochs", 0))
+    return show(options.out, run_example("--epochs", 0))
 
 
 if __name__ == "__main__":

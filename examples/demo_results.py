@@ -23,7 +23,8 @@ ROWS = 5
 
 def show(out: Path, script: dict[str, Any]) -> None:
     """``script`` has the variables of dcgan_sites.py, and ``out`` the files of all ranks."""
-    images, labels = script["images"], script["labels"]
+    images = script["images"]
+    labels = script["labels"]
     order = torch.randperm(len(labels))
     columns = [order[labels[order] == digit][:SAMPLES_PER_DIGIT] for digit in range(10)]
     held_out = torch.stack(columns, dim=1).flatten()
@@ -43,10 +44,11 @@ def show(out: Path, script: dict[str, Any]) -> None:
     print("A sample passes if the nearest real image is close and shows the digit that was asked for.")
     print(f"A digit counts if {PASS_MARK:.0%} of its samples pass. The noise is scaled by {NOISE_SCALE}.")
 
-    main, site = (json.loads((out / f"rank-{rank}.json").read_text()) for rank in (0, 1))
-    draw_link(bottom, main, site)
+    main_history = json.loads((out / "rank-0.json").read_text())
+    site_history = json.loads((out / "rank-1.json").read_text())
+    draw_link(bottom, main_history, site_history)
     figure.savefig(out / "demo.png", dpi=90)
-    print_traffic(site)
+    print_traffic(site_history)
     print(f"No real image has left its site. The picture is {out / 'demo.png'}")
 
 
@@ -93,37 +95,46 @@ def draw_panel(axes: Axes, name: str, samples: torch.Tensor, is_drawn: torch.Ten
             axes.axvspan(digit - 0.5, digit + 0.5, color="firebrick", alpha=0.15, linewidth=0)
 
 
-def print_traffic(site: list[dict[str, Any]]) -> None:
-    for rate in dict.fromkeys(stats["true_mbps"] for stats in site):
-        first, *_, last = (stats for stats in site if stats["true_mbps"] == rate)
+def print_traffic(site_history: list[dict[str, Any]]) -> None:
+    for rate in dict.fromkeys(stats["true_mbps"] for stats in site_history):
+        first, *_, last = (stats for stats in site_history if stats["true_mbps"] == rate)
         nbytes = sum(last[name] - first[name] for name in ("bytes_sent", "bytes_received"))
         nbytes /= last["steps"] - first["steps"]
         print(f"At {rate:g} Mbit/s a site sent and received {nbytes / 1e3:.0f} kB per step.")
 
 
-def draw_link(figure: SubFigure, main: list[dict[str, Any]], site: list[dict[str, Any]]) -> None:
+def draw_link(
+    figure: SubFigure, main_history: list[dict[str, Any]], site_history: list[dict[str, Any]]
+) -> None:
     rates, bits = figure.subplots(2, 1, sharex=True)
-    steps = [stats["steps"] for stats in site]
-    rates.plot(steps, [stats["true_mbps"] for stats in site], color="gray", label="true rate")
-    rates.plot(steps, [stats["links"]["0"]["mbps"] for stats in site], label="estimate, site 1 to site 0")
+    steps = [stats["steps"] for stats in site_history]
+    rates.plot(steps, [stats["true_mbps"] for stats in site_history], color="gray", label="true rate")
+    rates.plot(
+        steps, [stats["links"]["0"]["mbps"] for stats in site_history], label="estimate, site 1 to site 0"
+    )
     rates.set(yscale="log", ylabel="Mbit/s")
     for label, history, peer, kind in (
-        ("samples", main, "1", "image"),
-        ("feedback", site, "0", "feedback"),
-        ("discriminator", site, "2", "discriminator"),
+        ("samples", main_history, "1", "image"),
+        ("feedback", site_history, "0", "feedback"),
+        ("discriminator", site_history, "2", "discriminator"),
     ):
-        codecs = {
-            stats["steps"]: stats["links"].get(peer, {}).get("codecs", {}).get(kind) for stats in history
-        }
-        sizes = {
-            step: 8 * dance.codec(spec).packet_nbytes(1 << 16) / (1 << 16)
-            for step, spec in codecs.items()
-            if spec
-        }
-        last = [*codecs.values()][-1].partition(":block")[0]
-        bits.step([*sizes], [*sizes.values()], where="post", label=f"{label}, in the end {last}")
+        draw_codecs(bits, label, history, peer, kind)
     ticks = [1, 2, 4, 8, 16, 32]
     bits.set_yscale("log", base=2)
     bits.set(xlabel="step", ylabel="bits per element", yticks=ticks, yticklabels=ticks)
     for axes in (rates, bits):
         axes.legend(loc="center left", bbox_to_anchor=(1, 0.5), frameon=False)
+
+
+def draw_codecs(axes: Axes, label: str, history: list[dict[str, Any]], peer: str, kind: str) -> None:
+    """Draws the bits per element of one ``kind`` of message to ``peer``, step by step."""
+    codec_by_step = {}
+    for stats in history:
+        codecs = stats["links"].get(peer, {}).get("codecs", {})
+        if codecs.get(kind):
+            codec_by_step[stats["steps"]] = codecs[kind]
+    steps = list(codec_by_step)
+    numel = 1 << 16
+    bits = [8 * dance.codec(codec).packet_nbytes(numel) / numel for codec in codec_by_step.values()]
+    last_codec, _, _ = codec_by_step[steps[-1]].partition(":block")
+    axes.step(steps, bits, where="post", label=f"{label}, in the end {last_codec}")

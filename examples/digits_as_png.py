@@ -1,4 +1,4 @@
-"""Write scikit-learn's digits as PNG files into one folder a node: data to try docs/tutorial.md with.
+"""Write scikit-learn's digits as PNG files into one folder per node: data to try docs/tutorial.md with.
 
     python examples/digits_as_png.py runs/photos --nodes 4
 
@@ -23,15 +23,15 @@ def main() -> None:
     digits = load_digits()
     order = np.random.default_rng(0).permutation(len(digits.images))
     # A fifth for all to see, the rest in equal shares.
-    places = ["test", *(f"node-{number}" for number in range(1, arguments.nodes + 1))]
+    names = ["test", *(f"node-{number}" for number in range(1, arguments.nodes + 1))]
     cuts = np.linspace(len(order) // 5, len(order), arguments.nodes + 1).astype(int)
-    for place, indices in zip(places, np.split(order, cuts[:-1]), strict=True):
+    for name, indices in zip(names, np.split(order, cuts[:-1]), strict=True):
         for index in indices:
-            folder = arguments.folder / place / str(digits.target[index])
+            folder = arguments.folder / name / str(digits.target[index])
             folder.mkdir(parents=True, exist_ok=True)
             pixels = np.round(digits.images[index] * (255 / 16)).astype(np.uint8)
             Image.fromarray(pixels).save(folder / f"{index:04}.png")
-        print(f"{arguments.folder / place}: {len(indices)} images")
+        print(f"{arguments.folder / name}: {len(indices)} images")
 
 
 if __name__ == "__main__":

@@ -34,17 +34,20 @@ digits = load_digits()
 images = torch.tensor(digits.data, dtype=torch.float32) / 16
 labels = torch.tensor(digits.target)
 order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-train, test = order[:-300][members.node :: 4], order[-300:]  # data that no other node has
+test = order[-300:]
+train = order[:-300][members.node :: 4]  # data that no other node has
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
-present = None
+live_nodes = None
 while local.round < options.rounds:
     batch = train[torch.randint(len(train), (32,))]
     optimizer.zero_grad()
-    nn.functional.cross_entropy(model(images[batch]), labels[batch]).backward()
+    loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
+    loss.backward()
     optimizer.step()
-    if local.step() and local.nodes != present:
-        present = local.nodes
-        print(f"round {local.round}: nodes {present} train", flush=True)
+    has_averaged = local.step()
+    if has_averaged and local.nodes != live_nodes:
+        live_nodes = local.nodes
+        print(f"round {local.round}: nodes {live_nodes} train", flush=True)
 accuracy = (model(images[test]).argmax(1) == labels[test]).float().mean().item()
 print(f"accuracy {accuracy:.3f}")
 local.close()

@@ -27,7 +27,8 @@ options = parser.parse_args()
 
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
-rank, world = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+world = dist.get_world_size()
 torch.manual_seed(0)
 model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
 ddp = DistributedDataParallel(model)
@@ -37,20 +38,23 @@ compression = dance.ddp.attach(ddp, options.codec)
 digits = load_digits()
 images = torch.tensor(digits.data, dtype=torch.float32) / 16
 labels = torch.tensor(digits.target)
-saved = dance.elastic.Checkpoints(options.folder, model=model, optimizer=optimizer, compression=compression)
-first = saved.resume()
+checkpoints = dance.elastic.Checkpoints(
+    options.folder, model=model, optimizer=optimizer, compression=compression
+)
+first_step = checkpoints.resume()
 if rank == 0:
-    print(f"{world} ranks begin after step {first}", flush=True)
-for step in range(first, options.steps):
+    print(f"{world} ranks begin after step {first_step}", flush=True)
+for step in range(first_step, options.steps):
     generator = torch.Generator().manual_seed(step * world + rank)  # the same data after a restart
     batch = torch.randint(len(labels), (64 // world,), generator=generator)
     optimizer.zero_grad()
-    nn.functional.cross_entropy(ddp(images[batch]), labels[batch]).backward()
+    loss = nn.functional.cross_entropy(ddp(images[batch]), labels[batch])
+    loss.backward()
     optimizer.step()
     if (step + 1) % options.every == 0:
-        saved.save(step + 1)
+        checkpoints.save(step + 1)
 if rank == 0:
     accuracy = (model(images).argmax(1) == labels).float().mean().item()
-    weights = b"".join(each.detach().numpy().tobytes() for each in model.parameters())
+    weights = b"".join(param.detach().numpy().tobytes() for param in model.parameters())
     print(f"accuracy {accuracy:.3f}  model {hashlib.sha256(weights).hexdigest()[:16]}")
 dist.destroy_process_group()

@@ -31,12 +31,15 @@ if dist.get_rank() == 0:
     publisher.publish()  # sends no weights: rank 1 has loaded the same checkpoint
     for step in range(options.steps):
         batch = rows[None, step % len(rows)]
-        model(batch, labels=batch).loss.backward()
+        loss = model(batch, labels=batch).loss
+        loss.backward()
         optimizer.step()
         optimizer.zero_grad()
-        start, sent = time.monotonic(), publisher.bytes_sent
+        start = time.monotonic()
+        bytes_before = publisher.bytes_sent
         version = publisher.publish()
-        seconds, sent = time.monotonic() - start, publisher.bytes_sent - sent
+        seconds = time.monotonic() - start
+        sent = publisher.bytes_sent - bytes_before
         print(f"version {version}: {sent / 1e6:.2f} MB in {seconds:.2f} s")
 else:
     follower = Follower(model.bfloat16(), dist.group.WORLD)

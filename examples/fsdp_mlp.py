@@ -25,7 +25,8 @@ options = parser.parse_args()
 
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
-rank, world = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+world = dist.get_world_size()
 torch.manual_seed(0)  # the same start at all ranks
 model = nn.Sequential(nn.Linear(64, 512), nn.ReLU(), nn.Linear(512, 256), nn.ReLU(), nn.Linear(256, 10))
 mesh = init_device_mesh("cpu", (world,))
@@ -47,9 +48,10 @@ for step in range(options.steps):
     optimizer.step()
     if rank == 0 and (step + 1) % 20 == 0:
         print(f"step {step + 1:3d}  loss {loss.item():.4f}")
-right = model(images[test]).argmax(1) == labels[test]  # all ranks call it, for it gathers the weights
+is_correct = model(images[test]).argmax(1) == labels[test]  # all ranks call it, for it gathers the weights
 if rank == 0:
-    sent, raw = (sum(each.values()) / 1e6 for each in (compression.bytes_sent, compression.raw_bytes))
-    print(f"accuracy {right.float().mean().item():.3f}", end="  ")
+    sent = sum(compression.bytes_sent.values()) / 1e6
+    raw = sum(compression.raw_bytes.values()) / 1e6
+    print(f"accuracy {is_correct.float().mean().item():.3f}", end="  ")
     print(f"sent {sent:.1f} MB instead of {raw:.1f} MB ({raw / sent:.1f}x less)")
 dist.destroy_process_group()

@@ -22,14 +22,16 @@ parser.add_argument("--alone", action="store_true", help="train without gossip")
 options = parser.parse_args()
 
 dist.init_process_group("gloo")
-rank, world = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+world = dist.get_world_size()
 
 digits = load_digits()
 images = torch.tensor(digits.images, dtype=torch.float32).flatten(1) / 16
 labels = torch.tensor(digits.target)
 order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-train, test = order[:-400], order[-400:]
-mine = train[labels[train] % world == rank]  # by class: the hard case
+train = order[:-400]
+test = order[-400:]
+shard = train[labels[train] % world == rank]  # by class: the hard case
 
 torch.manual_seed(0)  # the same start at all ranks
 model = nn.Sequential(nn.Linear(64, 64), nn.ReLU(), nn.Linear(64, 10))
@@ -38,9 +40,10 @@ gossip = dance.ChocoGossip(model, dance.topology.ring(world), options.codec)
 
 torch.manual_seed(rank)  # and batches of its own
 for _ in range(options.steps):
-    batch = mine[torch.randint(len(mine), (64,))]
+    batch = shard[torch.randint(len(shard), (64,))]
     optimizer.zero_grad()
-    nn.functional.cross_entropy(model(images[batch]), labels[batch]).backward()
+    loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
+    loss.backward()
     optimizer.step()
     if not options.alone:
         gossip.step()

@@ -24,7 +24,8 @@ options = parser.parse_args()
 
 torch.set_num_threads(1)
 dist.init_process_group("gloo")
-rank, world = dist.get_rank(), dist.get_world_size()
+rank = dist.get_rank()
+world = dist.get_world_size()
 torch.manual_seed(rank)
 model = nn.Sequential(nn.Linear(64, 256), nn.ReLU(), nn.Linear(256, 10))
 outer = diloco if options.diloco else None
@@ -34,7 +35,8 @@ digits = load_digits()
 images = torch.tensor(digits.data, dtype=torch.float32) / 16
 labels = torch.tensor(digits.target)
 order = torch.randperm(len(labels), generator=torch.Generator().manual_seed(0))
-train, test = order[:-300][rank::world], order[-300:]  # data that no other rank has
+test = order[-300:]
+train = order[:-300][rank::world]  # data that no other rank has
 optimizer = torch.optim.AdamW(model.parameters(), lr=1e-3)
 for step in range(options.steps):
     batch = train[torch.randint(len(train), (32,))]
@@ -42,12 +44,14 @@ for step in range(options.steps):
     loss = nn.functional.cross_entropy(model(images[batch]), labels[batch])
     loss.backward()
     optimizer.step()
-    if local.step() and rank == 0:  # every rank calls it in every step
+    has_averaged = local.step()  # every rank calls it in every step
+    if has_averaged and rank == 0:
         print(f"step {step + 1:3d}  loss {loss.item():.4f}")
 local.sync()  # what the last steps have learned
 
 accuracy = (model(images[test]).argmax(1) == labels[test]).float().mean().item()
 if rank == 0:
-    sent, raw = local.bytes_sent / 1e6, local.raw_bytes / 1e6 * options.every  # a message in every step
+    sent = local.bytes_sent / 1e6
+    raw = local.raw_bytes / 1e6 * options.every  # a message in every step
     print(f"accuracy {accuracy:.3f}  sent {sent:.2f} MB instead of {raw:.2f} MB ({raw / sent:.1f}x less)")
 dist.destroy_process_group()

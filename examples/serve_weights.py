@@ -15,33 +15,39 @@ from torch.nn.functional import cross_entropy, silu
 
 from dance.patches import Follower, Publisher, digest
 
-VOCABULARY, PADDED, WIDTH, STEPS = 1000, 1024, 256, 30
+VOCABULARY = 1000
+PADDED_VOCABULARY = 1024
+WIDTH = 256
+STEPS = 30
 
 
-def train(place: str) -> None:
+def train(location: str) -> None:
     sizes = {"gate": (WIDTH, WIDTH), "up": (WIDTH, WIDTH), "embedding": (VOCABULARY, WIDTH)}
     model = torch.nn.ParameterDict({name: torch.randn(size) / 16 for name, size in sizes.items()})
     optimizer = torch.optim.AdamW(model.parameters(), lr=1e-5)
-    publisher = Publisher(model, place, dtype=torch.bfloat16)
+    publisher = Publisher(model, location, dtype=torch.bfloat16)
     for tokens in torch.randint(VOCABULARY, (STEPS, 64)):
         x = model["embedding"][tokens]
-        logits = (silu(x @ model["gate"].T) * (x @ model["up"].T)) @ model["embedding"].T
+        hidden = silu(x @ model["gate"].T) * (x @ model["up"].T)
+        logits = hidden @ model["embedding"].T
         optimizer.zero_grad()
-        cross_entropy(logits, (tokens + 1) % VOCABULARY).backward()
+        loss = cross_entropy(logits, (tokens + 1) % VOCABULARY)
+        loss.backward()
         optimizer.step()
         publisher.publish()
     print(f"the trainer ends with {digest(model.bfloat16().state_dict())}")
 
 
-def serve(place: str) -> None:
+def serve(location: str) -> None:
     gate_up = torch.zeros(2 * WIDTH, WIDTH, dtype=torch.bfloat16)
-    embedding = torch.zeros(PADDED, WIDTH, dtype=torch.bfloat16)
+    embedding = torch.zeros(PADDED_VOCABULARY, WIDTH, dtype=torch.bfloat16)
     views = {"gate": gate_up[:WIDTH], "up": gate_up[WIDTH:], "embedding": embedding[:VOCABULARY]}
-    follower = Follower(views, place)
+    follower = Follower(views, location)
     follower.update(timeout=float("inf"))
     while follower.version < STEPS:
         gate, up = (embedding[7] @ gate_up.T).chunk(2)  # answers a request
-        answer = int((embedding[:VOCABULARY] @ (silu(gate) * up)).argmax())
+        logits = embedding[:VOCABULARY] @ (silu(gate) * up)
+        answer = int(logits.argmax())
         with contextlib.suppress(OSError):  # serving goes on while the store is out of reach
             if follower.prefetch():
                 print(f"version {follower.version} answered with token {answer}")
@@ -51,6 +57,9 @@ def serve(place: str) -> None:
 
 parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
 parser.add_argument("role", choices=["train", "serve"])
-parser.add_argument("place", help="a new folder or URL, the same for both roles")
+parser.add_argument("location", help="a new folder or URL, the same for both roles")
 options = parser.parse_args()
-{"train": train, "serve": serve}[options.role](options.place)
+if options.role == "train":
+    train(options.location)
+else:
+    serve(options.location)

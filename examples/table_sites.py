@@ -22,11 +22,15 @@ parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), 
 parser.add_argument("--seed", type=int, default=0)
 options = parser.parse_args()
 
-columns, benign = (torch.tensor(array).float() for array in load_breast_cancer(return_X_y=True))
-rows = torch.cat([(columns - columns.mean(0)) / columns.std(0), 4 * benign[:, None] - 2], 1)  # agreed units
+table = load_breast_cancer()
+features = torch.tensor(table.data).float()
+features = (features - features.mean(0)) / features.std(0)  # all sites must agree on these units
+labels = 4 * torch.tensor(table.target).float() - 2  # 2: benign, -2: malignant
+rows = torch.cat([features, labels[:, None]], dim=1)
 held_out = rows[::4]
 rows = rows[torch.arange(len(rows)) % 4 > 0]
-site_rows = rows[rows[:, 0].argsort()].chunk(3)[options.site]
+rows_by_size = rows[rows[:, 0].argsort()]
+site_rows = rows_by_size.chunk(3)[options.site]
 
 torch.manual_seed(10 * options.seed + options.site)
 generator = nn.Sequential(nn.Linear(16, 64), nn.BatchNorm1d(64), nn.ReLU(), nn.Linear(64, 31))
@@ -40,15 +44,16 @@ gan = dance.gan.attach(generator, critic, g_optimizer, d_optimizer, layout=optio
 loader = (site_rows[torch.randint(len(site_rows), (64,))] for _ in range(500))
 for real in gan.batches(loader):
     fake = generator(gan.randn(len(real), 16))
-    between = torch.lerp(real, fake.detach(), torch.rand(len(real), 1)).requires_grad_()
-    (slope,) = torch.autograd.grad(critic(between).sum(), between, create_graph=True)
-    penalty = (slope.norm(dim=1) - 1).square().mean()
+    interpolated = torch.lerp(real, fake.detach(), torch.rand(len(real), 1)).requires_grad_()
+    (grad,) = torch.autograd.grad(critic(interpolated).sum(), interpolated, create_graph=True)
+    penalty = (grad.norm(dim=1) - 1).square().mean()
     d_loss = critic(fake.detach()).mean() - critic(real).mean() + penalty
     d_optimizer.zero_grad()
     d_loss.backward()
     d_optimizer.step()
     g_optimizer.zero_grad()
-    (-critic(fake).mean()).backward()
+    g_loss = -critic(fake).mean()
+    g_loss.backward()
     g_optimizer.step()
 
 if gan.is_main:

@@ -22,16 +22,24 @@ parser.add_argument("--out", default="runs/gpt2", help="folder for the model")
 options = parser.parse_args()
 
 text = options.text.read_text("utf-8-sig") if options.text else "\n".join(topics.values())
-tokens = AutoTokenizer.from_pretrained("distilbert/distilgpt2")(text, verbose=False).input_ids
+tokenizer = AutoTokenizer.from_pretrained("distilbert/distilgpt2")
+tokens = tokenizer(text, verbose=False).input_ids
 data = [{"input_ids": row, "labels": row} for row in torch.tensor(tokens).unfold(0, 64, 64)]
 model = AutoModelForCausalLM.from_pretrained("distilbert/distilgpt2")
-cpu = {} if torch.cuda.is_available() else {"use_cpu": True}
-run = {"max_steps": options.steps, "per_device_train_batch_size": 4, "logging_steps": 20}
-args = TrainingArguments(options.out, save_strategy="no", report_to=[], **run, **cpu)
+
+args = TrainingArguments(
+    options.out,
+    save_strategy="no",
+    report_to=[],
+    max_steps=options.steps,
+    per_device_train_batch_size=4,
+    logging_steps=20,
+    use_cpu=not torch.cuda.is_available(),
+)
 trainer = Trainer(model=model, args=args, train_dataset=data)
 if not options.ddp:
     dance.integrations.attach(trainer, every=5, delay=1, codec="eden:bits=1", scale_lr=True)  # added
 seconds = trainer.train().metrics["train_runtime"]
 trainer.save_model()
 if trainer.is_world_process_zero():
-    print(f"{options.steps / seconds:.5f} steps a second; the model is in {options.out}")
+    print(f"{options.steps / seconds:.5f} steps per second; the model is in {options.out}")

@@ -17,6 +17,8 @@ from torch.nn.functional import l1_loss, softplus
 
 import dance
 
+SITE_DIGITS = [[0, 6, 8], [1, 4, 7, 9], [2, 3, 5]]
+
 parser = argparse.ArgumentParser(description=__doc__.splitlines()[0])
 parser.add_argument("--layout", choices=["model-parallel", "data-parallel"], default="data-parallel")
 parser.add_argument("--site", type=int, default=int(os.environ.get("RANK", 0)), help="whose digits to use")
@@ -26,7 +28,7 @@ options = parser.parse_args()
 digits, labels = map(torch.tensor, load_digits(return_X_y=True))
 images = digits.view(-1, 1, 8, 8).float() / 8 - 1
 held_out = torch.arange(len(labels)) % 5 == 0
-classes = torch.tensor([[0, 6, 8], [1, 4, 7, 9], [2, 3, 5]][options.site])
+classes = torch.tensor(SITE_DIGITS[options.site])
 site_images = images[torch.isin(labels, classes) & ~held_out]
 loader = torch.utils.data.DataLoader(site_images, 32, shuffle=True, drop_last=True)
 
@@ -57,10 +59,12 @@ for _ in range(15):
         real = torch.cat([upper, lower], 1)
         fake = torch.cat([upper, restored], 1)
         d_optimizer.zero_grad()
-        (softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))).mean().backward()
+        d_losses = softplus(-discriminator(real)) + softplus(discriminator(fake.detach()))
+        d_losses.mean().backward()
         d_optimizer.step()
         g_optimizer.zero_grad()
-        (softplus(-discriminator(fake)).mean() + 20 * l1_loss(restored, lower)).backward()
+        g_loss = softplus(-discriminator(fake)).mean() + 20 * l1_loss(restored, lower)
+        g_loss.backward()
         g_optimizer.step()
 
 if gan.is_main:

@@ -18,7 +18,7 @@ parser.add_argument("--latency-ms", type=float, default=1.0, help="one way")
 parser.add_argument("--world", type=int, default=4, help="ranks")
 parser.add_argument("--numel", type=int, default=1_000_000, help="float32 elements of a tensor")
 parser.add_argument(
-    "--without-feedback", action="store_true", help="what is lost is lost: only careful codecs"
+    "--without-feedback", action="store_true", help="no error feedback, so only precise codecs"
 )
 parser.add_argument("--candidates", nargs="*", help="such as none int8 topk:ratio=0.01; default: Auto's own")
 parser.add_argument(
@@ -32,25 +32,27 @@ feedback = not options.without_feedback
 policy = Auto(options.candidates, objective="time", max_error=options.max_error)
 
 
-def send(call, numel):
+def make_send(call, numel):
     return Send(kind="all_reduce", round=call, numel=numel, world=options.world, feedback=feedback)
 
 
 for call in range(1, 9):
-    each = send(call, options.numel if call % 2 else options.numel // 4)  # two sizes tell rate from latency
-    codec = policy.choose(each)
-    cost = plan("all_reduce", codec, each.numel, options.world)
+    numel = options.numel if call % 2 else options.numel // 4  # two sizes tell rate from latency
+    send = make_send(call, numel)
+    codec = policy.choose(send)
+    cost = plan("all_reduce", codec, send.numel, options.world)
     wire_s = cost.phases * options.latency_ms / 1e3 + cost.bytes_sent * 8 / (options.mbps * 1e6)
     speed = measure_speed(codec, feedback=feedback)
-    encode_s, decode_s = cost.encoded * speed.encode_s, cost.decoded * speed.decode_s
-    took = Outcome(
+    encode_s = cost.encoded * speed.encode_s
+    decode_s = cost.decoded * speed.decode_s
+    outcome = Outcome(
         seconds=wire_s + encode_s + decode_s,
         encode_s=encode_s,
         decode_s=decode_s,
         wire_bytes=cost.bytes_sent,
         wire_s=None if cost.algorithm == "direct" else wire_s,
     )
-    policy.observe(each, codec, took)
+    policy.observe(send, codec, outcome)
     policy.agree(policy.figures())  # what ranks have measured; here one speaks for all
 
-print(policy.explain(send(9, options.numel)))
+print(policy.explain(make_send(9, options.numel)))
