@@ -32,7 +32,6 @@ from processes import HANGS_S, run_once, wait_for
 
 import dance.distributed as dd
 from dance.distributed.torch_internals import set_timeout
-from dance.errors import PeerError
 from dance.integrations import compress_all
 from dance.integrations.any_program.operators import reads_operations
 
@@ -76,7 +75,7 @@ def digest(*tensors: torch.Tensor) -> list[tuple[torch.Size, int]]:
 def outcome(function: Callable[..., object], *args: object) -> object:
     try:
         return function(*args)
-    except (RuntimeError, PeerError):  # the latter is what `dance.distributed` documents
+    except RuntimeError:
         return "error"
 
 
