@@ -49,7 +49,7 @@ class _Report:
         fresh: Parameters without a common start: new or unfrozen ones, and frozen ones that have changed.
         trained: Parameters that need a start.
         buffers: Buffers that have changed.
-        loaded: Digests of the weights that `load_state_dict` has loaded.
+        loaded: Parameters that `load_state_dict` has loaded.
         is_replaced: Whether the program has put in weights that must not pass through a codec.
     """
 
@@ -59,7 +59,7 @@ class _Report:
     fresh: list[str]
     trained: list[str]
     buffers: list[str]
-    loaded: dict[str, int]
+    loaded: list[str]
     is_replaced: bool
 
 
@@ -94,9 +94,11 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
         if len({report.position["start"] for report in reports}) > 1:
             shared.outer_optimizer.state.clear()  # an interrupted message has changed it at some ranks
     else:
-        for name in _find_loaded_alike(reports, schedule.round):
+        for name in _find_loaded_by_all(reports, schedule.round):
             if name in former_names:
                 new_starts[name] = model.loaded[former_names[name]]
+        if new_starts:
+            peers.average_unequal(list(new_starts.values()))
         changed_names = _union(report.changed for report in reports)
         model.touched = (former_names.keys() & changed_names) | new_starts.keys()
 
@@ -128,7 +130,7 @@ def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Re
         fresh=survey.fresh + [current_names[name] for name in survey.moved],
         trained=[name for name in survey.parameters if _is_trained(name, survey, model)],
         buffers=list(survey.buffers),
-        loaded={current_names[name]: digest(model.loaded[name]) for name in loaded_names},
+        loaded=sorted(current_names[name] for name in loaded_names),
         is_replaced=model.is_replaced,
     )
 
@@ -175,22 +177,17 @@ def _average_fresh_tensors(
     return {name for name, weight in fresh.items() if id(weight) in encodable_ids}
 
 
-def _find_loaded_alike(reports: list[_Report], round_index: int) -> list[str]:
-    """Returns the names whose loaded weights are equal at all ranks; others are averaged like updates."""
-    alike = []
-    unlike = []
-    for name in sorted(_union(report.loaded for report in reports)):
-        digests = {report.loaded.get(name) for report in reports}
-        if len(digests) == 1:
-            alike.append(name)
-        else:
-            unlike.append(name)
-    if unlike and round_index == 0:
+def _find_loaded_by_all(reports: list[_Report], round_index: int) -> list[str]:
+    """Returns the names of the weights that every rank has loaded; others are averaged like updates."""
+    loaded_by_any = _union(report.loaded for report in reports)
+    loaded_by_all = loaded_by_any.intersection(*(report.loaded for report in reports))
+    if loaded_by_all != loaded_by_any and round_index == 0:
+        name = min(loaded_by_any - loaded_by_all)
         warn(
-            f"the ranks have not loaded the same {unlike[0]!r}, so it is averaged as if they had "
+            f"the ranks have not loaded the same {name!r}, so it is averaged as if they had "
             "learned it; load the same weights at all ranks, or make LocalSGD after rank 0 has loaded them"
         )
-    return alike
+    return sorted(loaded_by_all)
 
 
 def _rebuild_start(shared: SharedModel, former_names: Mapping[str, str], new_starts: Tensors) -> None:

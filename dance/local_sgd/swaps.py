@@ -25,6 +25,7 @@ from dance.local_sgd.warning import warn
 _MAX_PROBED_TENSORS = 24
 _PROBES_PER_TENSOR = 32
 _SWAPPED_SHARE = 0.05  # of the probes; if fewer change, the program has only clipped some weights
+_JUMP_STEPS = 5.0  # a change of this many times the latest step is not part of training
 _WATCHERS: WeakSet[SwapWatcher] = WeakSet()
 
 
@@ -34,6 +35,7 @@ class _Probes:
 
     names: list[str]
     values: torch.Tensor
+    stamp: int = 0  # changes with the parameters' addresses and version counters
 
     def share_changed(self, later: _Probes | None) -> float:
         """Returns the share of elements that have other finite values in ``later``; waits for the device."""
@@ -113,10 +115,32 @@ class SwapWatcher:
             self._optimizers.add(optimizer)
             warn_if_sharded(optimizer)
         if self._learned is not None and self._expected is None:
-            self._between_steps = (self._learned, self._probe(self._learned.names))
+            present = self._probe(self._learned.names)
+            if present is not None and self._has_jumped(self._learned, present):
+                self.find_swap()
+            self._between_steps = (self._learned, present)
         self._check_restored()
         self._learned = None
         self._has_averaged_swap = False
+
+    def _has_jumped(self, learned: _Probes, present: _Probes) -> bool:
+        """Returns whether the program has moved the weights much farther than the latest step did.
+
+        It waits for a GPU only after an unusual write that the parameters' stamps show.
+        """
+        if self._between_steps is None or self._model.loaded:  # the ranks compare loaded weights anyway
+            return False
+        after_earlier_step, before_step = self._between_steps
+        if (
+            before_step is None
+            or not before_step.values.shape == learned.values.shape == present.values.shape
+        ):
+            return False
+        has_unusual_write = present.stamp != learned.stamp and before_step.stamp == after_earlier_step.stamp
+        if not present.values.is_cpu and not has_unusual_write:
+            return False
+        step_length = torch.dist(learned.values.cpu(), before_step.values.cpu())
+        return bool(torch.dist(present.values.cpu(), learned.values.cpu()) > _JUMP_STEPS * step_length)
 
     def _check_restored(self) -> None:
         """Forgets a swap that the program has undone, and marks the model as replaced after any other."""
@@ -145,10 +169,12 @@ class SwapWatcher:
     def _probe(self, names: list[str]) -> _Probes | None:
         """Copies a few elements of these parameters, without waiting for their device."""
         slices = []
+        stamp = 0
         for name in names:
             if name not in self._model.trained:
                 return None
             weight = values_of(self._model.trained[name])
+            stamp += weight.data_ptr() + (0 if weight.is_inference() else weight._version)
             while weight.numel() and not weight.is_contiguous():
                 weight = weight[0]
             if weight.numel():
@@ -156,7 +182,7 @@ class SwapWatcher:
                 slices.append(weight.view(-1)[::stride])
         if len({elements.device for elements in slices}) != 1:
             return None
-        return _Probes(names, torch.cat(slices))
+        return _Probes(names, torch.cat(slices), stamp)
 
     def state_dict(self) -> dict[str, Any] | None:
         """Returns what a resumed run must know of a swap since the latest step; None if there was none."""

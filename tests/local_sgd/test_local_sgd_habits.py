@@ -90,6 +90,14 @@ def swap_and_restore(how: str | None) -> tuple[bytes, int]:
     return loop.read().tobytes(), loop.local.bytes_sent
 
 
+def roll_back(how: str) -> np.ndarray:
+    loop = Loop(delay=None)
+    loop.train(7)
+    loop.write(average_of(1) + 2**-12 * (dist.get_rank() - 1), how)
+    loop.train(1, scale=0.0)
+    return loop.read()
+
+
 def normalize_after_each_step() -> bool:
     loop = Loop()
     for _ in range(3):
@@ -154,6 +162,7 @@ def work(rank: int, world: int) -> dict[Any, Any]:
     results: dict[Any, Any] = {(way, how): swap_and_sync(way, how) for way in WAYS for how in WRITES}
     results["main only"] = swap_and_sync("delay", "copy to data", swaps=rank == 0)
     results["restored"] = [swap_and_restore(how) for how in (None, *WRITES)]
+    results["rolled back"] = [roll_back(how) for how in WRITES]
     results["normalized"] = normalize_after_each_step()
     results |= {where: save_ahead_of_peers(where) for where in ("signal handler", "except block")}
     return results | {habit: collect_warnings(habit) for habit in ("ZeRO", "buffer", "buffer not persistent")}
@@ -184,6 +193,12 @@ def test_weights_that_one_rank_swaps_in_are_not_mixed_with_trained_ones() -> Non
 def test_a_swap_that_is_undone_changes_neither_the_run_nor_its_bytes() -> None:
     for runs in by_rank("restored"):
         assert len(set(runs)) == 1
+
+
+def test_training_goes_on_from_weights_that_were_put_in() -> None:
+    # At most the ranks' differences of 2**-12 pass through the codec; one bit errs by less than their norm.
+    for weights in by_rank("rolled back")[0]:
+        assert np.linalg.norm(weights - average_of(1)) < 32 * 2**-12
 
 
 def test_a_change_after_every_step_is_part_of_training() -> None:
