@@ -398,8 +398,9 @@ class ErrorFeedback(HasRankState):
         """Returns copies of the residuals or velocities of a snapshot."""
         copies: dict[str | None, Array] = {}
         for key, value in slots_of(state, PLURAL[name], name).items():
-            copy = kind_of(value, f"{name} of {key!r}").copy(value)
-            *_, dtype = kind_of(copy, name).write(copy, f"{name} of {key!r}")
+            label = f"{name} of {key!r}"
+            copy = kind_of(value, label).copy(value)
+            *_, dtype = kind_of(copy, label).write(copy, label)  # only checks that it is writable
             if dtype != self._dtype:
                 raise refused(
                     f"its {name} of {key!r} is {DTYPES[dtype]}, residuals here are {DTYPES[self._dtype]}; "

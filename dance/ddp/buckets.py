@@ -168,7 +168,7 @@ class Batch:
         return sum(piece.nbytes for piece in self.pieces)
 
     def piece(self, position: int) -> torch.Tensor:
-        """Returns the flat gradient at position ``position``."""
+        """Returns the flat gradient at ``position``."""
         if self.buffer is None:
             return self.pieces[position]
         start, stop = self.bucket.spans[position]

@@ -8,7 +8,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import cached_property
-from typing import Any, TypeAlias
+from typing import Any, TypeAlias, TypedDict, cast
 
 import torch
 import torch.distributed as dist
@@ -38,6 +38,22 @@ NONE = to_codec("none")
 # A codec (text or value), "auto" or another policy, or PowerSGD (text or settings).
 Algorithm: TypeAlias = "Like | PowerSGD | Any"
 _RankStates: TypeAlias = Sequence[Mapping[str, Any]]  # the snapshots of all ranks, in order
+
+
+class _RankSnapshot(TypedDict):
+    """The entries of `CompressionState.state_dict`.
+
+    `with_whole` packs them for checkpoint libraries, and `restored` unpacks them.
+    """
+
+    step: int
+    rank: int
+    world: int  # 0: saved before the first step
+    residuals: Mapping[str, Any]  # the snapshot of `ErrorFeedback`
+    by_shape: bool  # version 0.1.0 lacks it
+    factors: Mapping[str, Any]  # the snapshot of `LowRank`
+    layout: list[list[str]]  # the names of the parameters in each bucket
+    policy: tuple[Mapping[str, Any]] | Mapping[str, Any] | None
 
 
 class CompressionState(HasRankState):
@@ -363,7 +379,7 @@ class CompressionState(HasRankState):
         policy_state = None
         if hasattr(self._codec, "state_dict"):
             policy_state = (self._codec.state_dict(),)  # a tuple stays whole (`with_whole`)
-        state = {
+        snapshot: _RankSnapshot = {
             "step": self.step,
             "rank": self._rank,
             "world": self._world,
@@ -373,7 +389,7 @@ class CompressionState(HasRankState):
             "layout": self.layout.buckets,
             "policy": policy_state,
         }
-        return with_whole(state)
+        return with_whole(dict(snapshot))
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot of this rank, or of all ranks (`full_state_dict`), and copies its tensors.
@@ -392,28 +408,28 @@ class CompressionState(HasRankState):
         """Loads the snapshot of one rank; ``ranks`` are those of all, if it came from them."""
         if not isinstance(state, Mapping) or "residuals" not in restored(state):
             raise ValueError("CompressionState: expected what state_dict or reshard gave")
-        state = restored(state)
-        origin = _SnapshotOrigin.from_state(state, ranks)
+        snapshot = cast(_RankSnapshot, restored(state))
+        origin = _SnapshotOrigin.from_snapshot(snapshot, ranks)
         if self.module.is_bound:
             origin.check(rank_and_world(self.module.group), self.module.sizes)
 
-        self.residuals.load_state_dict(state["residuals"])
+        self.residuals.load_state_dict(snapshot["residuals"])
         self._unchecked_origin = None if self.module.is_bound else origin
-        self._by_shape = state.get("by_shape", False)
+        self._by_shape = snapshot.get("by_shape", False)
         self._order_by_shape(self.module.parameters())
-        self.factors.load_state_dict(state["factors"])
+        self.factors.load_state_dict(snapshot["factors"])
         self.residuals.begin_step()  # `forget_step` must not go back before the snapshot
         self.factors.begin_step()
 
-        policy_state = state["policy"]
+        policy_state = snapshot["policy"]
         if policy_state is not None and hasattr(self._codec, "load_state_dict"):
             if isinstance(policy_state, tuple):  # earlier versions stored it bare
                 policy_state = policy_state[0]
             self._codec.load_state_dict(policy_state)
-        self.layout.expect(state["layout"])
-        self.step = state["step"]
-        self._rank = state["rank"]
-        self._world = state["world"]
+        self.layout.expect(snapshot["layout"])
+        self.step = snapshot["step"]
+        self._rank = snapshot["rank"]
+        self._world = snapshot["world"]
 
     def _state_group(self) -> dist.ProcessGroup | None:
         return self.module.group
@@ -449,14 +465,14 @@ class _SnapshotOrigin:
     ranks: _RankStates | None  # if it was taken from those
 
     @classmethod
-    def from_state(cls, state: Mapping[str, Any], ranks: _RankStates | None) -> _SnapshotOrigin:
+    def from_snapshot(cls, snapshot: _RankSnapshot, ranks: _RankStates | None) -> _SnapshotOrigin:
         sizes: dict[str, int | None] = {}
-        for names in state["layout"]:
+        for names in snapshot["layout"]:
             sizes.update(dict.fromkeys(names))
-        sizes.update(dict.fromkeys(state["factors"]["factors"]))
-        for name, residual in state["residuals"]["residuals"].items():
+        sizes.update(dict.fromkeys(snapshot["factors"]["factors"]))
+        for name, residual in snapshot["residuals"]["residuals"].items():
             sizes[name] = residual.numel()
-        place = (state["rank"], state["world"]) if state["world"] else None
+        place = (snapshot["rank"], snapshot["world"]) if snapshot["world"] else None
         return cls(place, sizes, ranks)
 
     def check(self, place: tuple[int, int], sizes: Mapping[str, int]) -> None:

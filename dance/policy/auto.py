@@ -78,6 +78,7 @@ class Auto(ConsensusPolicy):
         dwell_rounds: int = _DWELL_ROUNDS,
     ) -> None:
         self.candidates = CandidateCodecs(candidates, max_error)
+        # Ranks compare this text, to detect that their arguments differ.
         super().__init__(f"auto {self.candidates} {objective} {budget_s} {headroom} {dwell_rounds}")
         if objective not in (None, "time", "error"):
             raise ValueError(f"auto: expected objective 'time' or 'error', got {objective!r}")

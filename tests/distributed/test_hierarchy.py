@@ -18,7 +18,7 @@ from typing import Any
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_once
+from processes import run_once, run_ranks
 from torch.distributed.device_mesh import DeviceMesh
 from torch.nn.parallel import DistributedDataParallel
 
@@ -412,3 +412,18 @@ def _training(rank: int, world: int) -> list[str]:
 @pytest.mark.parametrize("case", CASES)
 def test_two_levels(case: str) -> None:
     assert all(case in passed for passed in run_once(_training if case in TRAINING else _collectives, WORLD))
+
+
+def test_subgroups_keep_the_device_of_their_parent() -> None:
+    assert run_ranks(_devices_of_subgroups, 2) == [["cuda:1"] * 3, ["cuda:0"] * 3]
+
+
+def _devices_of_subgroups(rank: int) -> list[str]:
+    world = dist.group.WORLD
+    assert world is not None
+    world.bound_device_id = torch.device("cuda", 1 - rank)  # as init_process_group(device_id=...) does
+    hierarchy = hierarchy_of([[0], [1]], torch.device("cpu"))
+    assert hierarchy is not None
+    devices = [str(group.bound_device_id) for group in (world, hierarchy.within, hierarchy.lanes[0])]
+    world.bound_device_id = None  # the final barrier would look for that GPU
+    return devices

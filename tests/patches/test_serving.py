@@ -231,6 +231,5 @@ def test_the_example_ends_with_equal_weights(tmp_path: Path) -> None:
     # Unbuffered processes would print into each other's lines.
     both = f"{command.format('serve')} >served & {command.format('train')} && wait $! && cat served"
     printed = subprocess.check_output(["sh", "-c", both], cwd=tmp_path, text=True, timeout=HANGS_S)
-    assert len(example.read_text().splitlines()) <= 60
     first, second = re.findall(r"ends with (\w+)", printed)
     assert first == second

@@ -34,6 +34,7 @@ class CupyKind(Kind):
         return self._view(y)
 
     def read(self, x: Array, label: str) -> Memory:
+        """Returns address, numel, device, owner and dtype of ``x``, or of a copy that kernels can read."""
         check_cuda(label)
         x = self._view(x)
         with x.device:
@@ -44,6 +45,7 @@ class CupyKind(Kind):
         return int(x.data.ptr), int(x.size), int(x.device.id), x, dtype
 
     def write(self, x: Array, label: str) -> Memory:
+        """Like `read`, but raises ValueError where that would copy, and for a read-only array."""
         check_cuda(label)
         x = self._writable_view(x, label)
         dtype = FLOAT32 if x.dtype == NP_FLOAT32 else number_of(x.dtype, label)

@@ -61,6 +61,7 @@ class NumpyKind(Kind):
     """NumPy arrays."""
 
     def read(self, x: Array, label: str) -> Memory:
+        """Returns address, numel, device, owner and dtype of ``x``, or of a copy that kernels can read."""
         if x.dtype is NP_FLOAT32 and (memory := _native.readable_floats(x)) is not None:
             return memory
         dtype = FLOAT32
@@ -75,6 +76,7 @@ class NumpyKind(Kind):
         return _address(x), x.size, CPU, x, dtype
 
     def write(self, x: Array, label: str) -> Memory:
+        """Like `read`, but raises ValueError where that would copy, and for a read-only array."""
         if x.dtype is NP_FLOAT32 and (memory := _native.writable_floats(x)) is not None:
             return memory
         dtype = FLOAT32

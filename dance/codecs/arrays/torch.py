@@ -63,6 +63,7 @@ class TorchKind(Kind):
         return self._dtypes.index(dtype)
 
     def read(self, x: Array, label: str) -> Memory:
+        """Returns address, numel, device, owner and dtype of ``x``, or of a copy that kernels can read."""
         if self._exchange is not None and (memory := _native.tensor_floats(self._exchange, x)) is not None:
             return memory
         dtype = FLOAT32
@@ -82,6 +83,7 @@ class TorchKind(Kind):
         return address, x.numel(), device, x, dtype
 
     def write(self, x: Array, label: str) -> Memory:
+        """Like `read`, but raises ValueError where that would copy."""
         if self._exchange is not None and (memory := _native.tensor_floats(self._exchange, x)) is not None:
             return memory
         dtype = FLOAT32 if x.dtype is self._float32 else self._get_dtype_number(x.dtype, label)
