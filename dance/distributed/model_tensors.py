@@ -186,6 +186,14 @@ def values_of(tensor: torch.Tensor) -> torch.Tensor:
     return values
 
 
+def real_values_of(tensor: torch.Tensor) -> torch.Tensor:
+    """Returns `values_of`, with complex numbers viewed as pairs of reals; a lazy conjugate has no view."""
+    values = values_of(tensor)
+    if values.is_complex() and not values.is_conj():
+        return torch.view_as_real(values)
+    return values
+
+
 def _group_by_dtype(tensors: Iterable[torch.Tensor]) -> Iterable[list[torch.Tensor]]:
     groups: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
     for tensor in tensors:

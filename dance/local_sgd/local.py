@@ -83,7 +83,7 @@ class LocalSGD(HasRankState):
 
     Args:
         parameters: A module, ``module.named_parameters()`` or a mapping of names to tensors, with equal names
-            and shapes at all ranks. Trained ones are float32, float16 or bfloat16, on one device.
+            and shapes at all ranks. Trained ones are float32, float16, bfloat16 or complex64, on one device.
         every: Inner steps of a round. With "auto" the ranks choose the interval, and the delay
             unless you give one, from the measured link, step time and divergence.
         delay: Inner steps between sending and the outer step, so that no rank waits for the network. The

@@ -4,7 +4,7 @@ Models change under a running `LocalSGD`: layers are frozen, unfrozen, replaced 
 reassigned, and weights are loaded. So the model is inspected before every message.
 
 A parameter is *trained* if it is averaged; it then has a *start*, its value after the last outer step. The
-others are *frozen*, and are only watched for changes.
+others are *frozen*, and are only watched for changes. A complex number counts as two real ones.
 """
 
 from __future__ import annotations
@@ -17,7 +17,15 @@ from typing import Any
 import torch
 
 from dance.codecs import DTYPES
-from dance.distributed.model_tensors import ModelTensors, Parameters, digest, distinct, is_frozen, values_of
+from dance.distributed.model_tensors import (
+    ModelTensors,
+    Parameters,
+    digest,
+    distinct,
+    is_frozen,
+    real_values_of,
+    values_of,
+)
 from dance.local_sgd.loads import LoadWatcher
 from dance.local_sgd.probes import ProbeWatcher, read_probes, read_stamp
 from dance.local_sgd.vectors import SAMPLE_NUMEL, pieces_of, sample, select_flagged, whole
@@ -88,9 +96,12 @@ class TrackedModel:
         """Tracks these parameters from now on. Raises ValueError if they cannot be averaged."""
         device = next(iter(trained.values())).device
         for name, param in trained.items():
-            if str(param.dtype).removeprefix("torch.") not in DTYPES or param.device != device:
+            if (
+                str(real_values_of(param).dtype).removeprefix("torch.") not in DTYPES
+                or param.device != device
+            ):
                 raise ValueError(
-                    "local_sgd: expected float32, float16 or bfloat16 on one device, got "
+                    "local_sgd: expected float32, float16, bfloat16 or complex64 on one device, got "
                     f"{param.dtype} on {param.device} for {name!r}; cast or move it first"
                 )
         self.trained = trained
@@ -110,12 +121,13 @@ class TrackedModel:
         self._marks = {name: marks[name] for name in frozen if name in marks}
 
     def numel(self, name: str) -> int:
-        """Returns the unsharded size of a parameter, as the ranks last agreed on it."""
-        return self._shapes[name].numel()
+        """Returns the unsharded size of a trained parameter, as the ranks last agreed on it."""
+        reals_per_element = 2 if self.trained[name].is_complex() else 1
+        return reals_per_element * self._shapes[name].numel()
 
     def weights(self) -> Tensors:
         """Returns the trained parameters, without autograd."""
-        return {name: values_of(param) for name, param in self.trained.items()}
+        return {name: real_values_of(param) for name, param in self.trained.items()}
 
     def sample(self) -> torch.Tensor:
         """Returns a few thousand of the weights."""
@@ -139,10 +151,10 @@ class TrackedModel:
             for name, buffer in module._buffers.items():
                 if buffer is None or name in module._non_persistent_buffers_set:
                     continue
-                if buffer.is_floating_point():
+                if buffer.is_floating_point() or buffer.is_complex():
                     buffers.append((f"{prefix}.{name}".lstrip("."), buffer))
         buffers += self._statistics.items()
-        return {plain(name): buffer.detach() for name, buffer in distinct(buffers).items()}
+        return {plain(name): real_values_of(buffer) for name, buffer in distinct(buffers).items()}
 
     def modules(self) -> Iterable[tuple[str, torch.nn.Module]]:
         """Returns the modules by name; none if only tensors were given."""
@@ -161,7 +173,7 @@ class TrackedModel:
         """Records that all ranks hold these ``frozen`` parameters, as they are now, and these ``buffers``."""
         params = {name: self.frozen[name] for name in frozen}
         for name, probes in read_probes(params).items():
-            self._marks[name] = (read_stamp(params[name]), probes, digest(values_of(params[name])))
+            self._marks[name] = (read_stamp(params[name]), probes, digest(real_values_of(params[name])))
         if params:
             self._probe_watcher = None
         for name, buffer in buffers.items():
@@ -170,7 +182,9 @@ class TrackedModel:
     def agree_on_all(self) -> None:
         """Records that all ranks hold the same frozen parameters and buffers."""
         self._buffers = {}
-        frozen = [name for name, param in self.frozen.items() if param.is_floating_point()]
+        frozen = [
+            name for name, param in self.frozen.items() if param.is_floating_point() or param.is_complex()
+        ]
         self.agree(frozen, self.statistics())
         self.watch()
 
@@ -259,7 +273,7 @@ class TrackedModel:
             stamp = read_stamp(param)
             if stamp == agreed_stamp and probes[name] == agreed_probes:
                 continue
-            new_digest = digest(values_of(param))
+            new_digest = digest(real_values_of(param))
             if new_digest == agreed_digest:
                 self._marks[name] = (stamp, probes[name], agreed_digest)
             else:
@@ -285,7 +299,8 @@ class TrackedModel:
             name = self._watcher.name_of(param, self.trained)
             value = state.get(prefix + key)
             if name is not None and isinstance(value, torch.Tensor) and value.shape == self._shapes[name]:
-                self.loaded[name] = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
+                weight = values_of(value).to(self.device, self.trained[name].dtype, copy=True)
+                self.loaded[name] = real_values_of(weight)
 
 
 def _differs(buffer: torch.Tensor, agreed: torch.Tensor | None) -> torch.Tensor:

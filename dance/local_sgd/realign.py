@@ -17,7 +17,7 @@ from dance.codecs import DTYPES
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.bypass import bypass
 from dance.distributed.group import group_and_state
-from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, values_of
+from dance.distributed.model_tensors import check_layouts, differing, digest, is_frozen, real_values_of
 from dance.distributed.pieces import Pieces
 from dance.distributed.settings_check import GroupGather, by_value, gather_settings
 from dance.local_sgd.model import Survey, Tensors, TrackedModel
@@ -88,7 +88,7 @@ def realign(shared: SharedModel, schedule: Schedule) -> None:
 
     new_starts = {}
     if any(report.is_replaced for report in reports):
-        new_starts = {name: values_of(survey.parameters[name]) for name in former_names}
+        new_starts = {name: real_values_of(survey.parameters[name]) for name in former_names}
         peers.average_unequal(list(new_starts.values()), contributes=model.is_replaced)
         model.touched = set()
         if len({report.position["start"] for report in reports}) > 1:
@@ -169,7 +169,7 @@ def _average_fresh_tensors(
         as a moving average is.
     """
     fresh_names = sorted(_union(report.fresh for report in reports))
-    fresh = {name: values_of(survey.parameters[name]) for name in fresh_names}
+    fresh = {name: real_values_of(survey.parameters[name]) for name in fresh_names}
     buffers = model.statistics()
     changed_buffers = [buffers[name] for name in sorted(_union(report.buffers for report in reports))]
     averaged = peers.average_unequal([*fresh.values(), *changed_buffers])

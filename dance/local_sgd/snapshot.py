@@ -13,7 +13,7 @@ from dance.codecs import Codec
 from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
 from dance.distributed.device_packets import coding_device
-from dance.distributed.model_tensors import digest, values_of
+from dance.distributed.model_tensors import digest, real_values_of
 from dance.local_sgd.checks import Resumed
 from dance.local_sgd.message import Message
 from dance.local_sgd.model import Tensors, TrackedModel, plain
@@ -257,7 +257,7 @@ def _match_parameters(state: dict[str, Any], model: TrackedModel) -> tuple[dict[
     for saved_name, start in state["start"].items():
         name = saved_name if saved_name in params else names_by_plain_name.get(plain(saved_name), "")
         current_names[saved_name] = name
-        if name not in params or values_of(params[name]).shape != start.shape:
+        if name not in params or real_values_of(params[name]).shape != start.shape:
             mismatches.append(saved_name)
     saved_as_frozen = {plain(name) for name in state.get("frozen", ())}
     without_start = model.trained.keys() - current_names.values()

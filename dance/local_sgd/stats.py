@@ -25,7 +25,7 @@ def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str,
     codec = shared.options.codec
     recent = costs.recent
     costs.waits.synchronize()
-    nbytes = sum(model.numel(name) * param.element_size() for name, param in model.trained.items())
+    nbytes = sum(model.numel(name) * weight.element_size() for name, weight in model.weights().items())
     ddp_step_bytes = direct_nbytes("all_reduce", round(nbytes * placement.share()), placement.senders())
     return {
         "steps": schedule.steps,

@@ -28,6 +28,7 @@ CASES: dict[str, dict[str, Any]] = {
     "delay": {},
     "no delay": {"delay": 0},
     "bfloat16": {"dtype": torch.bfloat16},
+    "complex": {"dtype": torch.complex64},
     "sparse": {"codec": "topk:ratio=0.1"},
     "low memory": {"low_memory": True},
     "low rank": {"low_rank": 2},

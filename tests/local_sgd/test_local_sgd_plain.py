@@ -46,7 +46,11 @@ def trained(kind: Any, rank: int, codec: str, outer: str) -> torch.Tensor:
 def _differences(rank: int, world: int) -> dict[Any, Any]:
     kinds = plain_algorithm(), LocalSGD
     found: dict[Any, Any] = {c: torch.ne(*(trained(k, rank, *c) for k in kinds)).sum().item() for c in CASES}
-    return found | {"copies": _lost_in_copies(), "lockstep": _uneven_steps(rank)}
+    return found | {
+        "copies": _lost_in_copies(),
+        "lockstep": _uneven_steps(rank),
+        "complex": _train_both_views(rank),
+    }
 
 
 @pytest.mark.parametrize("world", [2, 3])
@@ -100,3 +104,35 @@ def test_lockstep_refuses_ranks_that_have_taken_different_numbers_of_steps() -> 
 def test_min_nodes_needs_members() -> None:
     with pytest.raises(ValueError, match="min_nodes=2 needs members"):
         LocalSGD(nn.Linear(2, 2), every=1, min_nodes=2)
+
+
+def _train_both_views(rank: int) -> list[Any]:
+    return [_train_pairs(rank, view) for view in (torch.view_as_complex, torch.clone)]
+
+
+def _train_pairs(rank: int, view: Any) -> tuple[list[Any], int]:
+    """Trains pairs of reals, seen through ``view``, with a buffer, an unfrozen layer, a load and a resume."""
+    torch.manual_seed(rank)
+    model = nn.ParameterDict({name: view(torch.randn(30, 20, 2)) for name in ("first", "late")})
+    model.register_buffer("mean", view(torch.randn(30, 20, 2)))
+    model["late"].requires_grad_(False)
+    local = LocalSGD(model, every=2, delay=1, codec="eden:bits=1", sync_codec="int8")
+    model.load_state_dict({"first": view(torch.ones(30, 20, 2))}, strict=False)
+    tensors = [model["first"].data, model.mean]
+    for step in range(8):
+        if step == 3:
+            tensors.append(model["late"].requires_grad_().data)
+        if step == 6:
+            local.load_state_dict(local.state_dict())
+        for tensor in tensors:
+            tensor += view(torch.randn(30, 20, 2))
+        local.step()
+    local.sync()
+    return [tensor.view(torch.float32).flatten().tolist() for tensor in tensors], local.stats()["ddp_bytes"]
+
+
+def test_complex_tensors_are_averaged_as_pairs_of_reals() -> None:
+    first, second = (result["complex"] for result in run_once(_differences, 2))
+    as_complex, as_reals = first
+    assert as_complex == as_reals
+    assert first == second
