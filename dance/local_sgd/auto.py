@@ -27,11 +27,11 @@ from dance.local_sgd.message import Message
 from dance.local_sgd.rounds import Rounds
 from dance.local_sgd.schedule import Schedule
 from dance.local_sgd.shared_model import SharedModel
-from dance.local_sgd.tuner import SKETCH_NUMEL, Tuner, as_list, by_site, from_list
+from dance.local_sgd.tuner import SKETCH_NUMEL, Tuner, as_list, average_sketches_by_site, from_list
 from dance.local_sgd.vectors import Spans, count, pieces_of, sample
 
 
-def tuner_for(
+def make_tuner(
     shared: SharedModel,
     codecs: Sequence[Codec],
     delay: int | None,
@@ -42,15 +42,15 @@ def tuner_for(
     placement = shared.placement
     bytes_sent = placement.bytes_sent
     if limits.nbytes is not None and not shared.options.atomic:  # a node that joins takes the run's count
-        bytes_sent = int(placement.most(bytes_sent))
-    _, group_state = group_and_state(placement.everyone())
+        bytes_sent = int(placement.max_over_ranks(bytes_sent))
+    _, group_state = group_and_state(placement.whole_group())
     device, over_gloo = group_state.route(shared.model.device)
     if over_gloo and (placement.sites is None or placement.sharded):  # no sum within a site, on the host
         device = coding_device(shared.model.device)
     speed_of = partial(CodecSpeeds().of, feedback=True, device=str(device))
     return Tuner(
         _count_sent_elements(shared),
-        placement.senders(),
+        placement.num_senders(),
         codecs,
         delay,
         limits,
@@ -63,7 +63,7 @@ def tuner_for(
 
 def _count_sent_elements(shared: SharedModel) -> list[int]:
     """Returns the elements of each parameter that the busiest rank sends."""
-    share = shared.placement.share()
+    share = shared.placement.sent_fraction()
     return [math.ceil(stop * share) for _, stop in shared.spans().values()]
 
 
@@ -80,8 +80,8 @@ class TunedRounds(Rounds):
         self.tuner.entered()
         if self.tuner.limits_are_new:
             self.receive()
-            self.tuner.agree_on_limits(self.shared.placement.most)
-            self.follow()
+            self.tuner.agree_on_limits(self.shared.placement.max_over_ranks)
+            self.apply_choice()
         ended = super().step()
         self.tuner.left()
         return ended
@@ -94,7 +94,7 @@ class TunedRounds(Rounds):
         """Starts a message, and gathers the ranks' measurements with it when they are due."""
         if not part or not self.tuner.wants_row():
             return super().send(part, buffers=buffers, delay=delay, codec=codec)
-        group, group_state = group_and_state(self.shared.placement.everyone())
+        group, group_state = group_and_state(self.shared.placement.whole_group())
         world = group.size()
         row = self.tuner.row([self._sample_change(part)]).to(group_state.device)
         rows = row.new_empty(world, len(row))
@@ -110,7 +110,7 @@ class TunedRounds(Rounds):
     def _sample_change(self, part: Spans) -> torch.Tensor:
         """Returns some elements of this rank's pseudo-gradient of ``part``, on the CPU."""
         shared = self.shared
-        spans = shared.fitting(shared.own(part))
+        spans = shared.select_fitting(shared.to_shard_spans(part))
         start = sample(shared.start.pieces(spans), SKETCH_NUMEL)
         weights = sample(pieces_of(shared.model.weights(), spans), SKETCH_NUMEL)
         return (start - weights).nan_to_num(0.0, 0.0, 0.0)
@@ -122,16 +122,16 @@ class TunedRounds(Rounds):
         if rows is not None:
             levels = placement.levels()
             if levels is not None:
-                rows = by_site(rows, levels.sites)
+                rows = average_sketches_by_site(rows, levels.sites)
             self.tuner.learn(rows, message.at)
         numel = count(message.spans) if is_usual else 0  # of one in another codec only the bytes count
         if not placement.sharded:
-            numel = math.ceil(numel * placement.share())
+            numel = math.ceil(numel * placement.sent_fraction())
         self.tuner.arrived(to_codec(self.shared.options.codec), numel, message)
         # Finish the round so that all parts are sent equally often, unless the new interval is far shorter.
         is_far_shorter = 4 * self.tuner.choice.every <= self.schedule.every
         if is_far_shorter or not self._is_between_parts(message):
-            self.follow()
+            self.apply_choice()
 
     def _is_between_parts(self, message: Message) -> bool:
         """Returns whether ``message`` was delayed, and this round has sent some parts but not all."""
@@ -149,7 +149,7 @@ class TunedRounds(Rounds):
         super().realign(codec)
         self.tuner.resized(_count_sent_elements(self.shared), self.shared.placement.bytes_sent - bytes_before)
 
-    def follow(self) -> None:
+    def apply_choice(self) -> None:
         """Starts a round with the tuner's choice if that is a new one; no message may be pending."""
         choice = self.tuner.choice
         schedule = self.schedule

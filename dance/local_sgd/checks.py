@@ -18,7 +18,7 @@ _MAX_FIRST_STEP = 0.5  # relative to the weights' norm: no optimizer moves that 
 _MAX_UNSENT = 0.1  # share of the learned change that may stay in the residuals without a warning
 
 
-def ddp_of(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:
+def find_ddp(modules: Iterable[object], parameters: Iterable[torch.Tensor]) -> DistributedDataParallel | None:
     """Returns the DDP among ``modules`` that reduces the gradients of ``parameters``, if there is one."""
     param_ids = {id(param) for param in parameters}
     for module in modules:
@@ -137,25 +137,25 @@ class Checks:
     told_unsent: bool = False
     told_waiting: bool = False
 
-    def ddp(self, modules: Iterable[object], shared: SharedModel) -> None:
+    def warn_about_ddp(self, modules: Iterable[object], shared: SharedModel) -> None:
         """Warns if one of ``modules`` is a DDP module that conflicts with local SGD."""
         if not self.has_ddp:
-            ddp = ddp_of(modules, shared.model.trained.values())
+            ddp = find_ddp(modules, shared.model.trained.values())
             self.has_ddp = check_ddp(ddp, shared.placement.group, automatic=self.automatic)
 
-    def first_step(self, shared: SharedModel, *, begins: bool) -> None:
+    def inspect_first_step(self, shared: SharedModel, *, begins: bool) -> None:
         """Checks the first step after the constructor or a snapshot; ``begins``: it is the run's first."""
         self.stepped = True
         resumed = self.resumed
         self.resumed = None
-        self.ddp(all_ddp_modules(), shared)
+        self.warn_about_ddp(all_ddp_modules(), shared)
         model = shared.model
         if resumed is not None:
             resumed.check(model.loaded, model.sample())
         elif begins and not model.loaded and not shared.is_exact():
             check_first_step(shared.origin, model.sample())
 
-    def unsent(self, shared: SharedModel) -> None:
+    def warn_about_unsent(self, shared: SharedModel) -> None:
         """Warns if much of what this rank has learned is still in its residuals."""
         feedback = shared.options.feedback
         if self.told_unsent or feedback is None or not feedback.has_any_residual(shared.tensors):

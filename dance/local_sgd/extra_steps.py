@@ -106,7 +106,7 @@ class ExtraStepRounds(Rounds):
         """Returns how many compressed collectives the group has started."""
         placement = self.shared.placement
         levels = placement.levels()
-        calls = group_and_state(placement.everyone())[1].calls
+        calls = group_and_state(placement.whole_group())[1].calls
         return calls if levels is None else calls + levels.state.calls
 
     def _check_no_other_calls(self) -> None:
@@ -139,7 +139,7 @@ class ExtraStepRounds(Rounds):
     def _gather_rows(self, *, wants_sync: bool) -> dd.Work:
         """Starts to gather the `_Row` of every rank."""
         placement = self.shared.placement
-        group, state = group_and_state(placement.everyone())
+        group, state = group_and_state(placement.whole_group())
         row = _Row(self._pace, wants_sync, self.schedule.since, self.schedule.steps)
         numbers = upload(torch.tensor(row, dtype=torch.float64, device="cpu"), state.device)
         self._rows = numbers.new_empty(state.world, len(row))
@@ -158,7 +158,7 @@ class ExtraStepRounds(Rounds):
         """Sets this rank's weight in the next mean from the paces that came with ``message``."""
         if message.is_new:
             weights = weigh_by_pace([row.pace for row in self._read_rows()])
-            self.shared.weight = weights[dist.get_rank(self.shared.placement.everyone())]
+            self.shared.weight = weights[dist.get_rank(self.shared.placement.whole_group())]
 
     def sync(self) -> None:
         """Takes part in the messages of ranks that still train, and ends the round once all have stopped."""

@@ -26,7 +26,7 @@ from dance.distributed.model_tensors import ModelTensors, Parameters
 from dance.distributed.settings_check import codec_in_words
 from dance.errors import PeerError
 from dance.local_sgd import arguments, pickles, replica, snapshot
-from dance.local_sgd.auto import TunedRounds, tuner_for
+from dance.local_sgd.auto import TunedRounds, make_tuner
 from dance.local_sgd.checks import Checks
 from dance.local_sgd.choice import candidates
 from dance.local_sgd.emergency import GRACE_S
@@ -235,7 +235,7 @@ class LocalSGD(HasRankState):
 
         shared = SharedModel(placement, options, model.weights())
         checks = Checks(automatic=every == "auto", has_ddp=site_shares_model)
-        checks.ddp((module for _, module in model.modules()), shared)
+        checks.warn_about_ddp((module for _, module in model.modules()), shared)
         shared.check_momentum(options.codec)
 
         schedule = Schedule(
@@ -246,9 +246,9 @@ class LocalSGD(HasRankState):
         )
         self._rounds: Rounds
         if every == "auto":
-            tuner = tuner_for(shared, candidate_codecs, delay, limits, clock)
+            tuner = make_tuner(shared, candidate_codecs, delay, limits, clock)
             self._rounds = TunedRounds(schedule, shared, checks, tuner)
-            self._rounds.follow()
+            self._rounds.apply_choice()
         elif extra_steps:
             self._rounds = ExtraStepRounds(schedule, shared, checks)
         else:
@@ -262,7 +262,7 @@ class LocalSGD(HasRankState):
         if scale_lr and self._replica is not None:
             self._scale = RateScale(self._replica.size, optimizers)
         elif scale_lr:
-            self._scale = RateScale(placement.learners(together=site_shares_model), optimizers)
+            self._scale = RateScale(placement.count_learners(together=site_shares_model), optimizers)
 
     def add_optimizer(self, optimizer: torch.optim.Optimizer) -> None:
         """Applies ``scale_lr`` to an inner optimizer, from its next step on; does nothing without it."""
@@ -448,9 +448,9 @@ class LocalSGD(HasRankState):
     def __getstate__(self) -> dict[str, Any]:
         attributes = dict(vars(self))
         rounds = attributes.pop("_rounds")
-        return pickles.flattened(rounds) | attributes
+        return pickles.flatten(rounds) | attributes
 
     def __setstate__(self, state: Mapping[str, Any]) -> None:
-        self._rounds, attributes = pickles.rebuilt(state)
+        self._rounds, attributes = pickles.rebuild(state)
         vars(self).update(attributes)
         self._replica = None  # a copy is no member of the run

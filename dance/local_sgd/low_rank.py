@@ -23,7 +23,7 @@ _MATRIX_NUMEL = 1 << 22  # larger matrices are factored in blocks of rows, which
 _GRID = 2.0**20  # products of two such integers, and sums of 4096 of them, are exact in float64
 
 
-def factored(
+def make_low_rank_buffers(
     spans: Spans,
     tensors: Mapping[str, torch.Tensor],
     rank: int,

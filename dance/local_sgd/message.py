@@ -33,13 +33,13 @@ class Note:
         kind: Everything that the message sizes depend on.
         position: Other values that must be equal at all ranks; None if this rank is not ready to send.
         is_finite: Returns whether the input is finite.
-        unchecked: Returns that as a tensor, and a function that undoes the call's changes.
+        prepare_send_ahead: Returns that as a tensor, and a function that undoes the call's changes.
     """
 
     kind: object
     position: object
     is_finite: Callable[[], bool]
-    unchecked: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
+    prepare_send_ahead: Callable[[], tuple[torch.Tensor, Callable[[], None]]]
 
     def number(self, *, checked: bool = True) -> int:
         """Returns the 64-bit value that the ranks compare; if ``checked``, it calls `is_finite`."""

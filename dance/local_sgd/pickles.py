@@ -70,7 +70,7 @@ _CHECKS_KEYS = {
 _RETIRED_KEYS = ("_group", "_given", "_hierarchical", "_least", "_wait_s", "_start_vector")
 
 
-def flattened(rounds: Rounds) -> dict[str, Any]:
+def flatten(rounds: Rounds) -> dict[str, Any]:
     """Returns the state of all parts. Raises TypeError unless they use the default process group."""
     shared = rounds.shared
     placement = shared.placement
@@ -99,8 +99,8 @@ def _pop_attributes(state: dict[str, Any], keys: Mapping[str, str]) -> dict[str,
     return {attribute: state.pop(key) for attribute, key in keys.items() if key in state}
 
 
-def rebuilt(flat: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
-    """Returns the parts of a `flattened` state, and its other entries, such as those of a subclass."""
+def rebuild(flat: Mapping[str, Any]) -> tuple[Rounds, dict[str, Any]]:
+    """Returns the parts of a result of `flatten`, and its other entries, such as those of a subclass."""
     state = {key: value for key, value in flat.items() if key not in _RETIRED_KEYS}
     model = state.pop("_model")
     tuner = state.pop("_learning")

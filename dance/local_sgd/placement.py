@@ -55,13 +55,13 @@ class Placement:
         if self.sharded:
             self.group = levels.lanes[levels.index]
         else:
-            self.group = self.everyone()
+            self.group = self.whole_group()
 
     def levels(self) -> Hierarchy | None:
         """Returns the groups of the sites and of their lanes; a lane has one rank of each site."""
         return None if self.sites is None else hierarchy_of(self.sites, self.model.device)
 
-    def everyone(self) -> dist.ProcessGroup | None:
+    def whole_group(self) -> dist.ProcessGroup | None:
         """Returns the group of all ranks that send together."""
         return self.group if self.sites is None else process_group(self.sites)
 
@@ -69,18 +69,18 @@ class Placement:
         """Returns the group whose ranks each have a part of the state."""
         return self.group if self.sites is None else self.given
 
-    def senders(self) -> int:
+    def num_senders(self) -> int:
         """Returns the number of sites, or else of ranks."""
         levels = self.levels()
         return dist.get_world_size(self.group) if levels is None else len(levels.sites)
 
-    def learners(self, *, together: bool) -> float:
+    def count_learners(self, *, together: bool) -> float:
         """Returns how many batches like this rank's the mean covers; ``together``: a site has one batch."""
         levels = self.levels()
         ranks_per_batch = levels.size if levels is not None and together else 1
-        return dist.get_world_size(self.everyone()) / ranks_per_batch
+        return dist.get_world_size(self.whole_group()) / ranks_per_batch
 
-    def share(self) -> float:
+    def sent_fraction(self) -> float:
         """Returns the fraction of the model that the busiest rank sends."""
         levels = self.levels()
         if levels is None:
@@ -93,9 +93,9 @@ class Placement:
         levels = self.levels()
         return f"{levels.index} of {levels.size}" if levels and self.sharded else None
 
-    def most(self, value: float) -> float:
+    def max_over_ranks(self, value: float) -> float:
         """Returns the largest ``value`` of all ranks; all of them call it."""
-        gather = GroupGather(self.everyone(), self.model.device)
+        gather = GroupGather(self.whole_group(), self.model.device)
         values = gather(torch.tensor([value], dtype=torch.float64, device="cpu"))
         self.bytes_sent += gather.bytes_sent
         return float(values.max())

@@ -120,7 +120,7 @@ def _make_report(shared: SharedModel, schedule: Schedule, survey: Survey) -> _Re
     if not shared.options.atomic:  # with members, a node that joins has loaded nothing
         position["step at the resume"] = None if shared.resumed is None else shared.resumed[1]
     current_names = {former_name: name for name, former_name in survey.former.items()}
-    changed = shared.changed(shared.update(), shared.fitting(shared.start.spans))
+    changed = shared.select_changed(shared.make_update(), shared.select_fitting(shared.start.spans))
     tensors = survey.parameters | model.statistics()
     loaded_names = model.loaded.keys() & current_names.keys()
     return _Report(

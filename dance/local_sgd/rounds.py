@@ -83,7 +83,7 @@ class Rounds:
             shared.model.touched.update(name for name in shared.tensors if feedback.has_residual(name))
         self.average(codec)
         if codec is None:
-            self.checks.unsent(shared)
+            self.checks.warn_about_unsent(shared)
 
     def _choose_sync_codec(self) -> Codec | None:
         """Returns the codec of `sync`; None if it sends an ordinary message."""
@@ -99,7 +99,7 @@ class Rounds:
         if not self.checks.stepped:
             self.costs = Costs(began_at=self.schedule.steps)
             is_first_of_run = self.schedule.round == 0 and self.schedule.since == 0
-            self.checks.first_step(self.shared, begins=is_first_of_run)
+            self.checks.inspect_first_step(self.shared, begins=is_first_of_run)
 
     def average(self, codec: Codec | None = None) -> None:
         """Sends the whole model, with ``codec`` if one is given, waits for it and ends the round."""

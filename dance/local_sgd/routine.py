@@ -107,7 +107,7 @@ class DeviceCall:
 
     def _send_ahead(self, note: Note, transport: Transport, routine: Routine) -> None:
         """Enqueues notes and message together; the notes are checked when the message is awaited."""
-        is_finite, undo = note.unchecked()
+        is_finite, undo = note.prepare_send_ahead()
         rows = self._gather_notes(note.number(checked=False), is_finite)
         self.execution.work.check = partial(_check_late, self.execution, self.check_notes, rows, undo)
         routine.advance()

@@ -21,7 +21,7 @@ def check_shards(model: TrackedModel, group: dist.ProcessGroup | None) -> None:
             )
 
 
-def by_sharding(model: TrackedModel, names: Iterable[str]) -> Iterable[list[str]]:
+def group_by_sharding(model: TrackedModel, names: Iterable[str]) -> Iterable[list[str]]:
     """Returns ``names`` in sets that are replicated over the same ranks, as under tensor parallelism."""
     names_by_layout: dict[object, list[str]] = {}
     for name in names:

@@ -19,16 +19,26 @@ from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.buffers import EXACT, EncodeBuffer
 from dance.distributed.residuals import Residual
 from dance.errors import NonFiniteError
-from dance.local_sgd.low_rank import factored
+from dance.local_sgd.low_rank import make_low_rank_buffers
 from dance.local_sgd.message import Message, Note
 from dance.local_sgd.model import Survey
 from dance.local_sgd.outer import OuterSGD, decay_of, rate_of, rebind
 from dance.local_sgd.placement import Placement
 from dance.local_sgd.schedule import Schedule
-from dance.local_sgd.shards import by_sharding
+from dance.local_sgd.shards import group_by_sharding
 from dance.local_sgd.streamed import StreamedMean
 from dance.local_sgd.update import Segment, Update
-from dance.local_sgd.vectors import Spans, Vector, copy, count, cut, pieces_of, select_flagged, spread, whole
+from dance.local_sgd.vectors import (
+    Spans,
+    Vector,
+    copy,
+    count,
+    cut,
+    pieces_of,
+    sample_on_device,
+    select_flagged,
+    whole,
+)
 from dance.local_sgd.warning import warn
 from dance.plan import CHUNK_NUMEL, adds_again, for_two_hops
 
@@ -109,7 +119,7 @@ class SharedModel:
             return self.start.spans
         return {name: (0, self.model.numel(name)) for name in self.start.spans}
 
-    def own(self, part: Spans) -> Spans:
+    def to_shard_spans(self, part: Spans) -> Spans:
         """Returns the spans of this rank's shards that correspond to a part of `spans`."""
         if not self.placement.sharded:
             return part
@@ -120,7 +130,7 @@ class SharedModel:
             shard_spans[name] = (start * shard_numel // full_numel, stop * shard_numel // full_numel)
         return shard_spans
 
-    def fitting(self, spans: Spans) -> Spans:
+    def select_fitting(self, spans: Spans) -> Spans:
         """Returns those of ``spans`` whose parameters still have the shape and the device of their start."""
         weights = self.model.weights()
         fitting_spans = {}
@@ -130,7 +140,7 @@ class SharedModel:
                 fitting_spans[name] = span
         return fitting_spans
 
-    def changed(self, update: Update, spans: Spans) -> Spans:
+    def select_changed(self, update: Update, spans: Spans) -> Spans:
         """Returns those of ``spans`` that an inner step may have changed, or that differ from the start."""
         untouched = [name for name in spans if name not in self.model.touched]
         differing = select_flagged(
@@ -146,7 +156,7 @@ class SharedModel:
         has_known_step = type(outer) is OuterSGD and "step" not in vars(outer)
         return has_known_step and not has_hooks and len(outer.param_groups) == 1
 
-    def update(self) -> Update:
+    def make_update(self) -> Update:
         """Returns the vectors that a message reads and changes."""
         update = Update(
             weights=self.model.weights(), start=self.start, feedback=self.options.feedback, factor=self.weight
@@ -169,14 +179,17 @@ class SharedModel:
         survey = self.model.survey(buffers=buffers, may_lag=delay > 0)
         is_ready = self._is_ready(survey)
         flushes = codec is not None
-        update = self.update()
+        update = self.make_update()
         update.folds = self.options.folds and not flushes
-        spans = self.changed(update, self.own(part)) if is_ready else {}
+        spans = self.select_changed(update, self.to_shard_spans(part)) if is_ready else {}
         self._prepare_update(update, spans, is_delayed=delay > 0)
 
         message = Message(spans, update, steps=delay, frozen=list(survey.moved), is_new=True)
         if count(spans):
-            message.samples = (spread(update.sent(spans)), spread(self.start.pieces(spans)))
+            message.samples = (
+                sample_on_device(update.sent(spans)),
+                sample_on_device(self.start.pieces(spans)),
+            )
         call = self._plan_call(part, codec)
         update.stream = call.stream
         encode_buffers: list[EncodeBuffer] = []
@@ -204,7 +217,7 @@ class SharedModel:
             ),
             position=position if is_ready else None,
             is_finite=partial(update.is_finite, spans),
-            unchecked=partial(update.unchecked, spans),
+            prepare_send_ahead=partial(update.prepare_send_ahead, spans),
         )
 
         self.model.touched.difference_update(spans)
@@ -272,7 +285,7 @@ class SharedModel:
         """Yields the subsets of ``spans`` that may share packets, each with its codec."""
         for names, codec in call.codecs:
             # Replicas within a site stay equal only if they share no packet with shards.
-            name_groups = by_sharding(self.model, names) if self.placement.sharded else [names]
+            name_groups = group_by_sharding(self.model, names) if self.placement.sharded else [names]
             for group_names in name_groups:
                 group_spans = {name: spans[name] for name in group_names if name in spans}
                 if group_spans:
@@ -314,7 +327,9 @@ class SharedModel:
             return segment
 
         if self.options.low_rank and uses_residuals and not flushes:
-            return factored(spans, update.weights, self.options.low_rank, make_segment, call.buffer_numel)
+            return make_low_rank_buffers(
+                spans, update.weights, self.options.low_rank, make_segment, call.buffer_numel
+            )
         return [make_segment(segment_spans) for segment_spans in update.cut(spans, codec, call.buffer_numel)]
 
     def _add_model_buffers(
@@ -340,7 +355,7 @@ class SharedModel:
             decay = decay_of(codec) if compensates else 1.0
         if not compensates:
             return 1.0, decay
-        world = self.placement.senders()
+        world = self.placement.num_senders()
         if adds_again(codec, world):  # the sum is encoded a second time
             return rate_of(for_two_hops(codec, world), decay, hops=2), decay
         return rate_of(codec, decay, hops=1), decay
@@ -401,13 +416,13 @@ class SharedModel:
         if update.means is not None:
             self._take_outer_step(update, update.means)
         if message.samples:
-            message.samples += (spread(self.start.pieces(spans)),)
+            message.samples += (sample_on_device(self.start.pieces(spans)),)
         if self.model.is_replaced:  # the model no longer holds what was sent
             return
         if update.before is not None:
             # Layers may have been replaced or resized since; the next message deals with those.
             update.weights = self.model.weights()
-            update.keep_progress(self.fitting(spans))
+            update.keep_progress(self.select_fitting(spans))
         self._apply_buffers(message, is_delayed=update.before is not None)
         message.work_s = max(message.work_s, sum(update.seconds))
 

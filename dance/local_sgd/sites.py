@@ -108,7 +108,7 @@ def _find_largest_mesh(model: TrackedModel) -> DeviceMesh | None:
 
 def _find_ddp(model: TrackedModel) -> DistributedDataParallel | None:
     modules = chain((module for _, module in model.modules()), all_ddp_modules())  # the search is slow
-    return checks.ddp_of(modules, model.trained.values())
+    return checks.find_ddp(modules, model.trained.values())
 
 
 def _all_take_part(sites: Sites) -> bool:

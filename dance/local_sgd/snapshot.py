@@ -182,7 +182,7 @@ def load_message(state: Mapping[str, Any] | None, shared: SharedModel) -> Messag
     sent = state["sent"]
     device = shared.start.values.device
     spans = {name: (start, stop) for name, (start, stop) in sent["spans"].items()}
-    update = shared.update()
+    update = shared.make_update()
     update.before = Vector.of(spans, sent["before"], device)
     update.means = Vector.of(spans, state["means"], device) if state["means"] else None
     update.infinite = sent["infinite"]

@@ -26,7 +26,9 @@ def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str,
     recent = costs.recent
     costs.waits.synchronize()
     nbytes = sum(model.numel(name) * weight.element_size() for name, weight in model.weights().items())
-    ddp_step_bytes = direct_nbytes("all_reduce", round(nbytes * placement.share()), placement.senders())
+    ddp_step_bytes = direct_nbytes(
+        "all_reduce", round(nbytes * placement.sent_fraction()), placement.num_senders()
+    )
     return {
         "steps": schedule.steps,
         "rounds": schedule.round,
@@ -44,8 +46,8 @@ def stats_of(schedule: Schedule, shared: SharedModel, costs: Costs) -> dict[str,
 
 def _estimate_link(messages: Sequence[Message], placement: Placement) -> dict[str, float | None]:
     """Returns the kernel's figures; between near ranks the timed rate, unless the kernel knows better."""
-    link = link_stats(placement.everyone())
-    path = path_of(placement.everyone())
+    link = link_stats(placement.whole_group())
+    path = path_of(placement.whole_group())
     if path is not None and (path.is_distant or not path.is_lower_bound):
         return link
     sent_bytes = sum(message.bytes_sent for message in messages)

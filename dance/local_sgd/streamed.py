@@ -80,7 +80,7 @@ class StreamedMean:
         self._levels = placement.levels()
         self._is_sharded = placement.sharded
         self._adds_within_site = self._levels is not None and not placement.sharded
-        self._group, self._state = group_and_state(placement.everyone())
+        self._group, self._state = group_and_state(placement.whole_group())
         self._num_served_lanes = 1
         self._num_lanes = 1
         if self._levels is not None:

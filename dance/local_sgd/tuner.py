@@ -423,7 +423,7 @@ def from_list(values: Sequence[Any]) -> Choice:
     return Choice(codec=to_codec(text), every=every, delay=delay)
 
 
-def by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]]) -> torch.Tensor:
+def average_sketches_by_site(rows: torch.Tensor, sites: Sequence[Sequence[int]]) -> torch.Tensor:
     """Returns the rows of all ranks, with each sketch replaced by the mean over the rank's site."""
     rows = rows.to("cpu", copy=True)
     for ranks in sites:

@@ -136,7 +136,7 @@ class Update:
             is_finite &= (weights.isfinite() | (weights == start.gather(span))).all()
         return is_finite
 
-    def unchecked(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
+    def prepare_send_ahead(self, spans: Spans) -> tuple[torch.Tensor, Callable[[], None]]:
         """Returns `is_finite` as a tensor, and a function that reverts a delayed message."""
         tensors = []  # all that the message changes
         for vector in (self.start, self.residuals, self.velocities):

@@ -111,10 +111,10 @@ def sample(pieces: Pieces, numel: int) -> torch.Tensor:
     """Returns about ``numel`` evenly spread elements of ``pieces``, in float32 on the CPU."""
     if pieces.numel == 0:
         return torch.zeros(0, dtype=torch.float32, device="cpu")
-    return spread(pieces, numel).cpu()
+    return sample_on_device(pieces, numel).cpu()
 
 
-def spread(pieces: Pieces, numel: int = SAMPLE_NUMEL) -> torch.Tensor:
+def sample_on_device(pieces: Pieces, numel: int = SAMPLE_NUMEL) -> torch.Tensor:
     """Returns the `sample` of ``pieces``, which are not empty, on their device; the host does not wait."""
     stride = max(1, pieces.numel // numel) | 1  # odd, so that it does not sample just a few columns
     samples = []

@@ -65,7 +65,7 @@ def check_waiting(schedule: Schedule, shared: SharedModel, costs: Costs) -> bool
     recent_wait_s = sum(message.waits.seconds for message in costs.recent)
     if recent_wait_s <= _WAIT_SHARE * (recent_wait_s + trained_s * schedule.every / steps):
         return False  # it has waited once, and no longer does
-    path = path_of(shared.placement.everyone())
+    path = path_of(shared.placement.whole_group())
     delays = _measure_delays(costs.recent, shared.placement, path)
     step_s = max(trained_s / (steps + schedule.extra_taken), 1e-6)
     advice = advise(delays, path, schedule, shared.options.codec, step_s)
@@ -127,7 +127,7 @@ def _measure_delays(messages: Sequence[Message], placement: Placement, path: Pat
         # Behind a slow uplink, the others are late because they still receive from this rank.
         if not path.is_lower_bound or (path.is_distant and sending_s > 3 * round_trip_s):
             transfer_s = max(transfer_s, sending_s)
-    round_trips_per_message = 2.0 if placement.senders() == 2 else 2.5
+    round_trips_per_message = 2.0 if placement.num_senders() == 2 else 2.5
     latency_s = min(seconds, round_trip_s * round_trips_per_message)
     transfer_s = min(transfer_s, seconds - latency_s)
     rest_s = seconds - latency_s - transfer_s
@@ -149,7 +149,7 @@ def _name_straggler(messages: Sequence[Message], placement: Placement) -> str:
     if not late_ranks:
         return "another rank"
     index = late_ranks.most_common(1)[0][0]
-    ranks = dist.get_process_group_ranks(placement.everyone() or dist.group.WORLD)
+    ranks = dist.get_process_group_ranks(placement.whole_group() or dist.group.WORLD)
     levels = placement.levels()
     if levels is not None:
         return f"the site of rank {ranks[levels.sites[index][0]]}"
