@@ -190,7 +190,7 @@ def real_values_of(tensor: torch.Tensor) -> torch.Tensor:
     """Returns `values_of`, with complex numbers viewed as pairs of reals; a lazy conjugate has no view."""
     values = values_of(tensor)
     if values.is_complex() and not values.is_conj():
-        return torch.view_as_real(values)
+        return values.unsqueeze(-1).view(values.dtype.to_real())
     return values
 
 
