@@ -1,8 +1,8 @@
 """What the README's line keeps of DDP's gain under transformers.Trainer, at DDP's best learning rate.
 
-    python -m benchmarks.trainer_quality     20 minutes; downloads all-MiniLM-L6-v2 and distilgpt2
+    python -m benchmarks.trainer_quality     25 minutes; downloads all-MiniLM-L6-v2 and distilgpt2
 
-It needs peft and Debian's wordnet-base. tasks.py describes the three tasks. All ways take the same batches
+It needs peft and Debian's wordnet-base. tasks.py describes the four tasks. All ways take the same batches
 and the Trainer's defaults: AdamW, clipping, and a linear schedule, here after 10 steps of warm-up. The gain
 is the held-out loss of a rank that trains alone, at its own best rate, minus that of DDP. Bytes are the
 kernel's TCP count at the busiest rank: all of the line's, and DDP's without its initial broadcast.
@@ -31,18 +31,14 @@ _COLUMNS = ("task", "way", "ranks", "rate", "loss", "% of DDP's gain (least..mos
 class Config:
     """What is measured."""
 
-    tasks: tuple[Literal["classification", "two texts", "LoRA"], ...] = (
-        "classification",
-        "two texts",
-        "LoRA",
-    )
+    tasks: tuple[str, ...] = tuple(RATES)
     """The tasks."""
     ranks: tuple[Literal[2, 4], ...] = (2, 4)
     """Numbers of ranks."""
     seeds: tuple[int, ...] = (1, 2, 3)
     """Orders of the examples, and initial values of new layers."""
-    ways: tuple[Literal["alone", "DDP", "line", "unscaled"], ...] = ("alone", "DDP", "line")
-    """Rows of the table; alone adds the row of averaging once, and unscaled is the line without scale_lr."""
+    ways: tuple[str, ...] = (ALONE, DDP, LINE)
+    """Rows of the table; alone adds the row of averaging once. ways.py has variants of the line."""
     rates: tuple[float, ...] = ()
     """Learning rates to try, instead of the chosen ones."""
     resume: bool = False
@@ -58,6 +54,7 @@ def runs(config: Config) -> list[dict[str, Any]]:
     return [
         {"task": task, "way": way, "ranks": ranks, "rate": rate, "seed": seed, "options": OPTIONS.get(way)}
         for seed, task, way, ranks in product(config.seeds, config.tasks, config.ways, config.ranks)
+        if ranks in RATES[task]
         for rate in config.rates or [RATES[task][1 if way == ALONE else ranks]]
     ]
 
@@ -82,10 +79,24 @@ def rows(found: Findings) -> list[list[str]]:
     return lines
 
 
+def describe_ways(results: Findings) -> str:
+    """Returns a list with the call of each way that was measured."""
+    lines = []
+    for way, options in OPTIONS.items():
+        if results.of(way=way):
+            arguments = ", ".join(f"{name}={value!r}" for name, value in options.items())
+            lines.append(f"- {way}: `attach(trainer, {arguments})`".replace("'", '"'))
+    return "\n".join(lines)
+
+
 def main() -> int:
     import tyro
 
     config = tyro.cli(Config, prog=f"python -m {MODULE}", description=__doc__)
+    for names, known in ((config.tasks, [*RATES]), (config.ways, [ALONE, DDP, *OPTIONS])):
+        for name in names:
+            if name not in known:
+                raise SystemExit(f"{MODULE}: {name!r} is unknown; choose from: {', '.join(known)}")
     end_on_sigterm()
     earlier = load(config.out) if config.resume else None
     with findings(MODULE, config.out) as found:
@@ -102,8 +113,7 @@ def main() -> int:
     if earlier is not None:
         found.seconds += earlier.seconds
         save(found, config.out)
-    line = ", ".join(f"{name}={value!r}" for name, value in OPTIONS[LINE].items()).replace("'", '"')
-    parts = heading(found), f"The line is `attach(trainer, {line})`.", table(_COLUMNS, rows(found), left=2)
+    parts = heading(found), describe_ways(found), table(_COLUMNS, rows(found), left=2)
     print(*parts, sep="\n\n")
     write_page(config.out, "The README's line under transformers.Trainer", *parts)
     return 0 if found.complete else 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from typing import Any
 
@@ -16,6 +16,7 @@ import dance
 from benchmarks.outside import tcp_bytes
 from benchmarks.trainer_quality.tasks import TASKS, Task, Top
 from benchmarks.trainer_quality.ways import ALONE, DDP, ONCE, OPTIONS
+from dance.local_sgd import OuterSGD
 
 _PARTS = 8  # of the held-out examples
 
@@ -66,7 +67,10 @@ def run(task: Task, way: str, rate: float, seed: int) -> Iterator[dict[str, Any]
         if way == ALONE:
             trainer.accelerator.prepare_model = lambda model, **_: model
         elif way != DDP:
-            dance.integrations.attach(trainer, **OPTIONS[way])
+            options = dict(OPTIONS[way])
+            if "outer_optimizer" in options:
+                options["outer_optimizer"] = partial(OuterSGD, **options["outer_optimizer"])
+            dance.integrations.attach(trainer, **options)
         before = tcp_bytes()
         trainer.train()
     assert trainer.state.global_step == task.steps

@@ -4,16 +4,32 @@ from __future__ import annotations
 
 from typing import Any
 
-DDP, ALONE, ONCE, LINE, UNSCALED = "DDP", "alone", "averaged once", "line", "unscaled"
+DDP = "DDP"
+ALONE = "alone"
+ONCE = "averaged once"
+LINE = "line"
+
+_RECOMMENDED = {"every": 5, "delay": 1, "codec": "eden:bits=1", "scale_lr": True}
 OPTIONS: dict[str, dict[str, Any]] = {
-    LINE: {"every": 5, "delay": 1, "codec": "eden:bits=1", "scale_lr": True},
+    LINE: _RECOMMENDED,
+    # These three remove the codec, the delay and the interval, one after the other.
+    "uncompressed": _RECOMMENDED | {"codec": "none"},
+    "undelayed": _RECOMMENDED | {"codec": "none", "delay": 0},
+    "every-step": _RECOMMENDED | {"codec": "none", "delay": 0, "every": 1},
+    "unscaled": _RECOMMENDED | {"scale_lr": False},
+    # A momentum of 0.5 doubles the steps, as scale_lr does on four ranks.
+    "momentum": _RECOMMENDED | {"scale_lr": False, "outer_optimizer": {"lr": 1.0, "momentum": 0.5}},
+    "sparse": _RECOMMENDED | {"every": 2, "codec": "topk:ratio=0.08,values=sign"},
 }
-"""The arguments of `dance.integrations.attach`; those of `LINE` are the README's."""
-OPTIONS[UNSCALED] = OPTIONS[LINE] | {"scale_lr": False}
+"""The arguments of `dance.integrations.attach`; ``outer_optimizer`` holds those of `OuterSGD`."""
 
 RATES = {
     "classification": {1: 1e-3, 2: 1e-3, 4: 1.5e-3},
     "two texts": {1: 6e-4, 2: 1.5e-3, 4: 2e-3},
     "LoRA": {1: 5e-3, 2: 7e-3, 4: 1e-2},
+    "from scratch": {1: 1.2e-3, 4: 2e-3},
 }
-"""By task and number of ranks, the best rate for DDP, which the line takes too; at 1, for training alone."""
+"""By task and number of ranks, the best rate for DDP, which the line takes too; at 1, for training alone.
+
+A task runs only with the numbers of ranks that have a rate.
+"""
