@@ -22,7 +22,6 @@ from matplotlib.axes import Axes
 from matplotlib.figure import Figure
 from matplotlib.ticker import FuncFormatter, LogLocator, NullFormatter
 
-from benchmarks.kernels.targets import NOTHING_SENT
 from benchmarks.testbed.profiles import PROFILES
 
 RESULTS = Path(__file__).parent / "results"
@@ -41,47 +40,38 @@ STYLE = {
     "legend.frameon": False,
     "svg.hashsalt": "dance",  # equal results give equal files
 }
-NUMEL = 1 << 24  # beyond the caches
-NUM_PEERS = 3
 NOTHING_MB = 1e-3  # what a method that sends nothing may spend on barriers
-KERNELS = {
-    ("int8", "encode"): "int8, encode",
-    ("int8", "encode_feedback"): "int8, encode with feedback",
-    ("int8", "decode_add"): "int8, decode and add",
-    ("int4", "encode"): "int4, encode",
-    ("int4", "decode_add"): "int4, decode and add",
-    ("sign", "encode_feedback"): "sign, encode with feedback",
-    ("qsgd", "encode"): "qsgd, encode",
-    ("topk", "encode"): "top 1 %, encode",
-}
 LINKS = {"10mbit": "10\nMbit/s", "100mbit": "100\nMbit/s", "1gbit": "1\nGbit/s", "loopback": "loopback"}
 
 
 def kernels(results: Path) -> Figure:
-    """Returns bars of the speed of each kernel and of its fastest peers, from the newest measurement."""
-    stored = max(map(_read, sorted(results.glob("cpu_*.json"))), key=lambda each: each["machine"]["date"])
-    speeds: dict[tuple[str, str], dict[str, float]] = defaultdict(dict)
-    for row in stored["bench"]["results"]:
-        if row["numel"] == NUMEL and row["peer"] != NOTHING_SENT:
-            speeds[row["codec"].partition(":")[0], row["operation"]][row["peer"] or "dance"] = row["gb_s"]
-    cases = [case for case in KERNELS if len(speeds[case]) > 1]
-    figure = _figure(
-        "Kernels beside their fastest peers: GB/s on one thread", stored, 1.0 + 1.3 * -(-len(cases) // 2)
-    )
-    first = None
-    for index, case in enumerate(cases):
-        axes = figure.add_subplot(-(-len(cases) // 2), 2, index + 1, sharex=first)
-        first = first or axes
-        peers = sorted(speeds[case].keys() - {"dance"}, key=speeds[case].__getitem__, reverse=True)
-        names = ["dance", *peers[:NUM_PEERS]]
-        colours = [OURS[0], *[OTHERS[2]] * NUM_PEERS]
-        bars = axes.barh([*map(_short, names)], [speeds[case][name] for name in names], color=colours)
-        axes.bar_label(bars, fmt="%.1f", padding=3, fontsize=9)
-        axes.set_ylim(NUM_PEERS + 0.5, -0.6)
-        axes.margins(x=0.14)
-        axes.tick_params(length=0, labelsize=9, labelbottom=False)
-        axes.spines["bottom"].set_visible(False)
-        axes.set_title(KERNELS[case], loc="left", fontweight="bold", fontsize=9)
+    """Returns bars of the speed of each kernel relative to its fastest peer, from the newest measurement."""
+    stored = max(map(_read, sorted(results.glob("cpu_*.json"))), key=lambda run: run["machine"]["date"])
+    by_size = _grouped(stored["records"], "numel")
+    names = list(_grouped(stored["records"], "kernel"))
+    figure = _figure("Speed of each kernel on one CPU thread, relative to its fastest peer", stored, 4.4)
+    panels = figure.subplots(1, len(by_size), sharex=True, sharey=True, squeeze=False)[0]
+    for axes, (numel, records) in zip(panels, by_size.items(), strict=True):
+        for kernel, rows in _grouped(records, "kernel").items():
+            speeds = {row["library"]: row["gb_s"] for row in rows}
+            speed = speeds.pop("dance")
+            if not speeds:
+                continue
+            peer = max(speeds, key=speeds.__getitem__)
+            ratio = speed / speeds[peer]
+            position = names.index(kernel)
+            colour = OURS[0] if ratio >= 1 else OTHERS[1]
+            axes.barh(position, ratio - 1, left=1, color=colour)
+            library = "torch" if " in torch" in peer else peer.split()[0].rstrip(",")
+            label = f"{ratio:.{2 if ratio < 2 else 1}f} x {library}"
+            axes.text(1.08 * max(ratio, 1), position, label, va="center", fontsize=9, color=colour)
+        axes.axvline(1, color="black", linewidth=0.8)
+        axes.set(title=f"{4 * numel / 2**20:g} MiB of float32", xscale="log", xlim=(0.6, 70))
+        axes.set_xticks((1, 2, 5, 10, 20))
+        axes.minorticks_off()
+        _plain(axes.xaxis)
+    panels[0].set_yticks(range(len(names)), names)
+    panels[0].invert_yaxis()
     return figure
 
 
@@ -201,14 +191,6 @@ def _plain(axis: Any) -> None:
     """Writes the ticks of a logarithmic axis as plain numbers."""
     axis.set_major_formatter(FuncFormatter(lambda value, _: f"{value:,g}"))
     axis.set_minor_formatter(NullFormatter())
-
-
-def _short(peer: str) -> str:
-    """Returns a peer's name without the steps around its kernel, such as ", add, sub"."""
-    name = peer.replace("embedding_bag_", "")
-    for step in (", unpack", ", add", ", sub"):
-        name = name.replace(step, "")
-    return name
 
 
 def _grouped(records: Sequence[Stored], key: str) -> dict[Any, list[Stored]]:

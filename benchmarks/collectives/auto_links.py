@@ -125,7 +125,7 @@ def _steady(found: Findings, link: str, ranks: int, work: dict[str, Any]) -> Non
 
 
 def _varying(found: Findings, link: _Varying, ranks: int, work: dict[str, Any]) -> None:
-    say(f"{link.name}, {ranks} ranks, {link.mean_mbps:.3g} Mbit/s, {4e-6 * work['numel']:.3g} MB a call")
+    say(f"{link.name}, {ranks} ranks, {link.mean_mbps:.3g} Mbit/s, {4e-6 * work['numel']:.3g} MB per call")
     about = {"what": "varying", "link": link.name, "ranks": ranks, "mean_mbps": link.mean_mbps}
     floor_mbps = max(0.1, _FLOOR_SHARE * link.mean_mbps)
     try:

@@ -99,7 +99,7 @@ def accuracy(found: Findings) -> str:
     return f"{heading(found)}\n\n## Digits after {steps} steps, {ranks} ranks, seeds {seeds}\n\n{shown}"
 
 
-_METHOD = "[How it was measured, and what falls short](../../docs/results.md)."
+_METHOD = "[How it was measured](../../docs/results.md)."
 # Of each benchmark its title, what was measured, and its tables.
 _PAGES = {
     "collectives": (
@@ -113,13 +113,13 @@ _PAGES = {
         auto_links,
     ),
     "ddp": (
-        "DistributedDataParallel: seconds a step",
-        "A small CNN on digits, 32 images a rank and step, seed 0.",
+        "DistributedDataParallel: seconds per step",
+        "A small CNN on digits, 32 images per rank and step, seed 0.",
         ddp,
     ),
     "ddp_accuracy": (
         "DistributedDataParallel: accuracy",
-        "A small CNN on digits, a quarter of them kept for the test, 32 images a rank and step; each hook "
+        "A small CNN on digits, a quarter of them kept for the test, 32 images per rank and step; each hook "
         "from the same weights and on the same batches.",
         accuracy,
     ),

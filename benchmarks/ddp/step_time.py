@@ -1,4 +1,4 @@
-"""DDP on a small CNN: seconds a step with several hooks over a slow link.
+"""DDP on a small CNN: seconds per step with several hooks over a slow link.
 
     python -m benchmarks.ddp.step_time          about 4 minutes, as root, on an idle machine; --help for less
 

@@ -12,7 +12,7 @@ TORCH_POWERSGD = "torch PowerSGD"
 TORCH_POWERSGD_ONE_BUCKET = "torch PowerSGD, one bucket"
 CODECS = ("auto", "bf16", "int8", "int4", "sign", "topk:ratio=0.01", "powersgd:rank=4")
 """What dance.ddp.attach is given."""
-_BATCH = 32  # images a rank and step
+_BATCH = 32  # images per rank and step
 _LEARNING_RATE = 0.05
 
 

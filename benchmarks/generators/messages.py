@@ -161,9 +161,8 @@ def page() -> str:
 
 `python -m benchmarks.generators.messages` trains each algorithm for R = 20 rounds with N = 8 D-Nodes,
 batches of b = 16 images of d = 28 x 28 values, and the default networks and codecs.
-It fails if a formula differs from the
-bytes that were counted, 64-byte headers included. Whole models of the baselines are counted uncompressed;
-their default, `lossless`, saves about a sixth.
+It fails if a formula differs from the bytes that were counted, 64-byte headers included. Whole models of the
+baselines are counted uncompressed; their default, `lossless`, saves about a sixth.
 
 P(n) is the size of a packet of n values with the codec of the message; w and theta are the parameters of
 generator and discriminator; H, E and T are rounds between two exchanges, here 10 for models and 1 for

@@ -43,7 +43,7 @@ from dance.gan.compare.references import as_webp
 
 Case = Literal["flower", "kinds", "small", "few", "cars", "fashion", "ac-gan"]
 Row = list[str]
-COLUMNS = ("", "kB a node", "CPU s", "KID", "coverage", "recall", "copies", "in features")
+COLUMNS = ("", "kB per node", "CPU s", "KID", "coverage", "recall", "copies", "in features")
 SCORES = {"kid": ".2f", "coverage": ".2f", "recall": ".2f", "copies": ".3f", "feature_copies": ".3f"}
 # The built-in scores are not wanted, so they should cost little.
 QUIET = "--simulate --evaluate-every 0 --evaluate-images 100 --evaluate-accuracy off --resume auto"
@@ -87,7 +87,7 @@ def cpu_seconds() -> float:
 
 
 def trained(config: Config, name: str, flags: Sequence[object]) -> list[Path]:
-    """Returns the folder of a run for each seed; cost.json has its CPU seconds and its kB a node."""
+    """Returns the folder of a run for each seed; cost.json has its CPU seconds and its kB per node."""
     # A flag about rounds would make a network the default.
     quiet = QUIET.replace("--evaluate-every 0", "") if name == "fashion" else QUIET
     words = [*map(str, flags), *quiet.split(), *shlex.split(config.flags)]

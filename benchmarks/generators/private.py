@@ -21,6 +21,7 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 import tyro
 from torch import Tensor, nn
 
+import dance
 from benchmarks.markdown import command_of, table, write_page
 from dance.data import ImageData, load
 from dance.distributed.exchange import SimulatedExchange
@@ -158,7 +159,7 @@ def main(config: Config) -> None:
     columns = ["data", "epsilon", "accuracy, %", "each seed", "kB sent by a node", "members found"]
     if config.write:
         command = command_of(["python", "-m", "benchmarks.generators.private", *sys.argv[1:]])
-        command = f"`{command}`, delta 0.00001 for each image."
+        command = f"`{command}`, dance {dance.__version__}, delta 0.00001 for each image."
         meaning = "Members found: how often a simple attack on the drawn images is right; 0.50 is guessing."
         write_page(
             RESULTS / f"{config.name}.md",

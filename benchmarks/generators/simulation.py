@@ -1,4 +1,4 @@
-"""Milliseconds a round of simulated AC-GAN and peak memory: stacked or not, by numbers of D-Nodes.
+"""Milliseconds per round of simulated AC-GAN and peak memory: stacked or not, by numbers of D-Nodes.
 
     python -m benchmarks.generators.simulation    about 3 minutes, on an idle machine
     python -m benchmarks.generators.simulation --baseline FOLDER    beside another checkout of this repository
@@ -201,7 +201,7 @@ def main(arguments: Sequence[str]) -> None:
     config = tyro.cli(
         Config, prog="python -m benchmarks.generators.simulation", description=__doc__, args=arguments
     )
-    columns = ("N", "discriminators", "threads", "ms a round", "x of the first", "peak GiB")
+    columns = ("N", "discriminators", "threads", "ms per round", "x of the first", "peak GiB")
     for nodes in config.nodes:
         processes = measured(config, nodes)
         first = statistics.median(processes[0].ms)

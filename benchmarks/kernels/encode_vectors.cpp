@@ -1,6 +1,6 @@
 // How near encoding from cache comes to what a CPU can do: GB/s of float32, each beside a bare loop. That reads what
 // the codec reads, finds the largest magnitude of a block, which no code can do without, reads the block again and
-// writes as many bytes; it neither scales, rounds nor narrows. `python -m benchmarks.kernels.performance` compiles and runs it.
+// writes as many bytes; it neither scales, rounds nor narrows.
 // By hand, with -DDANCE_PLAIN_LOOPS for the loops of csrc/cpu/encode.h in place of those of encode_vectors.h:
 //   g++ -std=c++17 -O3 -ffp-contract=off -fno-trapping-math -fno-math-errno -Icsrc -mavx2 -mf16c
 //     benchmarks/kernels/encode_vectors.cpp -o /tmp/encode_vectors && /tmp/encode_vectors

@@ -54,7 +54,7 @@ class Config:
     rates: tuple[float, ...] = ()
     """Learning rates to try, instead of each way's own."""
     steps: int = 160
-    """Optimizer steps, each on 128 tokens a rank."""
+    """Optimizer steps, each on 128 tokens per rank."""
     out: Path = RESULTS / "fine_tuning.json"
     """Where results go; the table is written beside it."""
 
@@ -72,7 +72,7 @@ def main() -> int:
             found.records.append(record)
             say("{way}, seed {seed}, rate {rate}: loss {loss:.4f}, {nbytes:,} bytes".format(**record))
     text = table(
-        ("way", "MB a rank", "loss", "of DDP's gain, mean (least..most)"), rows(found.records), left=1
+        ("way", "MB per rank", "loss", "of DDP's gain, mean (least..most)"), rows(found.records), left=1
     )
     print(heading(found), text, sep="\n\n")
     write_page(config.out, "Fine-tuning distilgpt2 on two texts", heading(found), text)

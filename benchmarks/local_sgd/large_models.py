@@ -5,7 +5,7 @@
         needs 18 GB
 
 Two gloo ranks, new processes for each way. Memory is the peak RSS above that of the way named as its base, in
-bytes a parameter. Time is the CPU time that a round adds, in all threads and in the one that trains, over
+bytes per parameter. Time is the CPU time that a round adds, in all threads and in the one that trains, over
 that of the four passes which a round cannot avoid: subtract, encode with feedback, add two packets, copy.
 """
 
@@ -75,7 +75,7 @@ def main() -> int:
             say(way)
             with trial(MODULE, Loopback(2), {**work, "way": way}) as records:
                 found.records += records
-    columns = ("way", "base", "peak bytes a parameter", "round, s", "over four passes", "training thread")
+    columns = ("way", "base", "peak bytes per parameter", "round, s", "over four passes", "training thread")
     text = table((*columns, "start, kB"), rows(found.records), left=2)
     print(heading(found), text, sep="\n\n")
     size = f"{found.records[0]['numel']:,} parameters." if found.records else ""

@@ -1,4 +1,4 @@
-"""Steps a second of local SGD over a slow link, as a share of those without a network; needs root.
+"""Steps per second of local SGD over a slow link, as a share of those without a network; needs root.
 
     python -m benchmarks.local_sgd.slow_links    about 40 seconds; --help for other links and codecs
 
@@ -68,7 +68,7 @@ def main() -> int:
     ):
         found.records += records
     print(heading(found))
-    print(table(("", "ms a step", "steps a second, share", "KB a round"), _rows(found.records), left=1))
+    print(table(("", "ms per step", "steps per second, share", "KB per round"), _rows(found.records), left=1))
     return 0 if found.complete else 1
 
 

@@ -42,7 +42,7 @@ def main() -> int:
     kilobytes = {(each["way"], each["ranks"]): f"{each['bytes'] / 1e3:.1f}" for each in found.records}
     ways = dict.fromkeys(way for way, _ in kilobytes)
     rows = [[way, *(kilobytes[way, ranks] for ranks in config.ranks)] for way in ways]
-    print(table(("KB a step", *(f"{ranks} ranks" for ranks in config.ranks)), rows, left=1))
+    print(table(("KB per step", *(f"{ranks} ranks" for ranks in config.ranks)), rows, left=1))
     return 0 if found.complete else 1
 
 

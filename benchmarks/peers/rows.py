@@ -1,4 +1,4 @@
-"""FBGEMM's rows, inside torch and by themselves: 8, 4 or 2 bits an element, scale and bias a row of 256."""
+"""FBGEMM's rows, inside torch and by themselves: 8, 4 or 2 bits per element, scale and bias a row of 256."""
 
 from __future__ import annotations
 

@@ -70,7 +70,7 @@ def why_unavailable() -> str | None:
 
 class Testbed:
     """``num_nodes`` namespaces with addresses 10.77.0.1, 10.77.0.2, ..., each behind a link of ``rate_mbps``
-    (10^6 bits a second, all headers included) in both directions; every frame takes ``delay_s`` more.
+    (10^6 bits per second, all headers included) in both directions; every frame takes ``delay_s`` more.
 
     To be used as a context. RuntimeError where the machine refuses.
     """

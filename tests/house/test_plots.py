@@ -20,17 +20,20 @@ def store(path, date="2030-01-01", **content):
     path.write_text(json.dumps({"command": "python -m it", "machine": machine, **content}))
 
 
-def test_bars_are_the_kernel_and_its_fastest_peers_in_the_newest_run(tmp_path):
-    def bench(speeds, numel=1 << 24):
-        row = {"codec": "int8:block=256", "operation": "encode", "numel": numel}
-        return [{**row, "peer": peer, "gb_s": speed} for peer, speed in speeds.items()]
+def test_bars_show_wins_and_losses_against_the_fastest_peer_in_the_newest_run(tmp_path):
+    def records(kernel, **speeds):
+        return [
+            {"kernel": kernel, "library": name, "numel": 64, "gb_s": gb_s} for name, gb_s in speeds.items()
+        ]
 
-    speeds = {"a": 1.0, None: 5.0, "b": 7.0, plots.NOTHING_SENT: 9.0, "c": 2.0, "d": 3.0}
-    store(tmp_path / "cpu_a.json", bench={"results": bench(speeds) + bench({None: 50.0}, numel=1 << 16)})
-    store(tmp_path / "cpu_b.json", date="2029-01-01", bench={"results": bench({None: 8.0, "a": 8.0})})
+    newest = records("encode", a=1.0, dance=6.0, b=2.0) + records("decode", dance=4.0, a=8.0, b=3.0)
+    store(tmp_path / "cpu_a.json", records=newest)
+    store(tmp_path / "cpu_b.json", date="2029-01-01", records=records("encode", dance=8.0, a=8.0))
     (axes,) = plots.kernels(tmp_path).axes
-    assert [label.get_text() for label in axes.get_yticklabels()] == ["dance", "b", "d", "c"]
-    assert [bar.get_width() for bar in axes.patches] == [5.0, 7.0, 3.0, 2.0]
+    win, loss = axes.patches
+    assert [bar.get_x() + bar.get_width() for bar in (win, loss)] == [3.0, 0.5]
+    assert win.get_facecolor() != loss.get_facecolor()
+    assert [text.get_text() for text in axes.texts] == ["3.0 x b", "0.50 x a"]
 
 
 def test_times_are_medians_per_megabyte_from_the_slowest_link_on(tmp_path):
@@ -55,5 +58,5 @@ def test_points_are_means_over_seeds_and_a_method_without_bytes_is_a_line(tmp_pa
 def test_the_command_draws_the_plots_that_the_manual_shows(tmp_path):
     assert plots.main(["--out", str(tmp_path)]) == 0
     manual = "".join(page.read_text() for page in (ROOT / "docs").glob("*.md"))
-    shown = {*re.findall(r"\(images/(\w+\.svg)\)", manual)} - {"race.svg"}  # which `dance race` draws
+    shown = {*re.findall(r"\(images/(\w+\.svg)\)", manual)}
     assert {path.name for path in tmp_path.iterdir()} == shown
