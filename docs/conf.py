@@ -27,6 +27,7 @@ include_patterns = [
     "CHANGELOG.md",
     "CONTRIBUTING.md",
     "docs/**",
+    "benchmarks/README.md",
     "benchmarks/results/*.md",
 ]
 exclude_patterns = [".*", "build", "dist", "runs"]
@@ -155,7 +156,7 @@ def adapt(app: Any, docname: str, source: list[str]) -> None:
         return match[1] if target.is_dir() else match[0]
 
     source[0] = re.sub(r"\[([^\]\[]+)\]\(([\w./-]+)(#[\w-]*)?\)", link, source[0])
-    if docname.startswith("benchmarks/"):
+    if docname.startswith("benchmarks/results/"):
         source[0] = f"---\norphan: true\n---\n{source[0]}"
 
 

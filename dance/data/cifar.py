@@ -202,7 +202,7 @@ def _unpickled(path: Path, body: bytes, kind: _Set) -> Batch:
     pixels = found.get("data")
     if not isinstance(pixels, np.ndarray) or pixels.dtype != np.uint8 or pixels.shape[1:] != (_PIXELS,):
         raise DanceError(
-            f"{path}: no array 'data' with {_PIXELS} bytes an image, found {', '.join(found) or 'nothing'}; "
+            f"{path}: no array 'data' with {_PIXELS} bytes per image, found {', '.join(found) or 'nothing'}; "
             f"{kind.remedy}"
         )
     return kind.checked(path, pixels.reshape(-1, 3, 32, 32), found.get(f"{kind.fine}labels"))

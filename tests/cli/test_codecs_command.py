@@ -117,7 +117,7 @@ def test_the_page_has_the_figures_that_depend_on_no_machine() -> None:
 
     table = codecs.table(codecs.compare(CodecsConfig(speed=False))).splitlines()
     shown = [cells(line) for line in page.partition("| codec ")[2].splitlines()]
-    documented = {line[0]: line[1:5] for line in shown if len(line) == 8}
+    documented = {line[0]: line[1:5] for line in shown if len(line) == 5}
     for line in table[2:]:
         codec, *figures = cells(line)
         assert documented[codec] == figures, f"docs/codecs.md: run `dance codecs` again: {codec}"

@@ -479,8 +479,8 @@ def test_randk_takes_each_element_equally_often() -> None:
 def documented_table() -> str:
     """A row per codec: options with their defaults, size of a packet of 2^20 float32, docstring."""
     rows = [
-        "| codec, options and their defaults | bits per element | contraction | |",
-        "|---|---|---|---|",
+        "| codec, options and their defaults | contraction | |",
+        "|---|---|---|",
     ]
     for kind in codecs.CODECS:
         c = dance.codec(kind.examples[0])
@@ -489,14 +489,11 @@ def documented_table() -> str:
             for option in fields(kind)
             if option.init
         )
-        size = f"{8 * c.packet_nbytes(1 << 20) / (1 << 20):.2f}" if c.fixed_size else "varies"
-        if isinstance(c, codecs.Dgc):
-            size = f"up to {8 * c.packet_nbytes(1 << 20) / (1 << 20):.2f}"
         w = "" if c.contraction is None else f"{c.contraction:.4f}"
         what = (
             " ".join((kind.__doc__ or "").split()).partition(": ")[2].replace("|", "\\|").replace("``", "`")
         )
-        rows.append(f"| `{kind.name}{':' if options else ''}{options}` | {size} | {w} | {what} |")
+        rows.append(f"| `{kind.name}{':' if options else ''}{options}` | {w} | {what} |")
     return "\n".join(rows)
 
 
