@@ -37,7 +37,7 @@ from dance.sites.tunnel import (
     say,
 )
 
-_LOOK_S = 0.25  # between checks of the hub's invitation file
+_POLL_S = 0.25  # between checks of the hub's invitation file
 _LOGIN_S = 20.0
 _ANSWER_S = 3.0  # timeout for probing the old connection of a site that reconnects
 _ENDING_S = 60.0  # how long a run may continue after a site has finished; later that site may rejoin
@@ -56,7 +56,7 @@ class Hub(End):
         self.store_port = self.store_socket.getsockname()[1]
         self.store: object = None  # serves for as long as it is kept
         self._path = path
-        self._fixed = job.earlier  # the ranks that keep their numbers
+        self._fixed_ranks = job.earlier  # the ranks that keep their numbers
         self._under_way = False
         self._done_s: dict[str, float] = {}
         self._listeners: dict[Door, asyncssh.SSHWriter[bytes]] = {}  # sites that receive each new plan
@@ -71,8 +71,9 @@ class Hub(End):
                 partial(Door, self), host, port, server_host_keys=[key], login_timeout=_LOGIN_S, **SSH
             )
         except OSError as error:
-            is_used = error.errno == errno.EADDRINUSE
-            remedy = "stop the program that listens there, or " * is_used + f'edit "listen" in {self._path}'
+            remedy = f'edit "listen" in {self._path}'
+            if error.errno == errno.EADDRINUSE:
+                remedy = f"stop the program that listens there, or {remedy}"
             raise DanceError(
                 f"the hub cannot listen on port {port}: {error.strerror or error}; {remedy}"
             ) from None
@@ -103,7 +104,8 @@ class Hub(End):
     def absent(self) -> list[str]:
         """Returns the sites that the start waits for."""
         plan = self.plan
-        return [n for n in dict.fromkeys(plan.ranks) if n not in (HUB, *plan.withdrawn, *self._present())]
+        accounted_for = {HUB, *plan.withdrawn, *self._present_sites()}
+        return [name for name in dict.fromkeys(plan.ranks) if name not in accounted_for]
 
     async def attend(
         self, door: Door, reader: asyncssh.SSHReader[bytes], writer: asyncssh.SSHWriter[bytes]
@@ -119,22 +121,29 @@ class Hub(End):
             if earlier is None or not await earlier.answers():
                 self.enter(door)
                 self._adopt(running)
-                new = [name for name in self.invitation.keys if name == door.name and self._grows()]
-                ranks = [*self.plan.ranks, *self._ranks([] if door.name in self.plan.ranks else new)]
+                ranks = list(self.plan.ranks)
+                if door.name not in ranks and door.name in self.invitation.keys and self._may_grow():
+                    ranks += self._ranks([door.name])
                 writer.write(Plan(settings=self.job.settings(ranks)).line())  # which the site may refuse
                 await reader.readline()  # its other connection is ready
                 if self.doors.get((door.name, CONTROL)) is door:
-                    say(f"{door.name} is connected")
-                    self._listeners[door] = writer
-                    self._replan(also=writer)
-                    with suppress(*FAILURES):
-                        if await reader.readline():
-                            self._done_s[door.name] = time.monotonic() + _ENDING_S
-                            return
-                    if self.code is None:
-                        say(f"{door.name} is disconnected")
+                    await self._send_plans(door, reader, writer)
                     return
         writer.close()
+
+    async def _send_plans(
+        self, door: Door, reader: asyncssh.SSHReader[bytes], writer: asyncssh.SSHWriter[bytes]
+    ) -> None:
+        """Subscribes a site to the plans, and returns when it has finished or is lost."""
+        say(f"{door.name} is connected")
+        self._listeners[door] = writer
+        self._replan(newcomer=writer)
+        with suppress(*FAILURES):
+            if await reader.readline():
+                self._done_s[door.name] = time.monotonic() + _ENDING_S
+                return
+        if self.code is None:
+            say(f"{door.name} is disconnected")
 
     def enter(self, door: Door) -> None:
         """Makes ``door`` the connection of its site and lane."""
@@ -147,76 +156,86 @@ class Hub(End):
         """Closes both connections of a site if ``door`` is one of them."""
         if self.doors.get((door.name, door.lane)) is door:
             for lane in (CONTROL, DATA):
-                if (each := self.doors.pop((door.name, lane), None)) is not None:
-                    self._listeners.pop(each, None)
-                    each.connection.abort()
+                lane_door = self.doors.pop((door.name, lane), None)
+                if lane_door is not None:
+                    self._listeners.pop(lane_door, None)
+                    lane_door.connection.abort()
 
     def _is_closed(self) -> bool:
         """`dance train`, which has settings, starts all ranks again for a new site."""
         is_formed = time.monotonic() - self.program.formed_s > _MEMBERS_S
         return is_formed and not (self.program.regroups or self.plan.settings)
 
-    def _grows(self) -> bool:
+    def _may_grow(self) -> bool:
         return self.job.grows and not self._is_closed()
 
-    def _present(self) -> list[str]:
+    def _present_sites(self) -> list[str]:
         return [door.name for door in [*self._listeners]]
 
     def _adopt(self, running: Plan) -> None:
         """Continues the run of a site that has outlived an earlier process of the hub, if it is the same."""
         if running.started and not self._under_way and running.settings == self.job.settings(running.ranks):
-            own = [HUB] * self.job.num_ranks(HUB, self.invitation.ranks[HUB])
-            if [*running.ranks[: len(own)]] == own and HUB not in running.ranks[len(own) :]:
-                self._fixed, self._under_way = running.ranks, True
+            hub_ranks = self._ranks([HUB])
+            num_hub_ranks = len(hub_ranks)
+            if list(running.ranks[:num_hub_ranks]) == hub_ranks and HUB not in running.ranks[num_hub_ranks:]:
+                self._fixed_ranks = running.ranks
+                self._under_way = True
 
     def _ranks(self, names: Sequence[str]) -> list[str]:
         return [name for name in names for _ in range(self.job.num_ranks(name, self.invitation.ranks[name]))]
 
-    def _replan(self, also: asyncssh.SSHWriter[bytes] | None = None) -> None:
-        """Derives the plan from the invited and connected sites; sends it to ``also``, and to all if new."""
-        invited, present = [*self.invitation.keys], self._present()
-        added = [name for name in present if name not in self._fixed and self._grows()]
-        ranks = [*self._fixed, *self._ranks(added if self._fixed else invited)]
-        gone = [name for name in dict.fromkeys(ranks) if name not in invited]
-        if present and {*ranks} <= {HUB, *gone, *present}:
+    def _replan(self, newcomer: asyncssh.SSHWriter[bytes] | None = None) -> None:
+        """Derives the plan from the sites; sends it to a ``newcomer``, and to all if it has changed."""
+        invited = list(self.invitation.keys)
+        present = self._present_sites()
+        added = [name for name in present if name not in self._fixed_ranks and self._may_grow()]
+        ranks = [*self._fixed_ranks, *self._ranks(added if self._fixed_ranks else invited)]
+        withdrawn = [name for name in dict.fromkeys(ranks) if name not in invited]
+        if present and {*ranks} <= {HUB, *withdrawn, *present}:
             self._under_way = True
         if self._under_way:
-            self._fixed = ranks
-        settings, running = self.job.settings(ranks), self.running
+            self._fixed_ranks = ranks
+        settings = self.job.settings(ranks)
+        running = self.running
         # With other settings all ranks stop, and start again once those of the hub have ended.
         started = self._under_way and (running is None or running.settings == settings)
-        plan = Plan(ranks=ranks, withdrawn=gone, settings=settings, resumes=self.job.resumes, started=started)
+        plan = Plan(
+            ranks=ranks, withdrawn=withdrawn, settings=settings, resumes=self.job.resumes, started=started
+        )
         plan = replace(plan, closed=self._is_closed())
-        writers = [*self._listeners.values()] if plan != self.plan else [also] if also else []
+        writers = [newcomer] if newcomer else []
         if plan != self.plan:
+            writers = list(self._listeners.values())
             self.publish(plan)
         for writer in writers:
             with suppress(*FAILURES):
                 writer.write(plan.line())
 
     async def _follow_invitation(self) -> None:
-        seen = None
+        last_version = None
         while True:
-            now = (0, 0)
+            version = (0, 0)
             with suppress(OSError):
-                now = ((found := os.stat(self._path)).st_ino, found.st_ctime_ns)
-            if now != seen:
-                seen = now
+                status = os.stat(self._path)
+                version = (status.st_ino, status.st_ctime_ns)
+            if version != last_version:
+                last_version = version
                 try:
-                    self._take(invitations.read(self._path))
+                    self._update_invitation(invitations.read(self._path))
                 except (OSError, ValueError) as error:  # the last one stays valid
                     say(f"warning: no site can be added or withdrawn: {error}")
             self._replan()
-            await asyncio.sleep(_LOOK_S)
+            await asyncio.sleep(_POLL_S)
 
-    def _take(self, new: Invitation) -> None:
+    def _update_invitation(self, new: Invitation) -> None:
         if new.private_key != self.invitation.private_key:
             return
         for name, key in self.invitation.keys.items():
             if new.keys.get(name) != key:
                 say(f"the invitation of {name} is withdrawn")
-                for door in [each for each in self.doors.values() if each.name == name]:
-                    self.leave(door)
+                for door in list(self.doors.values()):
+                    if door.name == name:
+                        self.leave(door)
         self.invitation = new
 
 
@@ -225,7 +244,8 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
 
     def __init__(self, hub: Hub) -> None:
         super().__init__()
-        self._hub, self._key = hub, ""
+        self._hub = hub
+        self._key = ""
         self.name = self.lane = ""
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
@@ -239,17 +259,18 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
         return True
 
     def validate_public_key(self, username: str, key: asyncssh.SSHKey) -> bool:
-        own = self._hub.invitation.keys.get(self._claimed(username)[0])
-        if own is not None and key == asyncssh.import_public_key(own):
+        invited_key = self._hub.invitation.keys.get(self._parse_user_name(username)[0])
+        if invited_key is not None and key == asyncssh.import_public_key(invited_key):
             return True
-        address, strangers = self.connection.get_extra_info("peername")[0], self._hub.strangers
+        address = self.connection.get_extra_info("peername")[0]
+        strangers = self._hub.strangers
         if address not in strangers and len(strangers) < _MOST_STRANGERS:
             strangers.add(address)
             say(f"refused a wrong or withdrawn invitation from {address}")
         return False
 
     def auth_completed(self) -> None:
-        self.name, self.lane = self._claimed(self.connection.get_extra_info("username"))
+        self.name, self.lane = self._parse_user_name(self.connection.get_extra_info("username"))
         self._key = self._hub.invitation.keys.get(self.name, "")
 
     def server_requested(self, listen_host: str, listen_port: int) -> Any:
@@ -294,7 +315,7 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
     def _is_valid(self) -> bool:
         return self._hub.invitation.keys.get(self.name) == self._key
 
-    def _claimed(self, username: str) -> tuple[str, str]:
+    def _parse_user_name(self, username: str) -> tuple[str, str]:
         """Returns the site and lane of a user name (`dance.sites.site.user_name`); "" for no site."""
         lane, _, text = username.partition("-")
         sites = {name.encode().hex(): name for name in self._hub.invitation.keys if name != HUB}

@@ -21,9 +21,11 @@ from dance.base.files import writing
 from dance.base.read_text import located, read_text
 from dance.base.write_text import digest, file_name, visible
 
-HUB, SUFFIX = "hub", ".invitation"
+HUB = "hub"
+SUFFIX = ".invitation"
 _FORMAT = 1
-_LONGEST_NAME, _MOST_RANKS = 64, 64
+_LONGEST_NAME = 64
+_MOST_RANKS = 64
 _MARK = "dance invitation"
 # Only the hub's file has "order", that of the ranks: secret stores and editors sort the keys of objects.
 _FIELDS: dict[str, type] = {
@@ -89,10 +91,11 @@ def read(path: Path) -> Invitation:
         raise ValueError(
             f"{path} is a folder or a pipe; an invitation is read again during a run, so give a file"
         )
-    if not (text := read_text(path)).strip():
+    text = read_text(path)
+    if not text.strip():
         raise ValueError(f"{path} is empty; copy it again")
     try:
-        values = json.loads(text, object_pairs_hook=_object)
+        values = json.loads(text, object_pairs_hook=_refuse_duplicates)
     except json.JSONDecodeError as error:  # without the text of the line, which may hold the key
         raise ValueError(
             f"{path} is damaged at line {error.lineno}, column {error.colno}: "
@@ -101,17 +104,18 @@ def read(path: Path) -> Invitation:
     except (ValueError, RecursionError) as error:
         raise ValueError(f"{path}: {error}") from None
     with located(f"{path}: "):
-        return _parsed(values)
+        return _parse_fields(_check_fields(values))
 
 
-def _object(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
+def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     names = [name for name, _ in pairs]
     if twice := [name for name in names if names.count(name) > 1]:
         raise ValueError(f"{twice[0]!r} comes twice; keep one of them")
     return dict(pairs)
 
 
-def _parsed(values: Any) -> Invitation:
+def _check_fields(values: object) -> dict[str, Any]:
+    """Returns the fields of a file, if it has exactly those of an invitation, with their types."""
     if not isinstance(values, dict):
         remedy = (
             "save the text itself, without quotes around it" if isinstance(values, str) else "copy it again"
@@ -128,28 +132,37 @@ def _parsed(values: Any) -> Invitation:
             raise ValueError(f"{name}: expected {_KINDS[kind]}, got {_KINDS[type(values[name])]}")
         if values[_MARK] != _FORMAT:
             raise ValueError(f"{_MARK}: expected format {_FORMAT}, got {values[_MARK]}; upgrade dance")
-    own, keys, ranks, order = (values[name] for name in ("name", "keys", "ranks", "order"))
+    return values
+
+
+def _parse_fields(values: dict[str, Any]) -> Invitation:
+    site = values["name"]
+    keys = values["keys"]
+    ranks = values["ranks"]
+    order = values["order"]
     if HUB not in keys:
         raise ValueError(f"keys: {HUB!r} is missing; copy the invitation again")
-    if own not in keys:
-        raise ValueError(f"name: {own!r} is not among the keys ({', '.join(keys)}); a site cannot be renamed")
+    if site not in keys:
+        raise ValueError(
+            f"name: {site!r} is not among the keys ({', '.join(keys)}); a site cannot be renamed"
+        )
     for name, key in keys.items():
         with located(f"keys: {name!r}: "):
             _check_name(name)
-            _key(asyncssh.import_public_key, key, "ssh-ed25519 AAAA...")
+            _parse_key(asyncssh.import_public_key, key, "ssh-ed25519 AAAA...")
         if type(ranks.get(name)) is not int or not 1 <= ranks[name] <= _MOST_RANKS:
             got = json.dumps(ranks[name]) if name in ranks else "none"
             raise ValueError(f"ranks: {name!r}: expected a whole number from 1 to {_MOST_RANKS}, got {got}")
     with located("private_key: "):
-        private = _key(
+        private = _parse_key(
             asyncssh.import_private_key, values["private_key"], "OpenSSH's form, with \\n after each line"
         )
-        if private.public_data != asyncssh.import_public_key(keys[own]).public_data:
-            raise ValueError(f"it does not belong to the entry {own!r} of keys; restore name and both keys")
+        if private.public_data != asyncssh.import_public_key(keys[site]).public_data:
+            raise ValueError(f"it does not belong to the entry {site!r} of keys; restore name and both keys")
     with located("address: "):
         _check_address(values["address"])
     with located("listen: "):
-        host_and_port(values["listen"] if own == HUB else ":1")
+        host_and_port(values["listen"] if site == HUB else ":1")
     if not 0 < values["network"] < 1 << 16:
         raise ValueError(f"network: expected the hub's number, from 1 to 65535, got {values['network']}")
     if not all(isinstance(name, str) for name in order):
@@ -158,7 +171,7 @@ def _parsed(values: Any) -> Invitation:
     return Invitation(**{name: value for name, value in values.items() if name not in (_MARK, "order")})
 
 
-def _key(parse: Callable[[str], asyncssh.SSHKey], text: Any, form: str) -> asyncssh.SSHKey:
+def _parse_key(parse: Callable[[str], asyncssh.SSHKey], text: Any, form: str) -> asyncssh.SSHKey:
     with suppress(ValueError):
         if isinstance(text, str) and (key := parse(text)).get_algorithm() == "ssh-ed25519":
             return key
@@ -223,21 +236,26 @@ def change(
         if name not in sites:
             raise ValueError(f"--withdraw: {name!r} is not invited; {path} has: {', '.join(sites)}")
     keys = {name: key for name, key in hub.keys.items() if name not in withdrawn}
-    counts, private, files = {name: hub.ranks[name] for name in keys}, {}, dict[str, Path]()
+    ranks_by_site = {name: hub.ranks[name] for name in keys}
+    private_keys = {}
+    files = {}
     for name in names:
         _check_site(name, ranks.get(name, 1))
         if name in keys:
             raise ValueError(f"{name!r} is taken; choose another name, or --withdraw it to replace its key")
         stem = file_name(name, fallback="site")
-        file = folder / f"{stem if stem == name else f'{stem}-{digest(name)}'}{SUFFIX}"
-        private[name], keys[name] = _new_keys()
-        files[name], counts[name] = file, ranks.get(name, hub.ranks.get(name, 1))
+        if stem != name:
+            stem = f"{stem}-{digest(name)}"
+        file = folder / f"{stem}{SUFFIX}"
+        private_keys[name], keys[name] = _new_keys()
+        files[name] = file
+        ranks_by_site[name] = ranks.get(name, hub.ranks.get(name, 1))
         if file.exists() and name not in withdrawn:
             raise ValueError(f"{file} exists; remove it, or use another --out")
     keys = {name: keys[name] for name in (*hub.keys, *names) if name in keys}  # a new key keeps the order
-    hub = replace(hub, keys=keys, ranks=counts)
+    hub = replace(hub, keys=keys, ranks=ranks_by_site)
     for name, file in files.items():
-        _write(file, replace(hub, name=name, listen="", private_key=private[name]))
+        _write(file, replace(hub, name=name, listen="", private_key=private_keys[name]))
     _write(path.resolve() if path.is_symlink() else path, hub)
     return files
 

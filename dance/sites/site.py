@@ -33,7 +33,7 @@ from dance.sites.tunnel import (
     say,
 )
 
-_AGAIN_S = 0.5
+_RETRY_S = 0.5
 
 
 def user_name(name: str, lane: str) -> str:
@@ -69,46 +69,48 @@ class Site(End):
         super().__init__(invitation, job, folder)
         self._wait_s = wait_s
         self._lanes: dict[str, asyncssh.SSHClientConnection] = {}
-        self._up = asyncio.Event()
-        self._heard_s, self._said = time.monotonic(), set[str]()
+        self._connected = asyncio.Event()
+        self._heard_s = time.monotonic()
+        self._reported_failures: set[str] = set()
         self._turn = 0
 
     async def open(self) -> None:
         await super().open()
         # Stays open without a hub: a client that retries a closed loopback port may connect to itself.
         loop = asyncio.get_running_loop()
-        self._store = await loop.create_server(lambda: Pipe(self, self._to_store), "127.0.0.1", 0)
+        self._store = await loop.create_server(lambda: Pipe(self, self._connect_to_store), "127.0.0.1", 0)
         self.store_port = self._store.sockets[0].getsockname()[1]
-        self.spawn(self._stay())
+        self.spawn(self._stay_connected())
 
     async def close(self) -> None:
         self._store.close()
-        if self.code == 0 and self._up.is_set():
+        if self.code == 0 and self._connected.is_set():
             with suppress(*FAILURES):
                 self._writer.write(b"done\n")
         await super().close()
 
     async def reach(self, rank: str, port: int, factory: Callable[[], Pipe]) -> object:
-        if not self._up.is_set():
+        if not self._connected.is_set():
             raise ConnectionRefusedError
         return await self._lanes[DATA].create_connection(factory, rank, port, **CHANNEL)
 
     def is_needed(self) -> bool:
-        return self._up.is_set() and super().is_needed()
+        return self._connected.is_set() and super().is_needed()
 
     def links(self) -> list[tuple[str, Connection]]:
         return [("the hub", connection) for connection in self._lanes.values()]
 
-    def _called(self, call: str, port: int) -> Pipe:
+    def _accept_call(self, call: str, port: int) -> Pipe:
         caller, rank = json.loads(call)  # as the hub has authenticated it
         return self.inward(caller, rank, port)
 
-    async def _to_store(self, factory: Callable[[], Pipe]) -> object:
-        await asyncio.wait_for(self._up.wait(), CONNECT_S)
+    async def _connect_to_store(self, factory: Callable[[], Pipe]) -> object:
+        await asyncio.wait_for(self._connected.wait(), CONNECT_S)
         return await self._lanes[CONTROL].create_connection(factory, STORE, 1)
 
-    async def _stay(self) -> None:
-        name, address = self.invitation.name, self.invitation.address
+    async def _stay_connected(self) -> None:
+        name = self.invitation.name
+        address = self.invitation.address
         while True:
             try:
                 await self._attend()
@@ -124,18 +126,19 @@ class Site(End):
                     "invitation the hub was started with"
                 ) from None
             except FAILURES as error:
-                reason, self._turn = reason_of(error), self._turn + 1
+                reason = reason_of(error)
+                self._turn += 1
             finally:
-                self._up.clear()
+                self._connected.clear()
                 for connection in self._lanes.values():
                     connection.abort()
             text = f"the hub at {address}: {reason}; check that it runs, and that this address leads to it"
             if time.monotonic() - self._heard_s > self._wait_s:
                 raise DanceError(f"gave up after {self._wait_s:g} s on {text}")
-            if text not in self._said:
+            if text not in self._reported_failures:
                 say(f"{self.invitation.name} waits for {text}")
-                self._said.add(text)
-            await asyncio.sleep(_AGAIN_S)
+                self._reported_failures.add(text)
+            await asyncio.sleep(_RETRY_S)
 
     async def _attend(self) -> None:
         """Connects, and follows the hub's plans until a connection ends."""
@@ -143,23 +146,24 @@ class Site(End):
         reader, writer = await control.open_connection(PLANS, 1)
         self._writer = writer
         writer.write((self.running or Plan()).line())
-        if not (offer := await reader.readline()):
+        offer = await reader.readline()
+        if not offer:
             if control.is_closed():
                 raise ConnectionResetError("it has closed the connection")
             raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
         if not self.plan.ranks and offer.endswith(b"}\n"):  # before the hub changes its run for this site
             self.job.check(Plan.parse(offer))
         self._lanes[DATA] = data = await connect(self.invitation, DATA, self._turn)
-        await data.create_server(self._called, CALLBACK, 1, **CHANNEL)
+        await data.create_server(self._accept_call, CALLBACK, 1, **CHANNEL)
         writer.write(b"\n")
         self.spawn(_end_together(data, control))
         with suppress(*FAILURES):
             while (line := await reader.readline()).endswith(b"\n"):
                 self.publish(Plan.parse(line))
-                if self._said or not (self._up.is_set() or self.running):
+                if self._reported_failures or not (self._connected.is_set() or self.running):
                     say(f"{self.invitation.name} is connected to the hub at {self.invitation.address}")
-                self._said.clear()
-                self._up.set()
+                self._reported_failures.clear()
+                self._connected.set()
         self._heard_s = time.monotonic()
 
 

@@ -33,9 +33,12 @@ from dance.sites.invitation import Invitation
 from dance.sites.plan import Job, Plan
 
 # Each site has two SSH connections, so that heartbeats never queue behind models.
-CONTROL, DATA = "control", "data"
+CONTROL = "control"
+DATA = "data"
 # Channel destinations, used in place of a host name. On DATA it is the number of a rank.
-STORE, PLANS, CALLBACK = "store", "plans", "callback"
+STORE = "store"
+PLANS = "plans"
+CALLBACK = "callback"
 # The default window of 2 MB limits a round trip of 100 ms to 10 MB/s. Packets keep their 32 KB: they arrive
 # only whole, so larger ones would delay the hub's sums on a slow link.
 CHANNEL: dict[str, Any] = {"window": 1 << 23}
@@ -50,7 +53,9 @@ SSH: dict[str, Any] = {
 }
 FAILURES = (OSError, asyncssh.Error, asyncssh.ChannelListenError, asyncio.TimeoutError)
 _MIRRORED_S = 30.0  # after a group is formed: gloo counts a connection as made before it is accepted
-_PROBE_S, _DEAD_S, _WATCH_S = 3, 20, 0.5
+_PROBE_S = 3
+_DEAD_S = 20
+_WATCH_S = 0.5
 
 Connection = asyncssh.SSHClientConnection | asyncssh.SSHServerConnection
 Connect = Callable[[Callable[[], "Pipe"]], Awaitable[object]]
@@ -63,9 +68,10 @@ def say(text: str) -> None:
 
 def keep_open(connection: Connection, patience_s: float = _DEAD_S) -> None:
     """Turns on TCP keepalive, whose probes, unlike those of SSH, never wait behind data."""
-    options = {socket.TCP_KEEPIDLE: _PROBE_S, socket.TCP_KEEPINTVL: _PROBE_S}
-    for option, value in {**options, socket.TCP_USER_TIMEOUT: min(int(1000 * patience_s), 2**31 - 1)}.items():
-        connection.get_extra_info("socket").setsockopt(socket.IPPROTO_TCP, option, value)
+    sock = connection.get_extra_info("socket")
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, _PROBE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, _PROBE_S)
+    sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_USER_TIMEOUT, min(int(1000 * patience_s), 2**31 - 1))
 
 
 def _silence_s(connection: Connection) -> float:
@@ -81,24 +87,25 @@ class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
     """
 
     def __init__(self, end: End, connect: Connect | None = None, other: Pipe | None = None) -> None:
-        self._end, self._connect = end, connect
+        self._end = end
+        self._connect = connect
         self._other = other or Pipe(end, other=self)
         self._transport: Any = None
-        self._early: list[Callable[[], object]] = []  # calls before there is a transport
+        self._deferred_calls: list[Callable[[], object]] = []  # calls before there is a transport
 
     def connection_made(self, transport: Any) -> None:
         self._transport = transport
         self._end.pipes.add(self)
-        while self._early:
-            self._early.pop(0)()
+        while self._deferred_calls:
+            self._deferred_calls.pop(0)()
         if self._connect is not None:
             self._end.spawn(self._open_other(self._connect))
 
     def data_received(self, data: bytes, datatype: Any = None) -> None:
-        self._other._do(self._other._write, data)
+        self._other._call_when_open(self._other._write, data)
 
     def eof_received(self) -> bool:
-        self._other._do(self._other._finish)
+        self._other._call_when_open(self._other._finish)
         if self._other._is_gone():
             self._transport.close()
         return not self._is_socket()
@@ -106,13 +113,16 @@ class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
     def connection_lost(self, exc: Exception | None) -> None:
         self._end.pipes.discard(self)
         other = self._other
-        other._do(other._finish if self._is_socket() else lambda: other._transport.close())
+        if self._is_socket():
+            other._call_when_open(other._finish)
+        else:
+            other._call_when_open(lambda: other._transport.close())
 
     def pause_writing(self) -> None:
-        self._other._do(lambda: self._other._transport.pause_reading())
+        self._other._call_when_open(lambda: self._other._transport.pause_reading())
 
     def resume_writing(self) -> None:
-        self._other._do(lambda: self._other._transport.resume_reading())
+        self._other._call_when_open(lambda: self._other._transport.resume_reading())
 
     async def _open_other(self, connect: Connect) -> None:
         try:
@@ -126,9 +136,9 @@ class Pipe(asyncio.Protocol, asyncssh.SSHTCPSession[bytes]):
     def _is_gone(self) -> bool:
         return self._transport is not None and self not in self._end.pipes
 
-    def _do(self, action: Callable[..., object], *arguments: object) -> None:
+    def _call_when_open(self, action: Callable[..., object], *arguments: object) -> None:
         if self._transport is None:
-            self._early.append(partial(action, *arguments))
+            self._deferred_calls.append(partial(action, *arguments))
         elif not self._is_gone():
             action(*arguments)
 
@@ -161,18 +171,27 @@ class Program:
     """When the last such group was complete; infinite while one is formed."""
 
     def hear(self, event: str, timeout_s: float = 0.0) -> None:
-        self.regroups |= event == "members"
         self.timeout_s = max(self.timeout_s, timeout_s)
-        self.has_met |= event == "met"
-        self.formed_s = {"forming": math.inf, "formed": time.monotonic()}.get(event, self.formed_s)
+        match event:
+            case "members":
+                self.regroups = True
+            case "forming":
+                self.formed_s = math.inf
+            case "met":
+                self.has_met = True
+            case "formed":
+                self.formed_s = time.monotonic()
 
 
 class End:
     """The tunnel on one machine. Its coroutines share one event loop; any thread may read its attributes."""
 
     def __init__(self, invitation: Invitation, job: Job, folder: Path) -> None:
-        self.invitation, self.job, self.folder = invitation, job, folder
-        self.plan, self.program = Plan(), Program()
+        self.invitation = invitation
+        self.job = job
+        self.folder = folder
+        self.plan = Plan()
+        self.program = Program()
         self.running: Plan | None = None
         """The plan for which this site's ranks were started, while they run."""
         self.code: int | None = None
@@ -245,18 +264,20 @@ class End:
         return Pipe(self, partial(asyncio.get_running_loop().create_connection, host=host, port=port))
 
     async def _watch_links(self) -> None:
-        silent: set[str] = set()
+        previously_silent: set[str] = set()
         while True:
-            now = set()
+            silent = set()
             for name, connection in self.links():
                 with suppress(AttributeError, OSError):  # it is closed
                     keep_open(connection, self.patience_s)
-                    now |= {name} if _silence_s(connection) > _DEAD_S < self.patience_s else set()
-            for name in now - silent:
+                    if _silence_s(connection) > _DEAD_S and self.patience_s > _DEAD_S:
+                        silent.add(name)
+            for name in silent - previously_silent:
                 say(f"the link to {name} has been silent for {_DEAD_S} s; the run waits up to its timeout")
-            for name in (silent - now) & {name for name, each in self.links() if not each.is_closed()}:
+            connected = {name for name, connection in self.links() if not connection.is_closed()}
+            for name in (previously_silent - silent) & connected:
                 say(f"the link to {name} is back")
-            silent = now
+            previously_silent = silent
             self._measure_links()
             await asyncio.sleep(_WATCH_S)
 
@@ -281,23 +302,27 @@ class End:
         Its first line has its own port, the second the peers' ports; the third asks for its callers' sites.
         A first line that is an object tells an event of the `Program` instead.
         """
-        own, callers, mirrors = ("", 0), list[str](), list[asyncio.Server]()
+        listener = ("", 0)
+        callers: list[str] = []
+        mirrors: list[asyncio.Server] = []
         try:
             with suppress(OSError, OverflowError, ValueError):  # the rank was killed, or has given up
-                if isinstance(first := json.loads(await reader.readline()), dict):
-                    self.program.hear(**first)
+                request = json.loads(await reader.readline())
+                if isinstance(request, dict):
+                    self.program.hear(**request)
                     writer.write(b"\n")
                     writer.close()
                     return
-                rank, port = first
-                self._offered[own := (str(rank), port)] = callers
+                rank, port = request
+                listener = (str(rank), port)
+                self._offered[listener] = callers
                 writer.write(b"\n")
                 for rank, port in json.loads(await reader.readline()):
                     mirrors += await self._mirror(rank, port)
                 writer.write(b"\n")
                 await reader.readline()
                 writer.write(json.dumps(callers).encode() + b"\n")
-            self._offered.pop(own, None)
+            self._offered.pop(listener, None)
             writer.close()
             await asyncio.sleep(_MIRRORED_S)
         finally:
@@ -311,6 +336,6 @@ class End:
             return [await asyncio.get_running_loop().create_server(pipe, host, port)]
         except OSError as error:
             if error.errno != errno.EADDRINUSE:  # else the rank, or a mirror of it, is on this machine
-                remedy = "; raise `ulimit -n`" * (error.errno == errno.EMFILE)
+                remedy = "; raise `ulimit -n`" if error.errno == errno.EMFILE else ""
                 raise DanceError(f"cannot listen on {host}:{port} for rank {rank}: {error}{remedy}") from None
             return []
