@@ -56,7 +56,7 @@ def parse_rules(
 ) -> RulesConfig:
     """Returns the rules that ``flags`` give; raises ValueError for invalid ones, and exits after --help."""
     exit_with_help(config_class, command, description, flags)
-    rules = parse(RulesConfig, command, description, flags)
+    rules: RulesConfig = parse(RulesConfig, command, description, flags)
     if replace(rules, always=False) != RulesConfig():
         from dance.integrations.any_program.rules import rules_of  # imports torch, which takes seconds
 

@@ -8,6 +8,7 @@ GPUs are moved to the CPU, and assertions on the names of gloo's profiler events
 
 from __future__ import annotations
 
+import faulthandler
 import gc
 import json
 import multiprocessing
@@ -57,6 +58,7 @@ def load_suite() -> ModuleType:
 
     common_distributed.skip_if_lt_x_gpu = lambda *args, **kwargs: lambda test: test
     common_distributed.skip_if_no_gpu = lambda test: test
+    common_distributed.skip_if_small_worldsize = lambda test: test
     common_distributed.init_multigpu_helper = lambda world, backend: {rank: [rank] for rank in range(world)}
     torch.Tensor.cuda = torch.nn.Module.cuda = lambda self, *args, **kwargs: self
     torch.cuda.set_device = torch.cuda.synchronize = lambda *args, **kwargs: None
@@ -65,14 +67,15 @@ def load_suite() -> ModuleType:
     for pattern, replacement in REWRITES.items():
         source = re.sub(pattern, replacement, source)
     suite = sys.modules["distributed_test"] = ModuleType("distributed_test")
-    exec(compile(source, path, "exec"), vars(suite))
+    exec(compile(source, path, "exec", dont_inherit=True), vars(suite))
     suite.PROFILING_SUPPORTED_BACKENDS = suite.SEND_RECV_PROFILING_SUPPORTED_BACKENDS = []
     suite.Case = type("Case", (suite.TestDistBackend, suite.DistributedTest._DistTestBase), {})
     return suite
 
 
 def run_test(suite: ModuleType, name: str, rank: int, folder: str) -> str:
-    os.environ["TEMP_DIR"] = folder
+    os.environ.update(TEMP_DIR=folder, TORCH_DISTRIBUTED_DEBUG="OFF")
+    dist.set_debug_level_from_env()  # some tests leave another level behind
     suite.Barrier.barrier_id = 0
     suite.INIT_METHOD = f"file://{folder}/init_dir/again"
     case = suite.Case(name)
@@ -93,6 +96,7 @@ def run_test(suite: ModuleType, name: str, rank: int, folder: str) -> str:
 
 def serve(suite: ModuleType, rank: int, pipe: Connection) -> None:
     os.dup2(2, 1)  # stdout is for the verdicts
+    faulthandler.enable()
     torch.set_num_threads(1)
     while True:
         name, folder, compresses = pipe.recv()
@@ -106,7 +110,6 @@ def serve(suite: ModuleType, rank: int, pipe: Connection) -> None:
             verdict = "compressed"
         pipe.send(verdict)
         pipe.recv()  # all ranks have ended the test
-        gc.collect()  # a DDP module that is collected while the next is built crashes, also without dance
         if dist.is_initialized():
             dist.destroy_process_group()
 
