@@ -15,6 +15,7 @@ from dance.distributed.work import Work
 
 _CLEANUP_S = 5.0
 _GROUPS: dict[Work, dist.ProcessGroup] = {}
+_GROUPS_OF_PARENT: list[dist.ProcessGroup] = []  # freeing one would wait for its threads
 _WORKERS: WeakSet[Worker] = WeakSet()
 
 
@@ -41,4 +42,11 @@ def _wait_at_exit() -> None:
         worker.wait_until_idle(_CLEANUP_S)
 
 
-os.register_at_fork(after_in_child=lambda: atexit.unregister(_wait_at_exit))
+def _forget_calls_of_parent() -> None:
+    """A forked child has none of the parent's threads, but it may become a rank itself."""
+    _GROUPS_OF_PARENT.extend(_GROUPS.values())
+    _GROUPS.clear()
+    _WORKERS.clear()
+
+
+os.register_at_fork(after_in_child=_forget_calls_of_parent)

@@ -26,7 +26,6 @@ from dance.codecs import HEADER_NBYTES, Codec
 from dance.codecs.coding import decode, encode
 from dance.codecs.header import parse_header
 from dance.codecs.packet import Packet
-from dance.distributed.bypass import bypass
 from dance.distributed.lifetime import interrupt
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import FrameError, NonFiniteError
@@ -208,7 +207,7 @@ class _MessageWork(Pending):
             self._progress_s = time.monotonic()
 
         transfer = self._transfers.pop()
-        with bypass(), torch.inference_mode(self._results[0].is_inference()):
+        with torch.inference_mode(self._results[0].is_inference()):
             self._sender = transfer(wait)
 
     def finish(self, timeout: timedelta | None) -> None:

@@ -188,7 +188,6 @@ class _MessageKernel(_Kernel):
             return Reason.BACKEND
         route.check_peer(group, peer)
         rules, counter = self._current_rules()
-        is_small = tensor.nbytes < MIN_BYTES
         if rules.codecs["pairs"] is not None:  # also if it is small: the receiver's tensor may be larger
             tag ^= tags.PROGRAM_BITS
 
@@ -196,7 +195,7 @@ class _MessageKernel(_Kernel):
             boxed_work: torch.ScriptObject = self._operator.redispatch(keys, [data], *destination, tag)
             return boxed_work
 
-        if is_small:
+        if tensor.nbytes < MIN_BYTES:
             counter.add_reason(Reason.SMALL)
             return post(tensor)
         outcome = self._compress(messages.Message(tensor.data, peer, group, counter, post), route, rules)
