@@ -218,7 +218,7 @@ async def test_a_site_that_is_done_waits_for_the_next_run() -> None:
         await run.stop(a)
         await until(hub.absent)
         a = await run.start("a")
-        await until(lambda: a._said or a.plan.started)
+        await until(lambda: a._reported_failures or a.plan.started)
         assert not a.plan.started
         await run.stop(hub)
         await run.start("hub")
