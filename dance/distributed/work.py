@@ -96,7 +96,7 @@ class Work:
 
     def result(self) -> list[torch.Tensor]:
         """Returns the result tensors. Raises RuntimeError before the collective is done."""
-        if not self._has_ended():
+        if self._finishing_thread is None:  # the future wakes its waiters before its callbacks have run
             raise RuntimeError(
                 f"{self._stats.collective}: result() needs a completed Work; call wait() first"
             )
