@@ -209,6 +209,10 @@ class Execution:
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
         """Returns the inputs as vectors, and the vectors to copy back; none if the call works in place."""
         request = self.request
+        if _may_overwrite_input(request):
+            copies = [tensor.detach().clone() for tensor in request.input_tensors()]
+            flat_input = FlatBuffer(copies, self.device)
+            return [flat_input], [FlatBuffer(request.results(), self.device, read=False)]
         saves_memory = request.window_nbytes is not None and request.first.is_cpu
         if transport.works_in_spans and (saves_memory or request.largest_numel() > _MAX_COPY_NUMEL):
             has_momentum = request.feedback is not None and request.feedback.momentum
@@ -364,3 +368,18 @@ class Execution:
     def _report_cost(self) -> None:
         for choice in self._choices:
             self.stats.then(partial(choice.report, self.stats))
+
+
+def _may_overwrite_input(request: Request) -> bool:
+    """Returns whether a collective between pairs could store a result where it has yet to read."""
+    if not request.taken or is_staged(request.first.device):  # the latter works on copies
+        return False
+    inputs = [_find_addresses(tensor) for tensor in request.input_tensors() if tensor.numel()]
+    outputs = [_find_addresses(tensor) for tensor in request.results() if tensor.numel()]
+    return any(read.start in written or written.start in read for read in inputs for written in outputs)
+
+
+def _find_addresses(tensor: torch.Tensor) -> range:
+    """Returns the addresses from the first byte of ``tensor`` to its last."""
+    last_offset = sum((size - 1) * stride for size, stride in zip(tensor.shape, tensor.stride(), strict=True))
+    return range(tensor.data_ptr(), tensor.data_ptr() + (last_offset + 1) * tensor.element_size())
