@@ -17,7 +17,7 @@ $(PIP) torch==2.13.0 scikit-build-core pybind11 cmake ninja hatch-fancy-pypi-rea
 endef
 
 .DEFAULT_GOAL := help
-.PHONY: always help demo test test-fast test-all test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
+.PHONY: always help demo test test-fast test-slow test-flower test-all test-ptx test-least test-torch test-sanitized test-threads coverage fuzz check-arm check-compilers lint format docs bench wheels wheel gpu-check freeze clean
 
 help:  ## list the commands
 	@grep -hE '^[a-z-]+:.*##' $(MAKEFILE_LIST) | sed 's/:.*## /\t/' | expand -t 18
@@ -46,22 +46,34 @@ help:  ## list the commands
 demo: $(or $(wildcard .venv/installed),.venv/installed-for-demo)  ## train a GAN at three sites over a link that slows down; a picture in runs/demo/
 	$(BIN)/python examples/demo.py
 
+# The demo's build, and the packages of the extra `test`.
+.venv/installed-for-test: .venv/installed-for-demo
+	$(PIP) $$(sed -n '/^test = \[/,/^]/s/^  "\(.*\)",/\1/p' pyproject.toml)
+	@touch $@
+TESTABLE := $(or $(wildcard .venv/installed),.venv/installed-for-test)
+
 # The workers fill all cores, so more threads would only spin; and the many processes of tests share compiled modules.
 PYTEST := env -u PYTHONDONTWRITEBYTECODE OMP_NUM_THREADS=1 $(BIN)/python -m pytest
 PARALLEL := -n auto --dist loadfile --no-loadscope-reorder
 
-test: .venv/installed  ## the tests but for the slow ones: 12 minutes on two cores
+test: $(TESTABLE)  ## the main tests of every feature: six minutes on two cores
 	$(PYTEST) $(PARALLEL) -m "not slow and not shaped"
 
-test-fast: .venv/installed  ## the quick tests that start no process, with four cases of each: 90 seconds
+test-fast: $(TESTABLE)  ## the quick tests that start no process, with four cases of each: 90 seconds
 	$(PYTEST) $(PARALLEL) -m "not (processes or medium or slow or shaped)" --cases 4
 
-# CI names the suites whose sources have not changed in UNCHANGED; see .ci/suites.
-CHANGED = $(foreach suite,$(UNCHANGED),and not $(suite))
-test-all: test  ## all tests: also the slow ones, and as root those that measure shaped links, alone
-	$(PYTEST) $(PARALLEL) -m "slow and not shaped $(CHANGED)"
-	$(PYTEST) -m "shaped $(CHANGED)"
-	$(if $(UNCHANGED),,.ci/suites passed)
+test-slow: .venv/installed  ## long tests and matrices of scenarios; as root also those that measure shaped links, alone
+	$(PYTEST) $(PARALLEL) -m "slow and not shaped and not exhaustive"
+	$(PYTEST) -m "shaped and not exhaustive"
+
+# Flower pins older versions of other packages, so it gets a folder of its own.
+test-flower: .venv/installed  ## the manual's recipe for Flower, with the real one
+	$(BIN)/uv pip install --quiet --python $(BIN)/python --target build/flwr 'flwr==1.42.*'
+	PYTHONPATH=build/flwr $(PYTEST) tests/integrations/test_flower.py
+
+test-all: .venv/installed  ## all tests, also those that are too long for CI
+	$(MAKE) test test-slow test-flower
+	$(PYTEST) -m exhaustive
 
 # The tests that reach the core, but for: memory, whose limits on it sanitizers exceed; fuzz and emulated_warp, which build the core with
 # sanitizers of their own; ptx, which checks kernels as they run; and those of collectives, gossip, DDP and training, whose many processes of torch make the same calls of the
@@ -104,7 +116,7 @@ lint: .venv/installed  ## check formats, types, layers and native code
 	$(BIN)/mypy && $(BIN)/mypy tests/typed_use.py
 	$(BIN)/lint-imports
 	$(BIN)/clang-format --dry-run --Werror $$(git ls-files 'csrc/*' 'cuda/*' 'tests/*.h' 'tests/*.cpp')
-	$(if $(filter native,$(UNCHANGED)),true,git ls-files 'csrc/*.cpp') | xargs -r -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
+	git ls-files 'csrc/*.cpp' | xargs -r -P 2 -n 3 $(BIN)/clang-tidy --quiet -p $$(ls -d build/cp*/ | head -1) \
 	  --extra-arg=-isystem$$($(BIN)/python -c 'import pybind11; print(pybind11.get_include())')
 
 format:  ## rewrite sources in the project's format

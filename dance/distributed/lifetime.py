@@ -19,7 +19,7 @@ from dance.distributed.torch_internals import PrefixStore, Store
 _UNUSED_TAG = (1 << 31) - 1  # no message ever has it
 _AT_ONCE = timedelta(milliseconds=1)  # gloo reads 0 as no timeout
 LOOK_S = 0.2  # between checks whether a group has ended
-_MADE: WeakKeyDictionary[Any, float] = WeakKeyDictionary()  # groups made here, and when they were ended
+_ENDED_AT_S: WeakKeyDictionary[dist.ProcessGroup, float] = WeakKeyDictionary()  # of the groups made here
 
 
 def make(
@@ -30,13 +30,17 @@ def make(
     It becomes the default group of a process that has none. Raises RuntimeError if a node does not come
     within ``connect_s``. ``timeout`` applies to the group's operations.
     """
-    rank, world = nodes.index(node), len(nodes)
-    own_store, connect = PrefixStore(name, store), timedelta(seconds=connect_s)
+    rank = nodes.index(node)
+    world = len(nodes)
+    group_store = PrefixStore(name, store)
+    connect_timeout = timedelta(seconds=connect_s)
     if not dist.is_initialized():
         # Ranks find each other by this number, which counts failed tries, too.
         torch_internals.reset_group_count()
         try:
-            dist.init_process_group("gloo", store=own_store, rank=rank, world_size=world, timeout=connect)
+            dist.init_process_group(
+                "gloo", store=group_store, rank=rank, world_size=world, timeout=connect_timeout
+            )
         except RuntimeError:
             if dist.is_initialized():
                 dist.destroy_process_group()
@@ -46,30 +50,32 @@ def make(
     else:
         # torch.distributed.new_group only accepts processes of the default group.
         ranks = _global_ranks(nodes, node, dist.get_rank())
-        group = torch_internals.new_group(name, ranks, backend="gloo", store=own_store, timeout=connect)
+        group = torch_internals.new_group(
+            name, ranks, backend="gloo", store=group_store, timeout=connect_timeout
+        )
     torch_internals.set_timeout(group, timeout)
     watch_connections(group)
-    _MADE[group] = math.inf
+    _ENDED_AT_S[group] = math.inf
     return group
 
 
 def may_end(group: dist.ProcessGroup) -> bool:
     """Returns whether ``group`` may be destroyed while this process keeps running."""
-    return group in _MADE
+    return group in _ENDED_AT_S
 
 
 def is_gone(group: dist.ProcessGroup | None) -> bool:
     """Returns whether ``group`` was interrupted long enough ago for gloo to have failed all that it can."""
-    return group is None or time.monotonic() > _MADE.get(group, math.inf) + LOOK_S
+    return group is None or time.monotonic() > _ENDED_AT_S.get(group, math.inf) + LOOK_S
 
 
-def _global_ranks(nodes: Sequence[int], node: int, own: int) -> dict[int, int]:
+def _global_ranks(nodes: Sequence[int], node: int, default_rank: int) -> dict[int, int]:
     """Returns the map from global ranks to group ranks, with node numbers as global ranks.
 
-    This process must keep its rank ``own`` of the default group, so it swaps numbers with node ``own``.
+    This process must keep its rank in the default group, so it swaps numbers with that node.
     """
-    names = {node: own, own: node}
-    return {names.get(each, each): rank for rank, each in enumerate(nodes)}
+    swaps = {node: default_rank, default_rank: node}
+    return {swaps.get(member, member): rank for rank, member in enumerate(nodes)}
 
 
 def wait_for_nothing(group: Any, peer: int, timeout: timedelta) -> None:
@@ -92,8 +98,8 @@ def interrupt(group: Any) -> None:
         except RuntimeError as error:
             if "timed out" in str(error).lower():
                 break  # any other error is that of one connection, which was closed before
-    if group in _MADE:
-        _MADE[group] = min(_MADE[group], time.monotonic())
+    if group in _ENDED_AT_S:
+        _ENDED_AT_S[group] = min(_ENDED_AT_S[group], time.monotonic())
 
 
 def destroy(group: dist.ProcessGroup) -> None:

@@ -62,7 +62,7 @@ def names(requirements: list[str]) -> set[str]:
 def test_packages_are_those_of_the_project_file() -> None:
     project = pytest.importorskip("tomllib").loads((ROOT / "pyproject.toml").read_text())["project"]
     for extra, requirements in {"": project["dependencies"], **project["optional-dependencies"]}.items():
-        if extra not in ("bench", "dev", "docs", "cupy12", "cupy13"):
+        if extra not in ("bench", "test", "dev", "docs", "cupy12", "cupy13"):
             told = {package for package, its in errors.PACKAGES.values() if its == extra}
             shared = {"torch", "accelerate"} - {extra}  # named by their own extras
             assert told == names(requirements) - shared
