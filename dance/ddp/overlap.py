@@ -35,7 +35,7 @@ def submit_bucket(request: Request, group: dist.ProcessGroup | None, sites: Site
     with state.beside(request.first.device):
         execution = _OverlappingExecution(request, state)
         execution.run(group)
-        execution.share_figures(group)
+        execution.sync_policy_stats(group)
     return execution.work
 
 

@@ -80,5 +80,5 @@ def upload_packet(packet: Packet, device: torch.device) -> Packet:
         return packet
     payload = packet.payload
     if not isinstance(payload, torch.Tensor):
-        payload = torch.tensor(payload, device="cpu")  # a copy, because a parsed payload is read-only
+        payload = torch.tensor(payload, dtype=torch.uint8, device="cpu")  # a parsed payload is read-only
     return with_payload(packet, upload(payload, device))

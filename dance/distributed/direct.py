@@ -73,8 +73,8 @@ class Direct(Transport):
                 return torch_all_gather(_make_sendable(out), _make_sendable(x), group=group, async_op=True)
             case "broadcast":
                 return dist.broadcast(_make_sendable(x), group=group, group_src=request.source, async_op=True)
-        output_split_sizes = _split_sizes(request.taken)
-        input_split_sizes = _split_sizes(request.given)
+        output_split_sizes = _split_sizes(request.recv_spans)
+        input_split_sizes = _split_sizes(request.send_spans)
         return dist.all_to_all_single(
             out, x, output_split_sizes, input_split_sizes, group=group, async_op=True
         )
@@ -94,8 +94,8 @@ class Direct(Transport):
             place = (rank - request.source) % world
             return broadcast_sends(place, world) * x.nbytes, x.nbytes if place else 0
         if name == "all_to_all":
-            send_sizes = _split_sizes(request.given)
-            recv_sizes = _split_sizes(request.taken)
+            send_sizes = _split_sizes(request.send_spans)
+            recv_sizes = _split_sizes(request.recv_spans)
             sent_numel = sum(send_sizes) - send_sizes[rank]
             received_numel = sum(recv_sizes) - recv_sizes[rank]
             return sent_numel * x.itemsize, received_numel * x.itemsize

@@ -38,7 +38,7 @@ from dance.distributed.transport import Transport
 from dance.distributed.unawaited import keep_group, release_group
 from dance.distributed.work import CallStats, Waitable, Work, capture_exception
 
-# The part of a call that uses its transport. An enqueued one may return `Transport.findings`.
+# The part of a call that uses its transport. An enqueued one may return `Transport.collect_error_flags`.
 Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"
 
 _MAX_COPY_NUMEL = 1 << 21  # larger calls read and write their tensors in place, not in a concatenated copy
@@ -59,7 +59,7 @@ def submit(request: Request, group: GroupLike = None, *, sites: Sites | None = N
             execution = Execution(request, state, levels)
             execution.run(torch_group)
             work = execution.work
-            execution.share_figures(torch_group)  # also after an error, which other ranks may not have
+            execution.sync_policy_stats(torch_group)  # also after an error, which other ranks may not have
     finally:
         if work is not None and not request.async_op:
             work.wait()  # in the caller's stream; raises the call's own error first
@@ -91,7 +91,8 @@ class Execution:
         self._levels = levels
         num_served, num_shares = levels.shares(request.collective, request.source) if levels else (1, 1)
         self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
-        self._has_shared_figures = False
+        self._has_synced_policies = False
+        self._outlives_group = False  # whether the call ends although the program destroys the group
         self.is_typical = True
         is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
         self.is_direct = request.has_direct and is_uncompressed
@@ -162,13 +163,13 @@ class Execution:
         """
         self._start(group, self.select(group, call), body, held)
 
-    def share_figures(self, group: dist.ProcessGroup) -> None:
+    def sync_policy_stats(self, group: dist.ProcessGroup) -> None:
         """Starts the all-reduce of the policies' measurements, if it is due; only once per call."""
-        if self._has_shared_figures:
+        if self._has_synced_policies:
             return
-        self._has_shared_figures = True
+        self._has_synced_policies = True
         for choice in self._choices:
-            choice.share_figures(group, self.state)
+            choice.sync_policy_stats(group, self.state)
 
     def _run_encoded(self, group: dist.ProcessGroup) -> None:
         request = self.request
@@ -193,7 +194,7 @@ class Execution:
             finally:
                 for result in results:
                     result.copy_back()
-            return transport.findings(buffers)
+            return transport.collect_error_flags(buffers)
 
         if is_enqueued and request.nonfinite == "raise":
             self.work.check = self.stats.check_finite
@@ -202,8 +203,7 @@ class Execution:
         if is_enqueued:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
-        elif request.async_op and not may_end(group):
-            keep_group(self.work, group, self.state.worker)
+        self._outlives_group = not may_end(group)
         self._start(group, transport, run_transport, held=(inputs, results))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
@@ -315,7 +315,9 @@ class Execution:
         if self._caller_waits():
             self.state.worker.run(task)
         else:
-            self.share_figures(group)  # ahead of the payloads, which take longer
+            self.sync_policy_stats(group)  # ahead of the payloads, which take longer
+            if self._outlives_group:
+                keep_group(self.work, group, self.state.worker)
             self.state.worker.submit(task)
 
     def _run_timed(self, body: Body, inputs_ready: torch.cuda.Event | None, transport: Transport) -> None:
@@ -372,7 +374,7 @@ class Execution:
 
 def _may_overwrite_input(request: Request) -> bool:
     """Returns whether a collective between pairs could store a result where it has yet to read."""
-    if not request.taken or is_staged(request.first.device):  # the latter works on copies
+    if not request.recv_spans or is_staged(request.first.device):  # the latter works on copies
         return False
     inputs = [_find_addresses(tensor) for tensor in request.input_tensors() if tensor.numel()]
     outputs = [_find_addresses(tensor) for tensor in request.results() if tensor.numel()]

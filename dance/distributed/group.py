@@ -133,7 +133,7 @@ class GroupState:
         self.calls += 1
         if request.collective == "neighbor_exchange":  # neighbours may use other keys
             keys = ()
-        numel = request.input_numel() if keys and not request.given else 0
+        numel = request.input_numel() if keys and not request.send_spans else 0
         if numel <= CHUNK_NUMEL:
             numel = 0
         return CallId(self.calls, request.collective, request.mean, request.source, numel, keys)

@@ -109,15 +109,15 @@ class Nccl(Transport):
                 assert request.source is not None
                 self._broadcast(buffers[0], request.source)
             case "all_to_all":
-                self._all_to_all(buffers[0], request.given, _split_output(request, out))
+                self._all_to_all(buffers[0], request.send_spans, _split_output(request, out))
             case "neighbor_exchange":
-                self._neighbor_exchange(buffers[0], list(request.given), _split_output(request, out))
+                self._neighbor_exchange(buffers[0], list(request.send_spans), _split_output(request, out))
 
     def run_plain(self, group: dist.ProcessGroup, calls: Sequence[PlainCall]) -> None:
         for collective, tensor in calls:
             self._communicate(partial(collective, group=group), tensor)
 
-    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+    def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
         if self._has_compared_calls and all(buffer.keeps_all_bits() for buffer in buffers):
             self.stats.nonfinite = False  # NaN is sent like any other value, so nothing is left to find
             return None
@@ -411,7 +411,7 @@ def _tabulate(
 
 def _split_output(request: Request, out: torch.Tensor) -> dict[int, torch.Tensor]:
     """Returns the part of ``out`` for each sender, in a collective between pairs."""
-    return {sender: out[start:stop] for sender, (start, stop) in request.taken.items()}
+    return {sender: out[start:stop] for sender, (start, stop) in request.recv_spans.items()}
 
 
 def _copy_values(source: torch.Tensor, target: torch.Tensor) -> None:

@@ -154,7 +154,7 @@ class Choice:
             )
             self.policy.observe(self.send, self.codec, outcome)
 
-    def share_figures(self, group: dist.ProcessGroup, state: GroupState) -> None:
+    def sync_policy_stats(self, group: dist.ProcessGroup, state: GroupState) -> None:
         """Starts the all-reduce of the policy's measurements, if it is due."""
         if state.agreements[self.policy].share(group, state.device):
             state.totals.count_agreement()

@@ -73,8 +73,8 @@ class Request:
         outputs: None if the result replaces the inputs.
         op: None if nothing is reduced.
         source: The group rank that broadcasts.
-        given: The span of the input for each rank, in a collective between pairs.
-        taken: The span of the output from each rank, likewise.
+        send_spans: The span of the input for each rank, in a collective between pairs.
+        recv_spans: The span of the output from each rank, likewise.
         num_targets: How many ranks receive this rank's input, if the collective does not determine it.
         has_direct: Whether torch's own collective may send uncompressed data. Otherwise packets do.
         two_hops: Owners of shards add up sparse packets (`dance.plan.for_two_hops`) and small ones, too, and
@@ -90,8 +90,8 @@ class Request:
     outputs: Sequence[torch.Tensor] | None = None
     op: Any = None
     source: int | None = None
-    given: Mapping[int, Span] = field(default_factory=dict)
-    taken: Mapping[int, Span] = field(default_factory=dict)
+    send_spans: Mapping[int, Span] = field(default_factory=dict)
+    recv_spans: Mapping[int, Span] = field(default_factory=dict)
     num_targets: int | None = None
     async_op: bool = False
     feedback: ErrorFeedback | None = None

@@ -56,8 +56,8 @@ class Sliced(Transport):
         if self._nonfinite_errors:
             raise self._nonfinite_errors.pop()
 
-    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
-        return self._inner.findings(buffers)
+    def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        return self._inner.collect_error_flags(buffers)
 
     def _run_in_place(self, request: Request, buffer: EncodeBuffer) -> None:
         for span in self._slice_shard(buffer.values.numel(), 1):

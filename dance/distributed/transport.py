@@ -60,7 +60,7 @@ class Transport:
         """Returns a number below 2^63 from each rank, in order; only for transports without a ``watch``."""
         raise NotImplementedError
 
-    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+    def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
         """Ends an enqueued call. Returns two flags on the device: whether the input of any rank was not
         finite, and whether the ranks made different calls. None if the transport does not check.
         """

@@ -70,8 +70,8 @@ class TwoLevel(Transport):
             work.finish(None)
         return work
 
-    def findings(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
-        return self.inner.findings(buffers)
+    def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        return self.inner.collect_error_flags(buffers)
 
 
 @dataclass(kw_only=True)

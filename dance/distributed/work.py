@@ -12,8 +12,6 @@ import torch
 
 from dance.codecs import Codec
 from dance.distributed.call_stats import CallStats as CallStats
-from dance.distributed.call_stats import NonFiniteCalls as NonFiniteCalls
-from dance.distributed.call_stats import Totals as Totals
 from dance.distributed.streams import Enqueued
 from dance.errors import DanceError, PeerError
 

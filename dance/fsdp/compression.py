@@ -17,10 +17,10 @@ from dance.codecs import codec as to_codec
 from dance.codecs import feedback as error_feedback
 from dance.codecs.feedback import ErrorFeedback
 from dance.codecs.feedback_snapshot import check_residuals
+from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.direct import torch_all_gather, torch_reduce_scatter
 from dance.distributed.request import MIN_BYTES
 from dance.distributed.settings_check import check_same, codec_in_words, common_seed
-from dance.distributed.work import NonFiniteCalls
 from dance.errors import UnavailableError
 from dance.fsdp.message import GradientMessage, messages_of
 from dance.fsdp.replicas import Replicas, replica_group

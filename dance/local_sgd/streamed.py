@@ -179,7 +179,7 @@ class StreamedMean:
             body = partial(device_call.run, note)
         with self._state.beside(self.device), lent_to_threads(self._model_device):
             execution.start(group, call, body, held=buffers)
-            execution.share_figures(group)
+            execution.sync_policy_stats(group)
         return execution.work
 
     def _correct_stats(self, numel: int) -> None:

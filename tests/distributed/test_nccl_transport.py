@@ -167,13 +167,13 @@ def _looks(rank: int, world: int) -> None:
     _small_rules()
     group_and_state(None)[1].over_host = False
     looked_at = []
-    findings = Nccl.findings
+    findings = Nccl.collect_error_flags
 
     def spy(call: Nccl, *given: Any) -> torch.Tensor:
         looked_at.append(len(call._flags))
         return findings(call, *given)
 
-    Nccl.findings = spy  # type: ignore[method-assign]
+    Nccl.collect_error_flags = spy  # type: ignore[method-assign]
     numel = 30000
     for at in (None, 0, numel // 2, numel - 1):  # the shards of all ranks, so of the own one
         x, wide, share = torch.ones(numel), torch.ones(world * numel), torch.empty(numel)

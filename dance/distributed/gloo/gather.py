@@ -63,24 +63,24 @@ class Gather:
             return {self._request.source: (0, numel)}
         if self._request.collective == "all_gather":
             return {rank: (rank * numel, (rank + 1) * numel) for rank in range(self._call.wire.world)}
-        return self._request.taken
+        return self._request.recv_spans
 
     def _plan_transfers(self) -> list[_Transfer]:
         codec = self._buffer.codec
         peers = self._call.wire.peers
         if self._is_all_to_all:
-            return [_Transfer(chunks(codec, self._request.given[peer]), [peer]) for peer in peers]
+            return [_Transfer(chunks(codec, self._request.send_spans[peer]), [peer]) for peer in peers]
         spans = chunks(codec, (0, self._buffer.values.numel()))
         if self._local_span is not None:
             return [_Transfer(spans, peers)]
-        if self._request.given:
-            return [_Transfer(spans, list(self._request.given))]
+        if self._request.send_spans:
+            return [_Transfer(spans, list(self._request.send_spans))]
         return []
 
     def run(self) -> None:
         self._call.run(self._run_windows, [self._buffer])
         if self._is_all_to_all:
-            start, stop = self._request.given[self._call.wire.rank]
+            start, stop = self._request.send_spans[self._call.wire.rank]
             for span in chunks(self._buffer.codec, (start, stop)):
                 self._output.store_copy(self._locate_in_output(span, start), self._buffer.read(span))
 
