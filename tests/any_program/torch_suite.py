@@ -41,7 +41,7 @@ LEFT_OUT = (
     "cuda|nccl|mpi(?!l)|_ucc|1gpu|SyncBatchNorm|sync_bn"  # need other hardware
     "|barrier"  # send no tensor, and sleep
     "|ddp_profiling"  # only count gloo's profiler events
-    "|optimizer_parity_adamw|apply_optim_in_backward|compile"  # take minutes
+    "|optimizer_parity_adamw|apply_optim_in_backward|compile|ddp_uneven_inputs$"  # take minutes
 )
 REWRITES = {
     r"device_ids=(\[[\w.]+\]|gpus|gpu_subset|device_ids)": "device_ids=None",
