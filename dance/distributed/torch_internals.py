@@ -244,7 +244,8 @@ def before_shutdown(callback: Callable[[dist.ProcessGroup], object]) -> Callable
 
 def work_of_future(future: torch.futures.Future[list[torch.Tensor]]) -> dist.Work:
     """Returns a handle that lives in C++, and completes with ``future``."""
-    return torch._C._distributed_c10d._create_work_from_future(future)
+    bindings: Any = torch._C._distributed_c10d
+    return cast(dist.Work, bindings._create_work_from_future(future))
 
 
 _Function = TypeVar("_Function", bound=Callable[..., object])
@@ -254,7 +255,7 @@ def hide_from_compiler(function: _Function) -> _Function:
     """Like `torch.compiler.disable` for a function that C++ calls, without seconds of importing dynamo."""
     frames: Any = torch._C._dynamo.eval_frame
     if not hasattr(frames, "set_code_exec_strategy"):  # torch 2.6
-        return cast(_Function, torch._disable_dynamo(function))
+        return cast(_Function, torch._disable_dynamo(function))  # type: ignore[attr-defined]
     skip = frames._FrameAction.SKIP
     frames.set_code_exec_strategy(function.__code__, frames._FrameExecStrategy(skip, skip))
     return function

@@ -17,7 +17,7 @@ from hypothesis import strategies as st
 
 import dance
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 TOTAL = 100_000
 BATCH = 250  # mutations drawn by one example: Hypothesis costs more than the parser

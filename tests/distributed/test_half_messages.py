@@ -20,7 +20,7 @@ from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 from dance.distributed.members import Group, Members
 from dance.errors import PeerError
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 NUMEL = 20_000_000  # far more than sockets hold
 PART_NBYTES = 1_000_000

@@ -25,7 +25,7 @@ from dance.gan.nodes.node import build_generator, discriminator_net
 from dance.gan.nodes.optimizers import Adam, BlockAdam, decayed
 from dance.gan.skew import SIZE
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = replace(BASE, r1=0.5, r1_every=2)
 EXACT = AcganConfig(g_sync="exact", aggregation="gradient", gradient_codec="none")
 

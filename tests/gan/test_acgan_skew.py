@@ -14,6 +14,8 @@ from dance.gan.config import RunConfig
 from dance.gan.nodes.network import Network
 from dance.gan.skew import SIZE, Sketcher, skew
 
+pytestmark = pytest.mark.slow
+
 
 def vectors() -> dict[str, Tensor]:
     """Of a matrix with as many columns as a sketch has buckets, and half of another row."""

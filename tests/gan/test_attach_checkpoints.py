@@ -24,7 +24,7 @@ from dance.errors import DanceError, PeerError
 from dance.gan import attach
 from dance.gan.attached import checkpoints
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 STEPS, EPOCHS, RATE = 4, 3, 0.125
 FORMS = {
     "g-node": {"layout": "model-parallel", "main_has_data": False},
@@ -144,7 +144,6 @@ def cause(running, fault, sites):
 CASES = [(fault, False) for fault in ("exception at all", "SIGINT", "SIGTERM", "SIGKILL", "one is killed")]
 
 
-@pytest.mark.slow
 @every_form
 @pytest.mark.parametrize(("fault", "has_members"), [*CASES, ("SIGTERM", True)])
 def test_a_restart_of_all_keeps_the_steps_and_ends_on_schedule(form, fault, has_members, tmp_path):
@@ -165,7 +164,6 @@ def test_a_restart_of_all_keeps_the_steps_and_ends_on_schedule(form, fault, has_
     assert STEPS * EPOCHS - may_lose_step <= generator_steps <= STEPS * EPOCHS
 
 
-@pytest.mark.slow
 @every_form
 def test_a_killed_site_returns_to_the_epoch_and_the_schedule_of_the_run(form, tmp_path):
     others = (1,) if form == "g-node" else (0, 1)

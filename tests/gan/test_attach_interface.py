@@ -18,6 +18,7 @@ from dance.gan.attached.network import init_default_group, new_gloo_group
 pytestmark = [
     pytest.mark.processes,
     pytest.mark.skipif(os.geteuid() != 0 or not shutil.which("ip"), reason="needs root and iproute2"),
+    pytest.mark.slow,
 ]
 VARIABLE = "GLOO_SOCKET_IFNAME"
 CLONE_NEWNET = 0x40000000

@@ -25,7 +25,7 @@ import dance
 from benchmarks.outside import tcp_bytes
 from dance.gan import attach
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 LAYOUTS = ("model-parallel", "data-parallel")
 SITES, STEPS, RATE = (1, 2, 3), 4, 0.125
 JOBS = {}
@@ -414,7 +414,6 @@ def on_a_gpu(rank):
     return found
 
 
-@pytest.mark.slow
 def test_on_simulated_gpus_with_nccl_as_the_default_backend():
     simulated_gpu.require()
     for outputs in run_ranks(partial(on_gpu, on_a_gpu), 3):
@@ -422,7 +421,6 @@ def test_on_simulated_gpus_with_nccl_as_the_default_backend():
             assert (each - 1).abs().max() < 0.3  # from about 1 at the start
 
 
-@pytest.mark.slow
 def test_rank_0_says_why_it_lacks_a_variable_of_the_loop(tmp_path):
     page = (Path(__file__).parents[2] / "docs" / "own_gan.md").read_text()
     script = page.split("```")[1].removeprefix("python").replace(", main_has_data=True", "")

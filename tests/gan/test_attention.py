@@ -16,7 +16,7 @@ from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
 from dance.gan.models.layers import Attention
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 Floats = NDArray[np.float64]
 

@@ -22,6 +22,8 @@ from dance.gan.output import collapse
 from dance.gan.output.report import read_metrics
 from dance.gan.runner.engine import train
 
+pytestmark = pytest.mark.slow
+
 
 def line(done: int, fid: float | None, variety: float = 0.4, **others: Any) -> dict[str, Any]:
     same = {"num_images": 100, "num_real": 100, "fid_real": 3.0}
@@ -49,7 +51,6 @@ def test_the_rules(lines: list[dict[str, Any]], real: float | None, words: str |
     assert collapse.is_best(last | ({"collapsed": found} if found else {}), earlier) == best
 
 
-@pytest.mark.medium
 def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
     tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -77,7 +78,6 @@ def test_a_collapsed_run_says_so_and_keeps_its_best_generator(
         train(RunConfig(resume=str(tmp_path / "best")))
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("algorithm", ["experts", "ac-gan", "fl-gan"])
 def test_the_kept_generator_is_the_evaluated_one(algorithm: Any, tmp_path: Path) -> None:
     config = RunConfig(algorithm=algorithm, d_nodes=2, rounds=3, simulate=True, evaluate_images=20)

@@ -44,7 +44,7 @@ from dance.gan.config.named_settings import flat
 from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import resolve
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SMALL = ["--simulate", "--rounds", "20", "--d-nodes", "2", "--evaluate-images", "100", "--batch-size", "8"]
 SMALL.append("--no-rivals")
@@ -380,7 +380,6 @@ def test_finished_folders_side_by_side(
     assert sorted(row["label"] for row in rows) == ["ac-gan", "md-gan"]
 
 
-@pytest.mark.medium
 def test_a_table_has_the_rivals_and_on_request_the_scores_of_dinov2(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -461,7 +460,6 @@ def test_a_budget_in_bytes_ends_a_run(tmp_path: Path) -> None:
     assert state_of(out / "ac-gan" / "seed-0", run.config) == "done"
 
 
-@pytest.mark.slow
 def test_runs_of_one_method_and_seed_in_several_folders_are_followed_apart(tmp_path: Path) -> None:
     (method,) = parse_methods(["standalone"])
     base = RunConfig(simulate=True, rounds=10)
@@ -481,7 +479,6 @@ def test_runs_of_one_method_and_seed_in_several_folders_are_followed_apart(tmp_p
     assert left > 0
 
 
-@pytest.mark.slow
 def test_runs_of_one_method_and_seed_side_by_side_each_have_their_own_settings(tmp_path: Path) -> None:
     (method,) = parse_methods(["standalone"])
     base = RunConfig(simulate=True, batch_size=8, evaluate_images=100, evaluate_every=0)
@@ -497,7 +494,6 @@ def test_runs_of_one_method_and_seed_side_by_side_each_have_their_own_settings(t
     assert [read_run(one.folder).summary["rounds"] for one in runs] == [3, 4]
 
 
-@pytest.mark.slow
 def test_ctrl_c_and_the_next_call_goes_on(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     out = tmp_path / "out"
     words = ["compare", "--methods", "ac-gan", "--seeds", "0", "1", "--jobs", "2", *SMALL, "--out", str(out)]

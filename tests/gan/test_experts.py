@@ -47,7 +47,7 @@ from dance.gan.nodes.node_data import NodeData
 from dance.gan.output import checkpoint
 from dance.gan.runner.stopping import Stop
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = replace(BASE, algorithm="experts")
 KINDS = 6
 

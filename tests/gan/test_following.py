@@ -18,7 +18,7 @@ from dance.gan.config.named_settings import config_file
 from dance.gan.metrics import Evaluator, usefulness
 from dance.gan.metrics.usefulness import as_common
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 TINY = RunConfig(
     layout="model-parallel",
@@ -34,7 +34,6 @@ TINY = RunConfig(
 )
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("simulate", [True, False])
 def test_a_function_gets_every_new_evaluation(
     simulate: bool, tmp_path: Path, capfd: pytest.CaptureFixture[str]

@@ -27,7 +27,7 @@ from dance.gan.output import checkpoint
 from dance.gan.output.report import RunWriter
 from dance.gan.runner.engine import train
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = RunConfig(
     layout="model-parallel",
     d_nodes=2,
@@ -272,7 +272,6 @@ def _real_and_simulated(folder: Path | str) -> list[tuple[str, RunConfig]]:
     ]
 
 
-@pytest.mark.slow
 def test_simulated_nodes_equal_real_processes_bit_for_bit(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -299,7 +298,6 @@ def test_a_failed_process_is_named_and_leaves_no_trace_in_the_environment() -> N
     assert (after, signal.getsignal(signal.SIGINT)) == before
 
 
-@pytest.mark.slow
 def test_ctrl_c_leaves_a_run_that_resumes_with_equal_bits(tmp_path: Path) -> None:
     """`dance train` in processes of its own, stopped by SIGINT: exit code 130, all files, and resumable."""
     out = tmp_path / "stopped"

@@ -23,7 +23,7 @@ from dance.gan.nodes.node_data import Folders, parts_of, run_data
 from dance.gan.runner.engine import _all_gather
 from dance.gan.runner.sharing import received, shared
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 CONFIG = RunConfig(
     layout="model-parallel",
@@ -214,7 +214,6 @@ class Squares(torch.utils.data.Dataset[torch.Tensor]):
         return torch.rand(1, 8, 8, generator=torch.Generator().manual_seed(index))
 
 
-@pytest.mark.slow
 def test_own_data_and_models_from_python(tmp_path: Path) -> None:
     config = replace(CONFIG, partition="iid", out=str(tmp_path / "run"), rounds=2)
     inner = Models(generator=lambda shape: linear_generator(shape))
@@ -223,7 +222,6 @@ def test_own_data_and_models_from_python(tmp_path: Path) -> None:
     assert result.summary["data"] == "dataset"
 
 
-@pytest.mark.slow
 def test_own_data_and_models_reach_local_processes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The same weights as in one process: data and functions arrived as they are."""
     here = Path(__file__).parent

@@ -23,7 +23,7 @@ from dance.gan import RunConfig, run
 from dance.gan.metrics import Evaluation, Evaluator
 from dance.gan.output import checkpoint
 
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 TINY = RunConfig(
     algorithm="standalone",
     d_nodes=1,
@@ -155,7 +155,6 @@ SMALL = [
 ]
 
 
-@pytest.mark.slow
 def test_a_signal_at_one_of_three_machines_stops_all_after_the_same_round(tmp_path: Path) -> None:
     """SIGTERM reaches one D-Node, which waits for node 0, which evaluates for minutes."""
     port = _free_port()
@@ -205,7 +204,6 @@ def test_ctrl_c_ends_a_node_that_waits_for_the_others(tmp_path: Path) -> None:
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.slow
 def test_a_killed_launcher_leaves_no_process_behind(tmp_path: Path) -> None:
     command = [
         sys.executable,

@@ -18,7 +18,7 @@ from dance.gan.models.build import discriminator, generator
 from dance.gan.models.checks import check_models
 from dance.gan.models.growing import grow, grown
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 CONFIG = RunConfig(model="sngan", grow_rounds=8, channels=4, latent=5)
 SHAPE = (3, 32, 40)  # of sizes 4 x 5, 8 x 10, 16 x 20 and 32 x 40

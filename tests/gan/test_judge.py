@@ -24,7 +24,7 @@ from dance.errors import DanceError, NonFiniteError, UnavailableError
 from dance.gan import evaluate, load_generator
 from dance.gan.metrics.judge import Judge, compared
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("dino", "one_thread")]
+pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")

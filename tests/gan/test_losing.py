@@ -21,7 +21,7 @@ from dance.gan.config.simulation import parse_losses
 from dance.gan.runner.engine import build, train
 from dance.gan.runner.regrouping import own_copy, regrouped
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 DATA = replace(BASE, layout="data-parallel")
 RUNS = {

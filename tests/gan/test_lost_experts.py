@@ -17,7 +17,7 @@ from dance.gan import ExpertsConfig, RunConfig, load_generator
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 BASE = RunConfig(
     algorithm="experts",

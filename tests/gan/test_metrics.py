@@ -19,7 +19,7 @@ from dance.errors import NonFiniteError
 from dance.gan.metrics import Evaluation, Evaluator
 from dance.gan.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _read, features_of
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 
 @pytest.fixture(scope="module")
@@ -180,7 +180,6 @@ def _evaluate(folder: str, results: multiprocessing.Queue[tuple[int, Evaluation]
     results.put((len(said), evaluator.evaluate(lambda n: small(seed=5).images[:n])))
 
 
-@pytest.mark.slow
 def test_processes_that_ask_at_once_train_once(tmp_path: Path) -> None:
     context = multiprocessing.get_context("spawn")
     results: multiprocessing.Queue[tuple[int, Evaluation]] = context.Queue()

@@ -24,7 +24,7 @@ from dance.gan.algorithms.moments.sums import Means, dct_basis
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.node_data import NodeData, parts_of
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(epsilon=30.0, d_nodes=2, simulate=True, evaluate_images=1000, evaluate_accuracy="on")
 
 

@@ -20,7 +20,7 @@ from dance.gan.algorithms.moments.account import Account, allow, check, spend
 from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 from dance.gan.algorithms.moments.stages import PrivacyParams
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 DELTA = 1e-5
 LINKS = {

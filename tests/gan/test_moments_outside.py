@@ -25,7 +25,7 @@ from dance.gan.nodes.node_data import NodeData
 from dance.gan.output import folder as run_folder
 from dance.gan.runner.engine import train
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CLASSES, NODES = 2, 3
 
 

@@ -27,7 +27,7 @@ from dance.gan.by_hand.private import alone
 from dance.gan.nodes.node_data import NodeData, run_data
 from dance.gan.runner.agreement import check_data
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 SHAPE, CLASSES = (1, 4, 8), 3
 TERMS = PrivacyParams(SHAPE, CLASSES, 10.0, 1e-5)
 SIZES = {1: Sizes(1, 9, 4), 2: Sizes(2, 9, 4)}

@@ -30,7 +30,7 @@ from dance.gan.output import report
 from dance.gan.runner import engine
 from dance.gan.runner.engine import train
 
-pytestmark = [pytest.mark.processes, pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 CONFIG = RunConfig(epsilon=8.0, data="photos", partition="folders", d_nodes=3, simulate=True, out="run")
 GREY = 201  # of the test images, and of no others
 

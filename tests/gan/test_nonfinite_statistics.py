@@ -10,7 +10,7 @@ import pytest
 from dance.cli import main
 from dance.gan.output import checkpoint
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 
 @pytest.mark.parametrize("statistic", ["inf", "-inf", "nan"])

@@ -24,7 +24,7 @@ from dance.gan.nodes.node_data import run_data
 from dance.gan.output import checkpoint
 from dance.gan.runner.engine import train
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 SMALL: dict[str, Any] = {
     "latent": 4,

@@ -19,6 +19,8 @@ from huggingface_hub import constants
 from dance.errors import UnavailableError
 from dance.gan.models.pretrained import RESNET18, REVISIONS, locate, resnet18
 
+pytestmark = pytest.mark.slow
+
 
 @pytest.fixture
 def offline(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

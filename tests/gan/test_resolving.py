@@ -20,7 +20,7 @@ from dance.gan.config.specs import SPECS
 from dance.gan.models.build import d_learning_rate, g_learning_rate
 from dance.gan.runner.resolving import Images, resolve
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 
 def _rates(config: RunConfig, *named: str) -> tuple[float, float]:

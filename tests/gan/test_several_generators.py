@@ -17,7 +17,7 @@ from dance.gan.models.checks import check_models
 from dance.gan.models.losses import loss_named, r1_penalty, told_apart
 from dance.gan.nodes.node import Batches, build_discriminator, drawn_labels
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 CONFIG = RunConfig(mixture=3, latent=5, g_widths=(7,), d_widths=(6,), channels=4, batch_size=6)
 

@@ -27,7 +27,7 @@ from dance.gan.output.sampling import as_files_have_them, png, write_sample
 from dance.gan.output.trained import TrainedGenerator
 
 Image = pytest.importorskip("PIL.Image")
-pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
 RELEASED = sorted((Path(__file__).parents[1] / "released").glob("*/runs/*"))
 TINY = RunConfig(

@@ -15,7 +15,7 @@ from dance.gan.models.build import discriminator
 from dance.gan.models.checks import check_models
 from dance.gan.models.losses import loss_named, r1_penalty
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 # How often each of four images is there among real and among generated ones.
 REAL, FAKE = torch.tensor([1, 4, 2, 3]), torch.tensor([6, 1, 2, 1])

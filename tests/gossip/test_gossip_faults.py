@@ -22,7 +22,7 @@ from torch.utils._pytree import tree_map_only
 import dance
 from dance.distributed.members import Members
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 # 0 - 1 - 3 - 2. Node 2 hardly moves node 3, so the others keep their sum whether it is there or not.
 WEAK = 1e-7
@@ -163,7 +163,6 @@ def _spoilt(port: int, node: int, say: Callable[[Any], None], hear: Callable[[],
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 @pytest.mark.parametrize("device", ["cpu", "cuda:1"])
 def test_values_that_are_not_finite_at_one_node_harm_no_other(device: str) -> None:
     """Nothing trains, so all nodes must end at the mean of the first weights."""

@@ -10,7 +10,7 @@ import pytest
 
 from benchmarks import plots
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 ROOT = Path(__file__).parents[2]
 

@@ -17,7 +17,7 @@ from trainers import Net, at_ranks, lit, prepared, rows, take_step, trainer_of, 
 from benchmarks.outside import tcp_bytes
 from dance.integrations import agreement, attach, averaging
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow]
+pytestmark = pytest.mark.processes
 
 LINE = {"every": 5, "delay": 1, "codec": "eden:bits=1", "scale_lr": True}
 LIBRARIES = ["transformers", "accelerate", "lightning"]

@@ -25,7 +25,7 @@ from dance.distributed.pieces import Pieces
 from dance.distributed.request import Request, one_bundle
 from dance.local_sgd import LocalSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 WAYS: dict[str, dict[str, Any]] = {
     "none": {"codec": "none"},
@@ -222,7 +222,6 @@ def peak(rank: int, way: str, options: dict[str, Any]) -> float:
     return peak_nbytes() / sum(each.numel() for each in model.parameters())
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("base", "way", "options", "most"),
     [

@@ -23,7 +23,7 @@ from dance.local_sgd import LocalSGD, averaging, diloco, reshard
 from dance.plan import plan
 from dance.policy import Fixed, PerLayer
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 F32 = np.float32
 NUMEL, ROUNDS = 700, 50

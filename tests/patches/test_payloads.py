@@ -19,6 +19,8 @@ import dance
 from dance import patches
 from dance.codecs import _native
 
+pytestmark = pytest.mark.slow
+
 DTYPES = ("bfloat16", "float16", "float32", "float8_e4m3fn", "float8_e5m2", "int8", "int16", "int32")
 GOLDEN = Path(__file__).parents[1] / "golden"
 

@@ -22,7 +22,7 @@ import dance.distributed as dd
 import dance.patches
 from dance.distributed.exchange import Expected, Message, ProcessGroupExchange
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 WORLD, NUMEL = 4, 1 << 16
 SITES = [[0, 1], [2, 3]]
 

@@ -26,7 +26,7 @@ import dance
 from dance.distributed.members import Members
 from dance.local_sgd import LocalSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 both = pytest.mark.parametrize("method", ["local SGD", "gossip"])
 
 ALL = (0, 1, 2)

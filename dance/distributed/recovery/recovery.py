@@ -233,11 +233,12 @@ class Recovery:
             status=status, joins=status is None or self.members.joins, settings=self._settings
         )
         gathered = gather_settings(greeting, gather_over(group.process_group, torch.device("cpu")))
-        greetings = gathered or [greeting] * len(group.nodes)  # nothing is gathered if all are equal
+        # Nothing is gathered if all are equal.
+        greetings = cast("list[_Greeting] | None", gathered) or [greeting] * len(group.nodes)
         statuses = {}
         settings = {}
         joined = []
-        for node, peer_greeting in zip(group.nodes, cast("list[_Greeting]", greetings), strict=True):
+        for node, peer_greeting in zip(group.nodes, greetings, strict=True):
             settings[node] = peer_greeting["settings"]
             if peer_greeting["status"] is not None:
                 statuses[node] = peer_greeting["status"]
