@@ -15,7 +15,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native, pytest.mark.exhaustive]
 
 ROOT = Path(__file__).parents[2]
 # emulated_cuda comes first: its cuda_runtime.h stands in for the toolkit's.

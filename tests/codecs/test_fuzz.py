@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native, pytest.mark.exhaustive]
 
 ROOT = Path(__file__).parents[2]
 TARGETS = ("frame", "decode", "round_trip", "targets", "patch")

@@ -16,7 +16,7 @@ import pytest
 
 pybind11 = pytest.importorskip("pybind11")
 ROOT = Path(__file__).parents[2]
-pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native]
+pytestmark = [pytest.mark.processes, pytest.mark.slow, pytest.mark.native, pytest.mark.exhaustive]
 
 
 def configure(folder, compiler, *settings):
