@@ -79,6 +79,7 @@ class CallStats:
     def complete(self, watch: Stopwatch, findings: Download | None) -> None:
         """Fills in the timings and error flags of a call that a device has done.
 
+        ``findings`` has two flags: whether any input was not finite, and whether the ranks' calls differed.
         Wire time is not reported: a rank cannot distinguish it from waiting for ranks that started later.
         """
         stages = watch.seconds()

@@ -132,13 +132,17 @@ class Execution:
         return stats
 
     def select(self, group: dist.ProcessGroup, call: CallId | None) -> Transport:
-        """Returns the transport of this call, loaded on first use. An enqueued one is timed from now."""
+        """Returns the transport of ``call``, or with None that of an uncompressed call.
+
+        Transports of ring 2 are imported on first use, before the stopwatch of an enqueued call starts.
+        """
         transport: Transport
         if self._levels is not None:
             from dance.distributed.two_level import TwoLevel
         if call is None:
             transport = Direct(group, self.stats, self.device)
         elif self.over_wire:
+            # Policies, and the training methods that ask for windows, learn from the time on the wire.
             meters = bool(self._choices or self.request.window_nbytes)
             transport = Gloo(self.state.wire, call, self.stats, meters=meters)
         else:

@@ -99,7 +99,8 @@ class Worker:
 def _run_tasks(
     tasks: SimpleQueue[Callable[[], None] | None], busy: threading.Lock, finished: Callable[[], None]
 ) -> None:
-    _native.leave_threads_to_others()
+    """The loop of a `Worker`'s thread; a task of None ends it."""
+    _native.leave_threads_to_others()  # only the program's threads set the codecs' number of threads
     while (task := tasks.get()) is not None:
         with busy:
             task()

@@ -157,6 +157,7 @@ def contents(folder: Path) -> dict[Path, bytes]:
 
 
 @pytest.mark.parametrize("mistake", MISTAKES, ids=lambda line: line.replace(_TINY, "").replace("  ", " "))
+@pytest.mark.slow
 def test_every_remedy_leads_to_a_command_that_works(
     mistake: str,
     prepared: Path,
@@ -254,6 +255,7 @@ def help_of(command: str) -> str:
 
 
 @pytest.mark.parametrize("command", ["train", "compare", "evaluate", "by-hand summary", "by-hand private"])
+@pytest.mark.slow
 def test_commands_that_read_images_have_the_flags_that_the_readers_advise(command: str) -> None:
     readers = ("pixels.py:", "picture.py:", "reading.py:", "value_range.py:")
     advice = " ".join(text for place, text in messages() if place.startswith(readers))
@@ -266,7 +268,7 @@ def test_messages_name_only_commands_and_flags_that_exist() -> None:
     groups = {"by-hand": "summary plan train join private show", "data": "fetch spent", "calibrate": "gan"}
     commands = [*COMMANDS, *(f"{group} {word}" for group, words in groups.items() for word in words.split())]
     known = {flag for command in commands for flag in re.findall(_FLAG, help_of(command))}
-    known |= {"--nproc-per-node", "--max-restarts", "--local-dir"}  # of torchrun and hf
+    known |= {"--nproc-per-node", "--max-restarts", "--local-dir", "--bidir"}  # of torchrun, hf and iperf3
     wrong, count = [], 0
     for place, text in messages():
         for command, rest in re.findall(r"`dance ((?:by-hand |data )?[a-z][a-z-]*(?: gan)?)([^`]*)`", text):

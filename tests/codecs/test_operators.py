@@ -92,6 +92,7 @@ FIRST = [kind.examples[0] for kind in codecs.CODECS if kind.examples[0] in FIXED
     ("text", "dtype"),
     [(text, DTYPES[i % 3]) for i, text in enumerate((*FIRST, "int8:block=64", "topk:ratio=0.1,values=int4"))],
 )
+@pytest.mark.slow
 def test_opcheck(text: str, dtype: torch.dtype) -> None:
     """The checks of torch: schema, what is mutated, fake kernels, AOT dispatch, static and dynamic shapes."""
     x = wave().to(dtype)

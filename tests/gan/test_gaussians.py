@@ -24,7 +24,7 @@ from dance.gan.config.specs import Algorithm
 from dance.gan.runner import engine
 from dance.gan.runner.engine import Result, run, train
 
-pytestmark = pytest.mark.usefixtures("one_thread")
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 Capture = pytest.CaptureFixture[str]
 SHADES = {"dark": 60, "dim": 120, "light": 180}
 HELD = ({"dark": 40, "dim": 20}, {"dim": 40, "light": 100}, {"light": 50})
@@ -57,7 +57,6 @@ def shares(folder: Path) -> list[float]:
     return (torch.bincount(classes_of(generator(noise / 2)), minlength=3) / 4000).tolist()
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("conditional", [False, True])
 def test_a_run_draws_its_classes_on_clean_black_and_is_exported(config: RunConfig, conditional: bool) -> None:
     result = run(replace(config, conditional=conditional))
@@ -117,7 +116,6 @@ def test_they_are_the_default_for_small_grey_images_without_settings_of_networks
     assert len([*Path("runs").glob("*")]) <= 1
 
 
-@pytest.mark.medium
 @pytest.mark.parametrize("algorithm", ["experts", "gaussians"])
 def test_resume_auto_finds_the_folder_of_either_default(
     config: RunConfig, algorithm: Algorithm, monkeypatch: pytest.MonkeyPatch
@@ -140,7 +138,6 @@ def test_resume_auto_finds_the_folder_of_either_default(
 
 
 @pytest.mark.processes
-@pytest.mark.slow
 def test_processes_give_the_bits_of_a_simulation(config: RunConfig, tmp_path: Path) -> None:
     real = train(replace(config, simulate=False, conditional=True, out=str(tmp_path / "real")))
     simulated = train(replace(config, conditional=True))
@@ -161,7 +158,6 @@ def test_a_message_fits_its_bytes(shape: tuple[int, ...], classes: int, megabyte
         layout_of(replace(config, megabytes=0.001), shape, 100_000)
 
 
-@pytest.mark.medium
 def test_files_of_nodes_with_other_classes_are_joined(
     config: RunConfig, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -188,7 +184,6 @@ def test_files_of_nodes_with_other_classes_are_joined(
             by_hand.show("bad.gaussians")
 
 
-@pytest.mark.medium
 def test_a_node_needs_ten_images_and_no_batch(config: RunConfig) -> None:
     few = replace(config, data=f"{config.data}/node-3", partition="iid", evaluate_images=50)
     with pytest.raises(ValueError, match="needs 10 images, but D-Node 3 of 6 holds only 8"):
@@ -198,7 +193,6 @@ def test_a_node_needs_ten_images_and_no_batch(config: RunConfig) -> None:
         train(RunConfig(resume=str(folder), megabytes=0.01))
 
 
-@pytest.mark.medium
 def test_files_name_the_classes_left_out_and_keep_the_padding(
     config: RunConfig, tmp_path: Path, capsys: Capture
 ) -> None:

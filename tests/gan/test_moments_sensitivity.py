@@ -28,7 +28,7 @@ from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.node_data import NodeData, run_data
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 SHAPE, CLASSES, NUMEL, DIRECTIONS = (1, 8, 8), 2, 64, 60
 TERMS = PrivacyParams(SHAPE, CLASSES, 1.0, 1e-5)
 # torch.cdist changes its algorithm above 25 rows, BLAS at small powers of two; nodes work in blocks of 1,024.

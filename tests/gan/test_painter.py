@@ -33,7 +33,7 @@ from dance.gan.runner.engine import train
 from dance.gan.runner.resolving import Images, resolve
 from dance.gan.runner.stopping import Stop
 
-pytestmark = [pytest.mark.medium, pytest.mark.usefixtures("one_thread")]
+pytestmark = [pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 PAINTER = RunConfig(model="painter", algorithm="experts", d_nodes=2, rounds=2, batch_size=2, simulate=True)
 
 
@@ -115,7 +115,6 @@ def test_node_0_draws_the_images_of_all_nodes_and_a_resumed_run_draws_the_same(
     assert torch.equal(load_generator(tmp_path / "resumed")(noise), load_generator(whole.folder)(noise))
 
 
-@pytest.mark.slow
 def test_labelled_experts_draw_the_class_that_is_asked_for_and_are_exported(
     photos: Path, tmp_path: Path
 ) -> None:
@@ -130,7 +129,6 @@ def test_labelled_experts_draw_the_class_that_is_asked_for_and_are_exported(
     assert result.bytes_sent <= 2 * 250_000
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
     settings = RUNS["model parallel"]
@@ -139,7 +137,6 @@ def test_processes_train_what_a_simulation_does(photos: Path, tmp_path: Path) ->
     assert torch.equal(*(load_generator(tmp_path / name).sample(4) for name in ("real", "simulated")))
 
 
-@pytest.mark.slow
 @pytest.mark.processes
 def test_torchrun_trains_what_a_simulation_does(photos: Path, tmp_path: Path) -> None:
     flags = ["train", "--data", str(photos), "--partition", "folders", "--d-nodes", "2", "--image-size", "28"]
@@ -172,7 +169,6 @@ def test_odd_runs_resume_and_draw_one_image_as_among_many(
     torch.testing.assert_close(generator(noise[:1]), generator(noise)[:1], atol=1e-4, rtol=0)
 
 
-@pytest.mark.slow
 def test_painters_travel_as_files(photos: Path, tmp_path: Path) -> None:
     names = ["node-1", "node-2"]
     summaries = [by_hand.summary(photos / name, name, tmp_path / f"{name}.summary") for name in names]
@@ -185,7 +181,6 @@ def test_painters_travel_as_files(photos: Path, tmp_path: Path) -> None:
     assert has_both_nodes(by_hand.join(files, tmp_path / "joined").folder)
 
 
-@pytest.mark.slow
 def test_labels_travel_as_files_although_each_node_has_another_class(photos: Path, tmp_path: Path) -> None:
     names, labelled = ["node-1", "node-2"], RunConfig(conditional=True)
     summaries = [by_hand.summary(photos / name, name, tmp_path / name, labelled) for name in names]

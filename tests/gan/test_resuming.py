@@ -121,6 +121,7 @@ def test_machines_that_share_no_folder_find_their_own_part(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize("algorithm", ["experts", "md-gan", "standalone"])
+@pytest.mark.slow
 def test_a_resumed_run_says_that_its_images_have_changed(
     algorithm: Any, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

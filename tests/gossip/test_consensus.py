@@ -14,7 +14,7 @@ from dance import topology
 from dance.gossip import GossipNode, GossipOptions, default_step_size, theory_step_size
 from dance.topology import Topology
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 
 NODES, NUMEL, ROUNDS = 8, 2000, 600
 RING = topology.ring(NODES)

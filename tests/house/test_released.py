@@ -87,6 +87,7 @@ def test_tables_open(release: Path) -> None:
 
 
 @pytest.mark.parametrize("run", RUNS, ids=lambda path: f"{path.parents[1].name} {path.name}")
+@pytest.mark.slow
 def test_runs_go_on(run: Path, tmp_path: Path) -> None:
     shutil.copytree(run, tmp_path / "run")
     assert cli.main(["train", "--resume", str(tmp_path / "run"), "--rounds", "9"]) == 0

@@ -26,7 +26,7 @@ from dance.errors import DanceError
 from dance.patches import Follower, PatchError, Publisher, downloads, layout, locations, progress
 from dance.patches.index import Index, Version
 
-pytestmark = pytest.mark.medium
+pytestmark = [pytest.mark.slow]
 Weights = dict[str, Any]
 
 
