@@ -33,6 +33,7 @@ class CollectiveWatch:
         self._step_began_s = time.monotonic()
 
     def begin_step(self, local_sgds: Sequence[LocalSGD]) -> None:
+        """Reads the count if no message is under way; after a suspicious step it first waits for that."""
         timeout_s = 0.0
         if 0 < self._steps_in_a_row < _STEPS_IN_A_ROW:
             last_step_s = time.monotonic() - self._step_began_s

@@ -37,6 +37,7 @@ needs_sums = pytest.mark.skipif(
 @pytest.fixture
 def script(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> str:
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("PATH", os.path.dirname(sys.executable), prepend=os.pathsep)  # for `python`
     Path("code").mkdir()
     Path("code/beside.py").touch()
     Path("code/train.py").write_text(PROGRAM)

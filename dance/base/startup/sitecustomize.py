@@ -11,7 +11,7 @@ import os
 import sys
 from contextlib import suppress
 from importlib import import_module
-from importlib.machinery import ModuleSpec, SourceFileLoader
+from importlib.machinery import ModuleSpec
 from importlib.util import find_spec
 from types import ModuleType
 
@@ -39,7 +39,7 @@ class _TorchWatcher:
             spec = find_spec(name)  # asks the other finders
         finally:
             self._is_searching = False
-        if spec is not None and (name == "torch" or isinstance(spec.loader, SourceFileLoader)):
+        if spec is not None and (name == "torch" or str(spec.origin).endswith(".py")):
             self._watch(spec)
         return spec
 

@@ -168,7 +168,7 @@ class Worker(Role):
         self._weight = 0.0
         self._factor = 1.0  # turns the mean over the ranks into the weighted mean over the sites
         self._wait_s = 0.0
-        self._until = 0
+        self._until = 0  # the step at which the current epoch ends at this site
         self._steps_since_round = 0
         self._step_of_round = 0
         self._was_done = False
@@ -189,7 +189,7 @@ class Worker(Role):
     def _join(self) -> None:
         """Takes part in the round that the others wait in, and learns from it where they are."""
         self.has_joined = True
-        self._skew.rounds = SkewMeter.ROUNDS.stop
+        self._skew.rounds = SkewMeter.ROUNDS.stop  # the skew is measured only in a run's first rounds
         self._shared.sketches.zero_()
         rows = self._average(None).values()
         self.sectors.set_weights(self._shared.read_sector_weights())

@@ -208,6 +208,7 @@ class Links:
         return message
 
     def _unpack(self, peer: int, message: memoryview) -> tuple[list[Any], bool]:
+        """Returns the values in a message, and whether it is gossip; takes in the peer's link report."""
         head_end = _LENGTH_NBYTES + int.from_bytes(message[:_LENGTH_NBYTES], "little")
         description = self._decompress_description(peer, message[_LENGTH_NBYTES:head_end])
         structures, entries, report, *marks = json.loads(description)
