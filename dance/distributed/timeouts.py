@@ -1,6 +1,12 @@
 """Messages for operations that timed out or lost their peer, and the limit for draining rejected payloads."""
 
+from dance.errors import PeerError
+
 _DRAIN_SLACK = 1 << 16  # bytes; see `drains`
+
+
+class LostPeerError(PeerError, RuntimeError):
+    """A peer is dead or silent. Programs written for torch catch that as a RuntimeError."""
 
 
 def lost(what: str, error: BaseException) -> str:

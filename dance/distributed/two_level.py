@@ -21,11 +21,10 @@ import torch
 import torch.distributed as dist
 
 from dance.distributed.buffers import EXACT, EncodeBuffer
-from dance.distributed.gloo.wire import LostPeerError
 from dance.distributed.hierarchy import Hierarchy
 from dance.distributed.request import Request
 from dance.distributed.temporaries import concatenate, convert, new_temporary
-from dance.distributed.timeouts import lost
+from dance.distributed.timeouts import LostPeerError, lost
 from dance.distributed.transport import PlainCall, Transport
 from dance.distributed.work import Work, capture_exception
 from dance.errors import NonFiniteError, PeerError

@@ -16,6 +16,7 @@ from dance.base.snapshot import rank_and_world
 from dance.ddp.parameters import ddp_in
 from dance.distributed.model_tensors import ModelTensors
 from dance.distributed.settings_check import gather_over, gather_settings
+from dance.distributed.timeouts import LostPeerError, lost
 from dance.distributed.torch_internals import PrefixStore, Store, store_of
 from dance.integrations import report, sharded
 from dance.integrations.agreement import Interruptions, Meetings
@@ -74,7 +75,10 @@ class Run(Attachment):
         _, world = rank_and_world()
         if world == 1:
             return [value]
-        rows = gather_settings({"value": value}, gather_over(None, self.device))
+        try:
+            rows = gather_settings({"value": value}, gather_over(None, self.device))
+        except RuntimeError as error:
+            raise LostPeerError(lost("attach: a comparison of the ranks", error)) from error
         if rows is None:  # all are equal
             return [value] * world
         return [row["value"] for row in rows]

@@ -30,8 +30,9 @@ from dance.distributed.gloo.checker import Checker
 from dance.distributed.gloo.identity import NONFINITE, REFUSED, CallIdentity
 from dance.distributed.gloo.receiver import Incoming, Receiver
 from dance.distributed.gloo.sender import Sender
-from dance.distributed.gloo.wire import LostPeerError, Wire
+from dance.distributed.gloo.wire import Wire
 from dance.distributed.request import CallId
+from dance.distributed.timeouts import LostPeerError
 from dance.distributed.work import CallStats
 from dance.errors import NonFiniteError
 

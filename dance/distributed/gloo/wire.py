@@ -16,7 +16,7 @@ from dance.distributed.gloo.distance import agree_on_distance
 from dance.distributed.gloo.identity import CHANNELS
 from dance.distributed.gloo.messages import Arena, Inbox, Message, OpeningBuffer, Outgoing
 from dance.distributed.threads import Waiters, Worker
-from dance.distributed.timeouts import lost, why_lost
+from dance.distributed.timeouts import LostPeerError, lost, why_lost
 from dance.distributed.torch_internals import timeout_of
 from dance.errors import PeerError
 
@@ -25,10 +25,6 @@ SEND_FRAMING_NBYTES = 96
 RECEIVE_FRAMING_NBYTES = 48
 _MAX_DELIVERIES = 256  # kept until the meters are read; a meter uses the last 24 of its link
 _MAX_KEPT_CALLS = 16
-
-
-class LostPeerError(PeerError, RuntimeError):
-    """A peer is dead or silent. Programs written for torch catch that as a RuntimeError."""
 
 
 class Wire:
