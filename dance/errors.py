@@ -78,7 +78,8 @@ def remedy(who: str, error: ImportError) -> str | None:
         return None
     if extra == "torch":
         return f"{who} needs torch: pip install 'dance-gan[gan]' (or [torch], without GANs)"
-    return f"{who} needs {package}: pip install 'dance-gan{extra and f'[{extra}]'}'"
+    requirement = f"dance-gan[{extra}]" if extra else "dance-gan"
+    return f"{who} needs {package}: pip install '{requirement}'"
 
 
 @contextmanager

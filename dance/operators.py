@@ -30,28 +30,29 @@ from dance.codecs.packet import Packet
 
 # With nonfinite="raise" an encode waits for its kernel, which the capture of a CUDA graph forbids. Versions
 # of torch without the tag capture it nevertheless (mode="reduce-overhead").
-_WAITS: dict[str, Any] = {}
+_ENCODE_OPTIONS: dict[str, Any] = {}
 if hasattr(torch.Tag, "cudagraph_unsafe") and "tags" in signature(torch.library.custom_op).parameters:
-    _WAITS["tags"] = (torch.Tag.cudagraph_unsafe,)
+    _ENCODE_OPTIONS["tags"] = (torch.Tag.cudagraph_unsafe,)
 
 _DTYPES = (torch.float32, torch.float16, torch.bfloat16)
-_SEEDS = 1 << 64
-_ENCODES = "int seed=0, str nonfinite='raise') -> Tensor"
-_DECODES = "int seed=0, float weight=1.0)"
-_REDUCES = "ScalarType dtype=float32, int[] seeds=[], bool mean=False"
+_NUM_SEEDS = 1 << 64
+_ENCODE_SCHEMA = "int seed=0, str nonfinite='raise') -> Tensor"
+_DECODE_SCHEMA = "int seed=0, float weight=1.0)"
+_REDUCE_SCHEMA = "ScalarType dtype=float32, int[] seeds=[], bool mean=False"
 
 
-def _codec(text: str) -> Codec:
-    c = codec(text)
-    if not c.fixed_size:
+def _parse_codec(text: str) -> Codec:
+    """Returns the codec named by ``text``. Raises ValueError unless its payloads have a fixed size."""
+    parsed_codec = codec(text)
+    if not parsed_codec.fixed_size:
         raise ValueError(
-            f"torch.ops.dance: the size of a {c.name} packet is not known in advance; use topk, "
+            f"torch.ops.dance: the size of a {parsed_codec.name} packet is not known in advance; use topk, "
             "or dance.encode outside the compiled part"
         )
-    return c
+    return parsed_codec
 
 
-def _number(dtype: torch.dtype) -> int:
+def _find_dtype_index(dtype: torch.dtype) -> int:
     if dtype is torch.float64:  # converted to float32
         return 0
     if dtype not in _DTYPES:
@@ -59,41 +60,48 @@ def _number(dtype: torch.dtype) -> int:
     return _DTYPES.index(dtype)
 
 
-def _sent(packet: Packet) -> Tensor:
+def _take_payload(packet: Packet) -> Tensor:
     packet.check_finite()
     payload: Tensor = packet.payload
     return payload
 
 
-def _packet(payload: Tensor, text: str, shape: Sequence[int], dtype: torch.dtype, seed: int) -> Packet:
-    c = _codec(text)
-    numel, number = math.prod(shape), _number(dtype)
+def _make_packet(payload: Tensor, text: str, shape: Sequence[int], dtype: torch.dtype, seed: int) -> Packet:
+    packet_codec = _parse_codec(text)
+    numel = math.prod(shape)
+    dtype_index = _find_dtype_index(dtype)
     kind = kind_of(payload, "payload")
-    spec = c.layout(numel, number)[0]
-    packet = Packet(c, tuple(shape), spec, kind, kind.payload(payload, "payload"), numel)
-    packet.seed, packet._dtype = seed % _SEEDS, number
+    spec, _, _ = packet_codec.layout(numel, dtype_index)
+    packet = Packet(packet_codec, tuple(shape), spec, kind, kind.payload(payload, "payload"), numel)
+    packet.seed = seed % _NUM_SEEDS
+    packet._dtype = dtype_index
     return packet
 
 
-def _packets(
+def _make_packets(
     payloads: Sequence[Tensor], text: str, shape: Sequence[int], dtype: torch.dtype, seeds: Sequence[int]
 ) -> list[Packet]:
-    _first(payloads)
+    _require_first(payloads)
     if seeds and len(seeds) != len(payloads):
         raise ValueError(
             f"torch.ops.dance.reduce: expected {len(payloads)} seeds, one per payload, got {len(seeds)}"
         )
-    return [_packet(each, text, shape, dtype, seeds[k] if seeds else 0) for k, each in enumerate(payloads)]
+    if not seeds:
+        seeds = [0] * len(payloads)
+    return [
+        _make_packet(payload, text, shape, dtype, seed) for payload, seed in zip(payloads, seeds, strict=True)
+    ]
 
 
-def _first(payloads: Sequence[Tensor]) -> Tensor:
+def _require_first(payloads: Sequence[Tensor]) -> Tensor:
     if not payloads:
         raise ValueError("torch.ops.dance.reduce: expected a list of at least one payload, got an empty one")
     return payloads[0]
 
 
 def _fake_payload(like: Tensor, text: str, numel: int, dtype: torch.dtype) -> Tensor:
-    return like.new_empty(_codec(text).layout(numel, _number(dtype))[1], dtype=torch.uint8)
+    _, payload_nbytes, _ = _parse_codec(text).layout(numel, _find_dtype_index(dtype))
+    return like.new_empty(payload_nbytes, dtype=torch.uint8)
 
 
 def _fake_encode(x: Tensor, *state_and_codec: Any, **_: Any) -> Tensor:
@@ -101,29 +109,30 @@ def _fake_encode(x: Tensor, *state_and_codec: Any, **_: Any) -> Tensor:
 
 
 def _fake_decode(payload: Tensor, codec: str, shape: Any, *, dtype: Any = torch.float32, **_: Any) -> Tensor:
-    _codec(codec)
-    return payload.new_empty(shape, dtype=_DTYPES[_number(dtype)])
+    _parse_codec(codec)
+    return payload.new_empty(shape, dtype=_DTYPES[_find_dtype_index(dtype)])
 
 
 def _fake_decode_add(payload: Tensor, out: Tensor, codec: str, **_: Any) -> None:
-    _codec(codec)
+    _parse_codec(codec)
 
 
 def _fake_reduce_encode(
     payloads: Any, codec: str, shape: Any, again: str, *_: Any, dtype: Any = torch.float32, **__: Any
 ) -> Tensor:
-    _codec(codec)
-    return _fake_payload(_first(payloads), again, math.prod(shape), dtype)
+    _parse_codec(codec)
+    return _fake_payload(_require_first(payloads), again, math.prod(shape), dtype)
 
 
-def _operator(schema: str, fake: Callable[..., Any]) -> Callable[[Callable[..., Any]], CustomOpDef]:
+def _register_operator(schema: str, fake: Callable[..., Any]) -> Callable[[Callable[..., Any]], CustomOpDef]:
     """Registers a function under its name, with the kernel ``fake`` for tracing."""
 
     def register(function: Callable[..., Any]) -> CustomOpDef:
-        name, changed = f"dance::{function.__name__}", re.findall(r"\(a!\)\?? (\w+)", schema)
-        tags = _WAITS if "encode" in name else {}
+        name = f"dance::{function.__name__}"
+        mutated_args = re.findall(r"\(a!\)\?? (\w+)", schema)
+        tags = _ENCODE_OPTIONS if "encode" in name else {}
         operator: CustomOpDef = torch.library.custom_op(
-            name, function, mutates_args=changed, schema=schema, **tags
+            name, function, mutates_args=mutated_args, schema=schema, **tags
         )
         operator.register_fake(fake)
         return operator
@@ -131,32 +140,36 @@ def _operator(schema: str, fake: Callable[..., Any]) -> Callable[[Callable[..., 
     return register
 
 
-@_operator(f"(Tensor x, str codec, *, {_ENCODES}", _fake_encode)
+@_register_operator(f"(Tensor x, str codec, *, {_ENCODE_SCHEMA}", _fake_encode)
 def encode(x: Tensor, codec: str, *, seed: int = 0, nonfinite: str = "raise") -> Tensor:
     """Returns the payload of `dance.encode`."""
-    return _sent(coding.encode(x, _codec(codec), seed=seed % _SEEDS, nonfinite=nonfinite))
+    return _take_payload(coding.encode(x, _parse_codec(codec), seed=seed % _NUM_SEEDS, nonfinite=nonfinite))
 
 
-@_operator(f"(Tensor x, Tensor(a!) residual, str codec, *, {_ENCODES}", _fake_encode)
+@_register_operator(f"(Tensor x, Tensor(a!) residual, str codec, *, {_ENCODE_SCHEMA}", _fake_encode)
 def encode_feedback(
     x: Tensor, residual: Tensor, codec: str, *, seed: int = 0, nonfinite: str = "raise"
 ) -> Tensor:
     """Returns the payload of `dance.encode_feedback`; updates ``residual`` in place."""
-    return _sent(coding.encode_feedback(x, residual, _codec(codec), seed=seed % _SEEDS, nonfinite=nonfinite))
+    return _take_payload(
+        coding.encode_feedback(x, residual, _parse_codec(codec), seed=seed % _NUM_SEEDS, nonfinite=nonfinite)
+    )
 
 
-@_operator(f"(Tensor x, Tensor(a!) reference, str codec, *, {_ENCODES}", _fake_encode)
+@_register_operator(f"(Tensor x, Tensor(a!) reference, str codec, *, {_ENCODE_SCHEMA}", _fake_encode)
 def encode_difference(
     x: Tensor, reference: Tensor, codec: str, *, seed: int = 0, nonfinite: str = "raise"
 ) -> Tensor:
     """Returns the payload of `dance.encode_difference`; updates ``reference`` in place."""
-    return _sent(
-        coding.encode_difference(x, reference, _codec(codec), seed=seed % _SEEDS, nonfinite=nonfinite)
+    return _take_payload(
+        coding.encode_difference(
+            x, reference, _parse_codec(codec), seed=seed % _NUM_SEEDS, nonfinite=nonfinite
+        )
     )
 
 
-@_operator(
-    f"(Tensor payload, str codec, SymInt[] shape, *, ScalarType dtype=float32, {_DECODES} -> Tensor",
+@_register_operator(
+    f"(Tensor payload, str codec, SymInt[] shape, *, ScalarType dtype=float32, {_DECODE_SCHEMA} -> Tensor",
     _fake_decode,
 )
 def decode(
@@ -169,12 +182,12 @@ def decode(
     weight: float = 1.0,
 ) -> Tensor:
     """Returns ``weight`` times the decoded array; ``shape`` and ``dtype`` are those of the encoded one."""
-    decoded: Tensor = coding.decode(_packet(payload, codec, shape, dtype, seed), weight=weight)
+    decoded: Tensor = coding.decode(_make_packet(payload, codec, shape, dtype, seed), weight=weight)
     return decoded
 
 
-@_operator(
-    f"(Tensor payload, Tensor(a!) out, str codec, *, ScalarType? dtype=None, {_DECODES} -> ()",
+@_register_operator(
+    f"(Tensor payload, Tensor(a!) out, str codec, *, ScalarType? dtype=None, {_DECODE_SCHEMA} -> ()",
     _fake_decode_add,
 )
 def decode_add(
@@ -188,12 +201,12 @@ def decode_add(
 ) -> None:
     """Adds ``weight`` times the decoded array to ``out``; the encoded ``dtype`` defaults to out's."""
     dtype = out.dtype if dtype is None else dtype
-    coding.decode(_packet(payload, codec, out.shape, dtype, seed), out=out, add=True, weight=weight)
+    coding.decode(_make_packet(payload, codec, out.shape, dtype, seed), out=out, add=True, weight=weight)
 
 
-@_operator(
-    f"(Tensor[] payloads, str codec, SymInt[] shape, *, {_REDUCES}) -> Tensor",
-    lambda payloads, *others, **options: _fake_decode(_first(payloads), *others, **options),
+@_register_operator(
+    f"(Tensor[] payloads, str codec, SymInt[] shape, *, {_REDUCE_SCHEMA}) -> Tensor",
+    lambda payloads, *others, **options: _fake_decode(_require_first(payloads), *others, **options),
 )
 def reduce(
     payloads: Sequence[Tensor],
@@ -205,13 +218,13 @@ def reduce(
     mean: bool = False,
 ) -> Tensor:
     """Returns the sum or mean of the decoded arrays; randk needs ``seeds``, one per payload."""
-    total: Tensor = coding.reduce(_packets(payloads, codec, shape, dtype, seeds), mean=mean)
+    total: Tensor = coding.reduce(_make_packets(payloads, codec, shape, dtype, seeds), mean=mean)
     return total
 
 
-@_operator(
+@_register_operator(
     "(Tensor[] payloads, str codec, SymInt[] shape, str again, Tensor(a!)? residual=None, *, "
-    f"{_REDUCES}, {_ENCODES}",
+    f"{_REDUCE_SCHEMA}, {_ENCODE_SCHEMA}",
     _fake_reduce_encode,
 )
 def reduce_encode(
@@ -231,13 +244,21 @@ def reduce_encode(
 
     The other arguments are those of `reduce`.
     """
-    packets, c, seed = _packets(payloads, codec, shape, dtype, seeds), _codec(again), seed % _SEEDS
-    return _sent(
-        coding.reduce(packets, codec=c, mean=mean, seed=seed, nonfinite=nonfinite, residual=residual)
+    packets = _make_packets(payloads, codec, shape, dtype, seeds)
+    sum_packet = coding.reduce(
+        packets,
+        codec=_parse_codec(again),
+        mean=mean,
+        seed=seed % _NUM_SEEDS,
+        nonfinite=nonfinite,
+        residual=residual,
     )
+    return _take_payload(sum_packet)
 
 
-@_operator("(Tensor(a!) x, Tensor neighbour_sum, Tensor reference, float step_size) -> ()", lambda *_: None)
+@_register_operator(
+    "(Tensor(a!) x, Tensor neighbour_sum, Tensor reference, float step_size) -> ()", lambda *_: None
+)
 def mix(x: Tensor, neighbour_sum: Tensor, reference: Tensor, step_size: float) -> None:
     """Runs `dance.mix`: x += step_size * (neighbour_sum - reference), in place."""
     coding.mix(x, neighbour_sum, reference, step_size)

@@ -48,7 +48,7 @@ class Plan:
 
 def shards(numel: int, world: int) -> tuple[Span, ...]:
     """Returns the span of elements that each rank owns; the last ones may be shorter, or empty."""
-    size = _aligned(-(-numel // world))
+    size = _align(_divide_up(numel, world))
     return tuple((min(r * size, numel), min((r + 1) * size, numel)) for r in range(world))
 
 
@@ -61,7 +61,7 @@ def chunks(c: Codec, span: Span) -> tuple[Span, ...]:
     numel = stop - start
     if numel <= CHUNK_NUMEL or isinstance(c, SPARSE):
         return (span,) if numel else ()
-    size = max(CHUNK_NUMEL, _aligned(-(-numel // MAX_CHUNKS)))
+    size = max(CHUNK_NUMEL, _align(_divide_up(numel, MAX_CHUNKS)))
     return tuple((first, min(first + size, stop)) for first in range(start, stop, size))
 
 
@@ -90,25 +90,27 @@ def plan(
 @lru_cache(maxsize=4096)
 def _plan(collective: str, c: Codec, numel: int, world: int, dtype: str, two_hops: bool) -> Plan:
     if isinstance(c, Uncompressed) or world == 1 or numel == 0:
-        return _direct(collective, numel, world, dtype)
+        return _plan_direct(collective, numel, world, dtype)
     peers = world - 1
     if collective == "all_reduce" and two_shot(c, numel, world, dtype, two_hops=two_hops):
         c = for_two_hops(c, world) if adds_again(c, world) else c
         spans = shards(numel, world)
-        sizes = [_nbytes(c, span, dtype) for span in spans]
+        sizes = [_count_packet_nbytes(c, span, dtype) for span in spans]
+        # The owner of the largest shard is busiest: it sends all other shards, and its sum to all peers.
+        shard_nbytes = max(sizes)
         return Plan(
             algorithm="two-shot",
-            bytes_sent=max(sum(sizes) - own + peers * own for own in sizes),
+            bytes_sent=sum(sizes) - shard_nbytes + peers * shard_nbytes,
             phases=2,
             encoded=numel,
             decoded=world * spans[0][1] + numel,
             chunks=len(chunks(c, spans[0])),
         )
     divided = collective in ("all_to_all", "reduce_scatter")  # a peer gets its share of the input
-    part = (0, -(-numel // world) if divided else numel)
+    part = (0, _divide_up(numel, world) if divided else numel)
     return Plan(
         algorithm="one-shot",
-        bytes_sent=peers * _nbytes(c, part, dtype),
+        bytes_sent=peers * _count_packet_nbytes(c, part, dtype),
         phases=1,
         encoded=numel,
         decoded=numel if divided or collective == "broadcast" else world * numel,
@@ -116,8 +118,12 @@ def _plan(collective: str, c: Codec, numel: int, world: int, dtype: str, two_hop
     )
 
 
-def _aligned(numel: int) -> int:
-    return -(-numel // SHARD_ALIGN) * SHARD_ALIGN
+def _divide_up(number: int, divisor: int) -> int:
+    return (number + divisor - 1) // divisor
+
+
+def _align(numel: int) -> int:
+    return _divide_up(numel, SHARD_ALIGN) * SHARD_ALIGN
 
 
 def adds_again(c: Codec, world: int) -> bool:
@@ -133,17 +139,21 @@ def for_two_hops(c: Codec, world: int) -> Codec:
 
 def two_shot(c: Codec, numel: int, world: int, dtype: str, *, two_hops: bool = False) -> bool:
     """Returns whether an all_reduce is two-shot; with two ranks both algorithms send the same bytes."""
-    if world <= 2 or (isinstance(c, SPARSE) and not (two_hops and isinstance(c, TWO_HOP))):
+    if world <= 2:
         return False
+    if isinstance(c, SPARSE):
+        return two_hops and isinstance(c, TWO_HOP)
     return two_hops or c.packet_nbytes(numel, dtype) > ONE_SHOT_NBYTES
 
 
 def broadcast_sends(rank: int, world: int) -> int:
     """Returns how many copies ``rank`` sends in a broadcast from rank 0 along gloo's binomial tree."""
-    return sum(rank < 1 << k < world - rank for k in range(world.bit_length()))
+    # In each round, the ranks below ``distance`` have the data, and send it that far ahead.
+    distances = [1 << round_index for round_index in range(world.bit_length())]
+    return sum(1 for distance in distances if rank < distance and rank + distance < world)
 
 
-def _nbytes(c: Codec, span: Span, dtype: str) -> int:
+def _count_packet_nbytes(c: Codec, span: Span, dtype: str) -> int:
     return sum(c.packet_nbytes(stop - start, dtype) for start, stop in chunks(c, span))
 
 
@@ -158,7 +168,7 @@ def direct_nbytes(collective: str, num_bytes: int, world: int) -> int:
     return round(factor * num_bytes)
 
 
-def _direct(collective: str, numel: int, world: int, dtype: str) -> Plan:
+def _plan_direct(collective: str, numel: int, world: int, dtype: str) -> Plan:
     bytes_sent = direct_nbytes(collective, numel * _ITEM_NBYTES.get(dtype, 4), world)
     phases = 2 if collective == "all_reduce" else 1
     return Plan(algorithm="direct", bytes_sent=bytes_sent, phases=phases, encoded=0, decoded=0)

@@ -42,7 +42,7 @@ class Topology:
     def __post_init__(self) -> None:
         if not self.matrices:
             raise ValueError(f"{self.name}: expected at least one matrix, got none")
-        checked = tuple(_checked(self.name, matrix, self.num_nodes) for matrix in self.matrices)
+        checked = tuple(_check_and_copy(self.name, matrix, self.num_nodes) for matrix in self.matrices)
         object.__setattr__(self, "matrices", checked)
 
     @property
@@ -64,11 +64,11 @@ class Topology:
 
     def neighbors(self, rank: int, step: int = 0) -> tuple[int, ...]:
         """Returns the positions that ``rank`` receives from at ``step``, in order."""
-        return self._peers(self.weights(step), rank)
+        return self._list_peers(self.weights(step), rank)
 
     def targets(self, rank: int, step: int = 0) -> tuple[int, ...]:
         """Returns the positions that ``rank`` sends to; equal to `neighbors` unless the graph is directed."""
-        return self._peers(self.weights(step).T, rank)
+        return self._list_peers(self.weights(step).T, rank)
 
     def distinct_neighbors(self, rank: int) -> tuple[int, ...]:
         """Returns the positions that ``rank`` receives from at any step of a period."""
@@ -94,18 +94,20 @@ class Topology:
         """
         if tuple(nodes) == tuple(range(self.num_nodes)):
             return self
-        known = np.minimum(nodes, self.num_nodes)  # added nodes get the empty row of the padding
-        others = ~np.eye(len(nodes), dtype=bool)
-        steps = [np.pad(matrix > 0.0, (0, 1))[np.ix_(known, known)] & others for matrix in self.matrices]
-        while not (first := _component(union := np.logical_or.reduce(steps), 0)).all():
-            parts = first, _component(union, int(first.argmin()))
-            i, j = (int(np.where(part, union.sum(axis=1), np.inf).argmin()) for part in parts)
+        rows = np.minimum(nodes, self.num_nodes)  # added nodes get the empty row of the padding
+        steps = []
+        for matrix in self.matrices:
+            padded_graph = np.pad(matrix > 0.0, (0, 1))
+            graph = padded_graph[np.ix_(rows, rows)]
+            np.fill_diagonal(graph, False)
+            steps.append(graph)
+        while (bridge := _find_bridge(steps)) is not None:
             if self.period > 1:
-                steps.append(np.zeros_like(union))
-            steps[-1][i, j] = steps[-1][j, i] = True
-        return _weighted(self.name, *steps)
+                steps.append(np.zeros_like(steps[0]))
+            steps[-1] |= _make_adjacency(len(nodes), [bridge])
+        return _make_topology(self.name, *steps)
 
-    def _peers(self, matrix: Matrix, rank: int) -> tuple[int, ...]:
+    def _list_peers(self, matrix: Matrix, rank: int) -> tuple[int, ...]:
         if not 0 <= rank < self.num_nodes:
             raise ValueError(f"{self.name}: expected a position in [0, {self.num_nodes}), got {rank}")
         return tuple(j for j in matrix[rank].nonzero()[0].tolist() if j != rank)
@@ -129,7 +131,9 @@ def ring(num_nodes: int) -> Topology:
     Example:
         >>> graph = dance.topology.ring(8)
     """
-    return _weighted("ring", _adjacency(num_nodes, ((i, i + 1) for i in _nodes("ring", num_nodes))))
+    return _make_topology(
+        "ring", _make_adjacency(num_nodes, ((i, i + 1) for i in _list_nodes("ring", num_nodes)))
+    )
 
 
 def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
@@ -148,14 +152,18 @@ def torus(num_nodes: int, *, num_rows: int | None = None) -> Topology:
     Example:
         >>> graph = dance.topology.torus(8, num_rows=2)
     """
-    nodes = _nodes("torus", num_nodes)
+    nodes = _list_nodes("torus", num_nodes)
     if num_rows is None:
         num_rows = next(rows for rows in range(isqrt(num_nodes), 0, -1) if num_nodes % rows == 0)
     if num_rows < 1 or num_nodes % num_rows:
         raise ValueError(f"torus: expected num_rows to divide {num_nodes} nodes, got {num_rows}")
     width = num_nodes // num_rows
-    edges = ((i, j) for i in nodes for j in (i - i % width + (i + 1) % width, i + width))
-    return _weighted("torus", _adjacency(num_nodes, edges))
+    edges = []
+    for node in nodes:
+        row, column = divmod(node, width)
+        edges.append((node, row * width + (column + 1) % width))
+        edges.append((node, node + width))
+    return _make_topology("torus", _make_adjacency(num_nodes, edges))
 
 
 def complete(num_nodes: int) -> Topology:
@@ -173,7 +181,7 @@ def complete(num_nodes: int) -> Topology:
     Example:
         >>> graph = dance.topology.complete(8)
     """
-    _nodes("complete", num_nodes)
+    _list_nodes("complete", num_nodes)
     return Topology(name="complete", matrices=(np.full((num_nodes, num_nodes), 1.0 / num_nodes),))
 
 
@@ -192,7 +200,9 @@ def star(num_nodes: int) -> Topology:
     Example:
         >>> graph = dance.topology.star(8)
     """
-    return _weighted("star", _adjacency(num_nodes, ((0, i) for i in _nodes("star", num_nodes))))
+    return _make_topology(
+        "star", _make_adjacency(num_nodes, ((0, i) for i in _list_nodes("star", num_nodes)))
+    )
 
 
 def exponential(num_nodes: int) -> Topology:
@@ -210,8 +220,8 @@ def exponential(num_nodes: int) -> Topology:
     Example:
         >>> graph = dance.topology.exponential(8)
     """
-    edges = ((i, i + hop) for i in _nodes("exponential", num_nodes) for hop in _hops(num_nodes))
-    return _weighted("exponential", _adjacency(num_nodes, edges))
+    edges = ((i, i + hop) for i in _list_nodes("exponential", num_nodes) for hop in _list_hops(num_nodes))
+    return _make_topology("exponential", _make_adjacency(num_nodes, edges))
 
 
 def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
@@ -232,7 +242,8 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
         >>> graph = dance.topology.one_peer_exponential(8)
     """
     name = "one_peer_exponential"
-    nodes, hops = _nodes(name, num_nodes), _hops(num_nodes) or (0,)
+    nodes = _list_nodes(name, num_nodes)
+    hops = _list_hops(num_nodes) or (0,)  # a single node is its own peer
     if directed:
         shifts = [np.roll(np.eye(num_nodes), hop, axis=0) for hop in hops]
         return Topology(name=name, matrices=tuple(0.5 * np.eye(num_nodes) + 0.5 * shift for shift in shifts))
@@ -241,7 +252,7 @@ def one_peer_exponential(num_nodes: int, *, directed: bool = False) -> Topology:
             f"{name}: matching needs a power of two, got {num_nodes} nodes; "
             "use directed=True, random_matching or exponential"
         )
-    return _weighted(name, *(_adjacency(num_nodes, ((i, i ^ hop) for i in nodes)) for hop in hops))
+    return _make_topology(name, *(_make_adjacency(num_nodes, ((i, i ^ hop) for i in nodes)) for hop in hops))
 
 
 def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0) -> Topology:
@@ -262,7 +273,7 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
         >>> graph = dance.topology.random_matching(8, seed=1)
     """
     name = "random_matching"
-    _nodes(name, num_nodes)
+    _list_nodes(name, num_nodes)
     if period is None:
         period = max(1, 2 * (num_nodes - 1).bit_length())
     if period < 1:
@@ -270,9 +281,9 @@ def random_matching(num_nodes: int, *, period: int | None = None, seed: int = 0)
     random = np.random.default_rng(seed)
     for _ in range(_DRAWS):
         orders = [random.permutation(num_nodes) for _ in range(period)]
-        steps = [_adjacency(num_nodes, zip(order[::2], order[1::2], strict=False)) for order in orders]
-        if _component(np.logical_or.reduce(steps), 0).all():
-            return _weighted(name, *steps)
+        steps = [_make_adjacency(num_nodes, zip(order[::2], order[1::2], strict=False)) for order in orders]
+        if _find_component(np.logical_or.reduce(steps), 0).all():
+            return _make_topology(name, *steps)
     raise ValueError(f"{name}: {period} pairings do not join {num_nodes} nodes; use a longer period")
 
 
@@ -294,15 +305,15 @@ def erdos_renyi(num_nodes: int, probability: float, *, seed: int = 0) -> Topolog
         >>> graph = dance.topology.erdos_renyi(8, 0.3)
     """
     name = "erdos_renyi"
-    _nodes(name, num_nodes)
+    _list_nodes(name, num_nodes)
     if not 0.0 <= probability <= 1.0:
         raise ValueError(f"{name}: expected a probability in [0, 1], got {probability}")
     random = np.random.default_rng(seed)
     pairs = np.transpose(np.triu_indices(num_nodes, k=1))
     for _ in range(_DRAWS):
-        graph = _adjacency(num_nodes, pairs[random.random(len(pairs)) < probability].tolist())
-        if _component(graph, 0).all():
-            return _weighted(name, graph)
+        graph = _make_adjacency(num_nodes, pairs[random.random(len(pairs)) < probability].tolist())
+        if _find_component(graph, 0).all():
+            return _make_topology(name, graph)
     raise ValueError(
         f"{name}: no connected graph of {num_nodes} nodes in {_DRAWS} draws; raise probability={probability}"
     )
@@ -333,7 +344,7 @@ def from_matrix(matrices: npt.ArrayLike | Sequence[npt.ArrayLike], *, name: str 
 
 
 _BY_NAME: dict[str, Callable[[int], Topology]] = {
-    each.__name__: each for each in (ring, torus, complete, star, exponential, one_peer_exponential)
+    factory.__name__: factory for factory in (ring, torus, complete, star, exponential, one_peer_exponential)
 }
 
 
@@ -366,29 +377,31 @@ def named(name: str, num_nodes: int, *, seed: int = 0) -> Topology:
         except ValueError:
             raise ValueError(f"topology {name!r}: expected erdos_renyi:PROBABILITY, got {option!r}") from None
         return erdos_renyi(num_nodes, probability, seed=seed)
-    known = ", ".join((*_BY_NAME, "random_matching", "erdos_renyi:PROBABILITY"))
-    raise ValueError(f"unknown topology {name!r}; choose from {known}")
+    choices = ", ".join((*_BY_NAME, "random_matching", "erdos_renyi:PROBABILITY"))
+    raise ValueError(f"unknown topology {name!r}; choose from {choices}")
 
 
-def _hops(num_nodes: int) -> tuple[int, ...]:
+def _list_hops(num_nodes: int) -> tuple[int, ...]:
     return tuple(1 << k for k in range((num_nodes - 1).bit_length()))
 
 
-def _nodes(name: str, num_nodes: int) -> range:
+def _list_nodes(name: str, num_nodes: int) -> range:
     if num_nodes < 1:
         raise ValueError(f"{name}: expected at least 1 node, got {num_nodes}")
     return range(num_nodes)
 
 
-def _adjacency(num_nodes: int, edges: Iterable[tuple[int, int]]) -> Adjacency:
+def _make_adjacency(num_nodes: int, edges: Iterable[tuple[int, int]]) -> Adjacency:
     """Returns the undirected graph without loops; the second end of an edge counts modulo ``num_nodes``."""
     graph = np.zeros((num_nodes, num_nodes), dtype=bool)
     for i, j in edges:
-        graph[i, j % num_nodes] = graph[j % num_nodes, i] = i != j % num_nodes
+        graph[i, j % num_nodes] = True
+        graph[j % num_nodes, i] = True
+    np.fill_diagonal(graph, False)
     return graph
 
 
-def _weighted(name: str, *graphs: Adjacency) -> Topology:
+def _make_topology(name: str, *graphs: Adjacency) -> Topology:
     matrices = []
     for graph in graphs:
         degree = graph.sum(axis=1)
@@ -399,7 +412,20 @@ def _weighted(name: str, *graphs: Adjacency) -> Topology:
     return Topology(name=name, matrices=tuple(matrices))
 
 
-def _component(graph: Adjacency, start: int) -> Adjacency:
+def _find_bridge(steps: Sequence[Adjacency]) -> tuple[int, int] | None:
+    """Returns the nodes of the lowest degree in two components; None if ``steps`` connect all nodes."""
+    union = np.logical_or.reduce(steps)
+    first_component = _find_component(union, 0)
+    if first_component.all():
+        return None
+    second_component = _find_component(union, int(first_component.argmin()))
+    degrees = union.sum(axis=1)
+    first_node = np.where(first_component, degrees, np.inf).argmin()
+    second_node = np.where(second_component, degrees, np.inf).argmin()
+    return int(first_node), int(second_node)
+
+
+def _find_component(graph: Adjacency, start: int) -> Adjacency:
     """Returns a mask of the positions that ``start`` reaches."""
     reached: Adjacency = np.arange(len(graph)) == start
     border = reached
@@ -409,17 +435,17 @@ def _component(graph: Adjacency, start: int) -> Adjacency:
     return reached
 
 
-def _checked(name: str, matrix: Matrix, num_nodes: int) -> Matrix:
+def _check_and_copy(name: str, matrix: Matrix, num_nodes: int) -> Matrix:
     if matrix.shape != (num_nodes, num_nodes) or num_nodes == 0:
         raise ValueError(f"{name}: expected matrices ({num_nodes}, {num_nodes}), got {matrix.shape}")
     if not bool(np.all(np.isfinite(matrix))) or bool(np.any(matrix < 0.0)):
         raise ValueError(f"{name}: expected finite weights of at least 0, got {matrix.min()}")
-    for axis, what in ((1, "row"), (0, "column")):
+    for axis, line in ((1, "row"), (0, "column")):
         sums = matrix.sum(axis=axis)
         worst = int(np.argmax(np.abs(sums - 1.0)))
         if abs(float(sums[worst]) - 1.0) > _SUM_TOLERANCE:
             raise ValueError(
-                f"{name}: expected every {what} to sum to 1, {what} {worst} sums to {sums[worst]:.9g}; "
+                f"{name}: expected every {line} to sum to 1, {line} {worst} sums to {sums[worst]:.9g}; "
                 "a matrix that is not doubly stochastic does not preserve the mean"
             )
     matrix = matrix.copy()

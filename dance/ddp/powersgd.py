@@ -40,7 +40,7 @@ from dance.distributed.execution import submit
 from dance.distributed.group import group_and_state
 from dance.distributed.hierarchy import SitePlace, Sites, place_between_sites
 from dance.distributed.request import Request, one_bundle
-from dance.distributed.residuals import Spikes
+from dance.distributed.spikes import Spikes
 from dance.distributed.staging import working_device
 from dance.distributed.streams import Download
 from dance.distributed.work import Work

@@ -26,10 +26,11 @@ from dance.ddp.parameters import AccumulationDetector, ModuleRef, Rules, named_p
 from dance.ddp.powersgd import LowRank
 from dance.ddp.powersgd_settings import PowerSGD
 from dance.distributed import CallStats, Work
-from dance.distributed.call_stats import NonFiniteCalls, Totals
+from dance.distributed.call_stats import NonFiniteCalls
 from dance.distributed.connections import link_stats
 from dance.distributed.hierarchy import GroupLike, sites_of
 from dance.distributed.settings_check import codec_in_words
+from dance.distributed.totals import Totals
 from dance.policy import Auto, Policy
 
 NONE = to_codec("none")

@@ -7,7 +7,8 @@ ARCHITECTURE.md follows that call through these modules:
 
     collectives   `all_reduce` checks its arguments and makes a `Request`
     request       the call as data
-    execution     chooses codecs and transport, makes the buffers, and ends with statistics in a `Work`
+    execution     chooses the codecs, makes the buffers, and ends with statistics in a `Work`
+    route         chooses the transport
     buffers       supply the spans to encode, and take the sums
     transport     the interface of `direct` (torch's own collectives), `gloo` (packets) and `nccl` (payloads)
 
@@ -69,6 +70,8 @@ if not TYPE_CHECKING:  # with this a type checker would accept any name
         """Names the alternative to a collective of torch that is missing here."""
         if name.startswith("_") or not callable(getattr(torch.distributed, name, None)):
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-        near = {"reduce_scatter": "reduce_scatter_tensor", "all_to_all": "all_to_all_single"}.get(name)
-        remedy = f"use dance.distributed.{near}" if near else f"use torch.distributed.{name}"
+        alternatives = {"reduce_scatter": "reduce_scatter_tensor", "all_to_all": "all_to_all_single"}
+        remedy = f"use torch.distributed.{name}"
+        if name in alternatives:
+            remedy = f"use dance.distributed.{alternatives[name]}"
         raise AttributeError(f"dance.distributed has no compressed {name}; {remedy}")

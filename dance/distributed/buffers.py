@@ -1,4 +1,8 @@
-"""Buffers: they supply the spans of a call's input, encode them with their residuals, and take the sums."""
+"""Buffers: they supply the spans of a call's input, encode them with their residuals, and take the sums.
+
+A *span* is a range (start, stop) of a vector's elements, and a *packet* is an encoded span. With error
+feedback, the *residual* holds the error of earlier encodes, and is added to the next input.
+"""
 
 from __future__ import annotations
 
@@ -83,10 +87,12 @@ class EncodeBuffer:
 
     def store_sum(self, span: Span, packets: Sequence[Packet], divisor: int) -> None:
         """Takes the sum of ``packets`` as the result of ``span``; ``divisor`` is 1 or the number of ranks."""
+        out = self.room(span)
         if len(packets) == 1:
-            self.store(span, coding.decode(packets[0], out=self.room(span), weight=1.0 / divisor))
+            coding.decode(packets[0], out=out, weight=1.0 / divisor)
         else:
-            self.store(span, self.add(packets, self.room(span), mean=divisor > 1))
+            self.add(packets, out, mean=divisor > 1)
+        self.store(span, out)
 
     def add(self, packets: Sequence[Packet], out: torch.Tensor, *, mean: bool = False) -> torch.Tensor:
         """Writes the sum or the mean of ``packets`` to ``out``, and returns that; it is rounded once.
@@ -125,11 +131,15 @@ class EncodeBuffer:
         """Encodes the elements of ``span`` plus their residual; by default the seed follows from their
         position.
         """
-        self._encode(span, packet, self.codec, self.packet_seed("send", span[0]) if seed is None else seed)
+        if seed is None:
+            seed = self.packet_seed("send", span[0])
+        self._encode(span, packet, self.codec, seed)
 
     def encode_own(self, span: Span, packet: Packet, *, feedback: bool) -> None:
-        """Writes the elements of ``span`` to ``packet`` exactly, with ``feedback`` plus their residual; for
-        this rank only. Non-finite ones are written as zeros, unless the codec keeps them.
+        """Writes this rank's own part of a sum to ``packet`` uncompressed, because it is never sent.
+
+        With ``feedback`` the residual is added. Non-finite elements are written as zeros, unless the codec
+        keeps them.
         """
         if self.keeps_all_bits():
             packet.payload.view(self.values.dtype).copy_(self.read(span))
@@ -160,7 +170,8 @@ class EncodeBuffer:
         added, and then holds the error of this encode.
         """
         if self.keeps_all_bits():
-            coding.encode(self.add(packets, self.values.new_empty(span[1] - span[0])), self.codec, out=packet)
+            total = self.add(packets, self.values.new_empty(span[1] - span[0]))
+            coding.encode(total, self.codec, out=packet)
             return
         residual = self.residual_of(span)
         try:
@@ -184,7 +195,8 @@ class EncodeBuffer:
         values = self.read(span)
         extremes = torch.stack(torch.aminmax(values))
         if not extremes.isfinite().all():
-            self._note_nonfinite(span[0] + int(values.isfinite().byte().argmin()))
+            first_nonfinite = int(values.isfinite().byte().argmin())
+            self._note_nonfinite(span[0] + first_nonfinite)
 
     def _note_nonfinite(self, index: int) -> None:
         if self.nonfinite_at < 0:

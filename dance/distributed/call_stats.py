@@ -1,13 +1,11 @@
-"""The statistics of a call, and their totals."""
+"""The statistics of one call of a collective."""
 
 from __future__ import annotations
 
 import threading
-from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import lru_cache, partial
-from typing import Any
+from functools import lru_cache
 
 import torch
 
@@ -90,8 +88,8 @@ class CallStats:
             self.encode_s = stages[0]
             self.decode_s = sum(stages[2::2])
         if findings is not None:
-            self.nonfinite, differ = findings.wait().tolist()
-            if differ:
+            self.nonfinite, calls_differ = findings.wait().tolist()
+            if calls_differ:
                 self.mismatch = (
                     f"{self.collective}: the ranks differ in collective, operation, source, key, codec or "
                     "seed; over NCCL pass the same at all ranks, which still draw different noise from "
@@ -146,65 +144,6 @@ def describe(
     )
 
 
-_BYTES = ("bytes_sent", "bytes_received", "raw_bytes")
-_MEASURED = ("nonfinite", "seconds", "encode_s", "decode_s", "check_s", "wire_s")
-_MAX_UNREAD = 32  # calls are added up in batches, which is several times faster than one by one
-
-
-class Totals:
-    """Sums of the statistics of many calls; thread-safe."""
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        names = "calls", "compressed", "direct", "failed", *_BYTES, *_MEASURED, "agreements"
-        self._totals: dict[str, Any] = dict.fromkeys(names, 0) | {"wire_s": 0.0}
-        self._calls_by: dict[str, dict[str, int]] = {"reason": {}, "codec": {}, "collective": {}}
-        self._unread: deque[tuple[CallStats, bool, Sequence[str]]] = deque()
-
-    def add(self, call: CallStats, *, failed: bool) -> None:
-        """Adds a call that has ended. Its measurements are added when they are complete."""
-        self._unread.append((call, failed, _BYTES if call.enqueued else _BYTES + _MEASURED))
-        if call.enqueued is not None:
-            call.then(partial(self._add_measured, call))
-        if len(self._unread) >= _MAX_UNREAD:
-            self._add_up()
-
-    def _add_up(self) -> None:
-        with self._lock:
-            totals = self._totals
-            while self._unread:
-                call, failed, names = self._unread.popleft()
-                totals["calls"] += 1
-                totals["direct" if call.algorithm == "direct" else "compressed"] += 1
-                totals["failed"] += failed
-                for name in names:
-                    totals[name] += getattr(call, name) or 0
-                for name, calls in self._calls_by.items():
-                    if text := getattr(call, name):
-                        calls[text] = calls.get(text, 0) + 1
-
-    def _add_measured(self, call: CallStats) -> None:
-        with self._lock:
-            for name in _MEASURED:
-                self._totals[name] += getattr(call, name) or 0
-
-    def count_agreement(self) -> None:
-        """Counts one all-reduce of the measurements of a policy."""
-        with self._lock:
-            self._totals["agreements"] += 1
-
-    def read(self) -> dict[str, Any]:
-        """Returns the totals under the names that `dance.distributed.stats` lists."""
-        self._add_up()
-        with self._lock:
-            counts = {f"by_{name}": dict(calls) for name, calls in self._calls_by.items()}
-            return {
-                **self._totals,
-                "under_min_bytes": counts["by_reason"].get("under min_bytes", 0),
-                **counts,
-            }
-
-
 class DirectCallTimer:
     """Durations of overlapping direct collectives, without the time that they spent queued; thread-safe.
 
@@ -216,7 +155,9 @@ class DirectCallTimer:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self._start_s = self._end_s = 0.0  # of the call that ended last, by the clock of time.monotonic
+        # Of the call that ended last, by the clock of time.monotonic.
+        self._start_s = 0.0
+        self._end_s = 0.0
         self._num_bytes = 0
 
     def duration_s(self, enqueued_s: float, ended_s: float, num_bytes: int) -> float:
@@ -239,7 +180,8 @@ class NonFiniteCalls:
         self._calls: list[CallStats] = []
 
     def add(self, call: CallStats) -> None:
-        if call.nonfinite or call.mismatch or (call.enqueued is not None and call.nonfinite is None):
+        is_unknown = call.enqueued is not None and call.nonfinite is None
+        if call.nonfinite or call.mismatch or is_unknown:
             self._calls.append(call)
 
     def __bool__(self) -> bool:

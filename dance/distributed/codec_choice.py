@@ -1,4 +1,8 @@
-"""Groups the inputs of a call by codec, and decides whether compressing them is possible and worthwhile."""
+"""Groups the inputs of a call by codec, and decides whether compressing them is possible and worthwhile.
+
+A *bundle* is a set of input tensors that are encoded as one vector. Its codec may be a *policy*: an object
+that chooses a codec for each call.
+"""
 
 from __future__ import annotations
 
@@ -41,7 +45,8 @@ def choose_codecs(
             request.check_codec(codec)
             compressed += bundles
     reason = _explain_uncompressed(request, compressed, with_policy, state.world)
-    if compressed and not request.compressible and (not reason or request.collective == "reduce_scatter"):
+    needs_sum = not reason or request.collective == "reduce_scatter"
+    if compressed and needs_sum and not request.compressible:
         raise ValueError(
             f"{request.collective}: only SUM and AVG can be compressed, got {request.op}; pass codec='none'"
         )
@@ -51,7 +56,7 @@ def choose_codecs(
     joined = [join(bundles, codec) for codec, bundles in by_codec.items()]
     if reason or not with_policy:
         return joined, reason, []
-    from dance.distributed import policies  # ring 2 is loaded on first use
+    from dance.distributed import policies  # here, so that calls without a policy do not load them
 
     return policies.ask(request, state, joined, with_policy, num_shares)
 
@@ -64,7 +69,7 @@ def _resolve_codec(bundle: Bundle, request: Request, state: GroupState) -> Codec
         codec = _DEFAULT_CODEC if feedback is None else feedback.codec_of(bundle.keys[0])
     if not is_policy(codec):
         return codec
-    from dance.distributed import policies  # ring 2 is loaded on first use
+    from dance.distributed import policies  # here, so that calls without a policy do not load them
 
     return policies.resolve(codec, bundle.keys[0] or "", state, feedback=feedback is not None)
 

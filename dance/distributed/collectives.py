@@ -11,7 +11,7 @@ import torch.distributed as dist
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_op, check_tensors
 from dance.distributed.execution import submit
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.repeats import remember, repeat
 from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
@@ -171,7 +171,7 @@ def reduce_scatter_tensor(
     """
     check_tensors("reduce_scatter_tensor", output, input)
     check_op("reduce_scatter_tensor", op)
-    world = group_and_state(process_group(group))[1].world
+    world = get_state(process_group(group)).world
     if output.numel() * world != input.numel():
         raise ValueError(
             f"reduce_scatter_tensor: expected {world} times {output.numel()} elements to reduce, "

@@ -2,6 +2,9 @@
 
 gloo does not show its sockets, but each of its connections has one end at an address that a rank has
 published in the group's store. NCCL publishes none, so its connections are guessed, and are only read.
+
+BBR is the TCP congestion control that tolerates packet loss. In a *star* network, all traffic passes through
+a tunnel to rank 0's machine, which makes its own measurements.
 """
 
 from __future__ import annotations
@@ -49,10 +52,10 @@ def watch_connections(group: dist.ProcessGroup | None) -> None:
 
 
 def path_of(group: dist.ProcessGroup | None) -> PathEstimate | None:
-    """Returns what this rank has measured of the way to the ranks of ``group``, or with None to any rank.
+    """Returns the measured rate, round trip and loss to the ranks of ``group``, or with None to any rank.
 
-    Methods may send in subgroups, so the busiest of the far-reaching ones counts. None without a connection
-    to another machine.
+    Training methods may send in subgroups. Among those with long round trips, the one that has sent most is
+    reported. Returns None without a connection to another machine.
     """
     if not _WATCHED and NETWORK.tunnel_path is None:
         return None

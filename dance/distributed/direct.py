@@ -1,4 +1,8 @@
-"""The direct transport: torch's own collectives, uncompressed. Distant ranks avoid gloo's rings."""
+"""The direct transport: torch's own collectives, uncompressed. Distant ranks avoid gloo's rings.
+
+Ranks are *distant* if their round trip is long, and a ring takes one round trip per hop. The *wire* is
+dance's own point-to-point connection over the gloo group.
+"""
 
 from __future__ import annotations
 
@@ -13,12 +17,12 @@ from dance.distributed.buffers import EncodeBuffer
 from dance.distributed.bypass import bypass
 from dance.distributed.gloo.exact import ExactReduction, find_combine, view_as_bytes
 from dance.distributed.gloo.wire import Wire
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_state
 from dance.distributed.request import Request
 from dance.distributed.settings_check import has_nccl
 from dance.distributed.streams import Stopwatch
 from dance.distributed.transport import Transport
-from dance.distributed.work import CallStats, Work
+from dance.distributed.work import CallStats, Pending, Work
 from dance.plan import Span, broadcast_sends, direct_nbytes
 
 # By the names that the installed version of torch prefers: it warns about the older ones.
@@ -40,13 +44,13 @@ class Direct(Transport):
             self.watch = Stopwatch(device)
 
     def over(self, group: dist.ProcessGroup) -> Direct:
-        other = copy(self)
-        other._group = group
-        return other
+        transport = copy(self)
+        transport._group = group
+        return transport
 
-    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Any:
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Pending:
         with bypass():
-            pending = self._start(request, buffers[0].values, out)
+            pending: Pending = self._start(request, buffers[0].values, out)
         sent, received = self._count_bytes(request, buffers[0].values)  # while the messages are in flight
         self.stats.bytes_sent += sent
         self.stats.raw_bytes += sent
@@ -56,11 +60,14 @@ class Direct(Transport):
     def _start(self, request: Request, x: torch.Tensor, out: torch.Tensor) -> Any:
         group = self._group
         op = dist.ReduceOp.SUM if request.mean else request.op  # gloo has no AVG
-        wire = self._distant_wire(x) if 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES else None
+        wire = None
+        if 0 < max(x.nbytes, out.nbytes) <= _RING_NBYTES:
+            wire = self._find_distant_wire(x)
         if wire is not None:
             if request.collective == "all_gather":
                 return gather_at_once(out, x, group)
-            if op is not None and (combine := find_combine(op, x.dtype)) is not None:
+            combine = None if op is None else find_combine(op, x.dtype)
+            if combine is not None:
                 work = Work(self.stats, [out])
                 ExactReduction(wire, x, out, combine, work).start(wait=not (request.async_op and x.is_cpu))
                 return work
@@ -79,9 +86,9 @@ class Direct(Transport):
             out, x, output_split_sizes, input_split_sizes, group=group, async_op=True
         )
 
-    def _distant_wire(self, x: torch.Tensor) -> Wire | None:
+    def _find_distant_wire(self, x: torch.Tensor) -> Wire | None:
         """Returns the wire of the group if gloo would carry ``x`` between distant ranks."""
-        state = group_and_state(self._group)[1]
+        state = get_state(self._group)
         over_gloo = state.over_host and (x.is_cpu or not has_nccl(self._group))
         return state.wire if over_gloo and state.wire.is_distant else None
 
@@ -91,8 +98,10 @@ class Direct(Transport):
         rank = self._group.rank()
         world = self._group.size()
         if request.source is not None:
-            place = (rank - request.source) % world
-            return broadcast_sends(place, world) * x.nbytes, x.nbytes if place else 0
+            rank_from_source = (rank - request.source) % world
+            sent_nbytes = broadcast_sends(rank_from_source, world) * x.nbytes
+            received_nbytes = 0 if rank == request.source else x.nbytes
+            return sent_nbytes, received_nbytes
         if name == "all_to_all":
             send_sizes = _split_sizes(request.send_spans)
             recv_sizes = _split_sizes(request.recv_spans)
@@ -116,5 +125,5 @@ def _split_sizes(spans: Mapping[int, Span]) -> list[int]:
 
 
 def _make_sendable(x: torch.Tensor) -> torch.Tensor:
-    """Returns float8 as bytes, which gloo can send; other tensors as they are."""
+    """Returns float8 as bytes, which gloo can send; transport tensors as they are."""
     return x.view(torch.uint8) if x.element_size() == 1 and x.is_floating_point() else x

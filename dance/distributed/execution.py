@@ -2,6 +2,11 @@
 
 It chooses the codecs and the transport, makes the buffers, runs the transport in the right thread or CUDA
 stream, and completes the statistics and the `Work`.
+
+A *bundle* is a set of input tensors that share a codec. A call is *direct* if torch's own collective executes
+it, uncompressed. It is *enqueued* if the host does not wait for the GPU, as with NCCL. If the ranks form
+sites, it has two *levels*: within each site, and between sites. Tensors of accelerators other than CUDA are
+*staged* through the host.
 """
 
 from __future__ import annotations
@@ -20,9 +25,6 @@ from dance.distributed.buffers import EXACT, EncodeBuffer, ScatteredBuffer
 from dance.distributed.bypass import bypass
 from dance.distributed.call_stats import describe
 from dance.distributed.codec_choice import choose_codecs
-from dance.distributed.device_packets import coding_device
-from dance.distributed.direct import Direct
-from dance.distributed.gloo.transport import Gloo
 from dance.distributed.group import GroupState, group_and_state
 from dance.distributed.hierarchy import GroupLike, Hierarchy, Sites, SitesOver, hierarchy_of, process_group
 from dance.distributed.lifetime import may_end
@@ -30,13 +32,14 @@ from dance.distributed.pieces import FlatBuffer
 from dance.distributed.profiling import begin_event, is_profiling
 from dance.distributed.request import CallId, Request, join
 from dance.distributed.residuals import CallFeedback
+from dance.distributed.route import Route
 from dance.distributed.sliced import Sliced, should_slice
-from dance.distributed.staging import is_staged, working_device
-from dance.distributed.streams import Download, Enqueued, Stopwatch, reach, record_event
+from dance.distributed.staging import is_staged
+from dance.distributed.streams import Download, Enqueued, reach, record_event
 from dance.distributed.timeouts import add_reason
 from dance.distributed.transport import Transport
 from dance.distributed.unawaited import keep_group, release_group
-from dance.distributed.work import CallStats, Waitable, Work, capture_exception
+from dance.distributed.work import CallStats, Pending, Waitable, Work, capture_exception
 
 # The part of a call that uses its transport. An enqueued one may return `Transport.collect_error_flags`.
 Body: TypeAlias = "Callable[[Transport], torch.Tensor | None]"
@@ -81,7 +84,7 @@ class Execution:
         bundles: The inputs, joined by codec.
         is_direct: Whether torch's own collective executes the call.
         device: Where this rank encodes the buffers.
-        over_wire: Whether `select` chooses the gloo transport.
+        route: Chooses the transport.
         is_typical: Whether the cost of the call tells its policies anything.
     """
 
@@ -89,32 +92,27 @@ class Execution:
         self.request = request
         self.state = state
         self._levels = levels
-        num_served, num_shares = levels.shares(request.collective, request.source) if levels else (1, 1)
+        # This rank sends that many of the equal shares of its input; the others of its site send the rest.
+        num_sent_shares = 1
+        num_shares = 1
+        if levels is not None:
+            num_sent_shares, num_shares = levels.shares(request.collective, request.source)
         self.bundles, reason, self._choices = choose_codecs(request, state, num_shares)
         self._has_synced_policies = False
         self._outlives_group = False  # whether the call ends although the program destroys the group
         self.is_typical = True
         is_uncompressed = bool(reason) or all(bundle.uncompressed for bundle in self.bundles)
         self.is_direct = request.has_direct and is_uncompressed
-        self.device, self.over_wire = self._find_route()
+        self.route = Route(request, state, levels, self.bundles, is_direct=self.is_direct)
+        self.device = self.route.device
         self.stats = self._make_stats(reason)
-        self.stats.raw_bytes = self.stats.raw_bytes * num_served // num_shares
+        self.stats.raw_bytes = self.stats.raw_bytes * num_sent_shares // num_shares
         self.work = Work(self.stats, request.results())
         self.work.codecs = [(bundle.keys, bundle.codec) for bundle in self.bundles]
         self._profiler_event: torch.futures.Future[None] | None = None
         self._feedback = None
         if request.feedback is not None:
             self._feedback = CallFeedback(request.feedback, request, state, self.device)
-
-    def _find_route(self) -> tuple[torch.device, bool]:
-        tensor_device = self.request.first.device
-        if self.is_direct:
-            return working_device(tensor_device), False
-        device, over_wire = self.state.route(tensor_device, [bundle.codec for bundle in self.bundles])
-        # With two levels gloo needs the floats on the host anyway, for the exact sum within a site.
-        if over_wire and self._levels is None:
-            device = coding_device(tensor_device)
-        return device, over_wire
 
     def _make_stats(self, reason: str) -> CallStats:
         request = self.request
@@ -131,25 +129,8 @@ class Execution:
             stats.raw_bytes = description.raw_bytes
         return stats
 
-    def select(self, group: dist.ProcessGroup, call: CallId | None) -> Transport:
-        """Returns the transport of ``call``, or with None that of an uncompressed call.
-
-        Transports of ring 2 are imported on first use, before the stopwatch of an enqueued call starts.
-        """
-        transport: Transport
-        if self._levels is not None:
-            from dance.distributed.two_level import TwoLevel
-        if call is None:
-            transport = Direct(group, self.stats, self.device)
-        elif self.over_wire:
-            # Policies, and the training methods that ask for windows, learn from the time on the wire.
-            meters = bool(self._choices or self.request.window_nbytes)
-            transport = Gloo(self.state.wire, call, self.stats, meters=meters)
-        else:
-            from dance.distributed.nccl import Nccl
-
-            transport = Nccl(group, call, self.stats, self.request.first.device, Stopwatch(self.device))
-        return transport if self._levels is None else TwoLevel(self._levels, transport)
+    def _make_transport(self, group: dist.ProcessGroup, call: CallId | None) -> Transport:
+        return self.route.make_transport(group, call, self.stats, has_policy=bool(self._choices))
 
     def run(self, group: dist.ProcessGroup) -> None:
         """Starts the request on its own tensors; ``work`` completes when it is done."""
@@ -165,7 +146,7 @@ class Execution:
         runs in the group's thread unless the caller waits anyway. With one that only enqueues them it is
         called at once, and ``held`` is kept alive until the device is done.
         """
-        self._start(group, self.select(group, call), body, held)
+        self._start(group, self._make_transport(group, call), body, held)
 
     def sync_policy_stats(self, group: dist.ProcessGroup) -> None:
         """Starts the all-reduce of the policies' measurements, if it is due; only once per call."""
@@ -176,18 +157,19 @@ class Execution:
             choice.sync_policy_stats(group, self.state)
 
     def _run_encoded(self, group: dist.ProcessGroup) -> None:
+        """Starts the request with a transport that encodes its inputs into packets."""
         request = self.request
         keys = [key for bundle in self.bundles for key in bundle.keys]
         call = self.state.next_call(request, keys)
         if request.num_targets is not None:
             self.stats.raw_bytes = request.num_targets * self.stats.numel * request.first.element_size()
-        transport = self.select(group, call)
+        transport = self._make_transport(group, call)
         if should_slice(request, self.bundles, transport):
             transport = Sliced(transport, is_read_only=self._is_lossless_source())
-        is_enqueued = transport.watch is not None
+        is_enqueued = transport.is_enqueued
         steps = [call.number] * len(self.bundles)
         if self._feedback is not None:
-            steps = self._feedback.begin(self.bundles, not is_enqueued)
+            steps = self._feedback.begin(self.bundles, in_order=not is_enqueued)
         inputs, results = self._flatten_tensors(transport)
 
         def run_transport(transport: Transport) -> torch.Tensor | None:
@@ -207,7 +189,7 @@ class Execution:
         if is_enqueued:
             for flat_input in inputs:
                 flat_input.wait_for_copy()
-        self._outlives_group = not may_end(group)
+        self._outlives_group = not may_end(group)  # groups of fault-tolerant runs must stay interruptible
         self._start(group, transport, run_transport, held=(inputs, results))
 
     def _flatten_tensors(self, transport: Transport) -> tuple[list[FlatBuffer], list[FlatBuffer]]:
@@ -225,16 +207,22 @@ class Execution:
         inputs = [FlatBuffer(bundle.tensors, self.device) for bundle in self.bundles]
         if request.outputs is not None:
             return inputs, [FlatBuffer(request.outputs, self.device, read=False)]
-        return inputs, [] if self._is_lossless_source() else inputs
+        if self._is_lossless_source():
+            return inputs, []
+        return inputs, inputs
 
     def _is_lossless_source(self) -> bool:
         """Returns whether this rank broadcasts its exact input, which must then not be written to."""
         levels = self._levels
-        rank = self.state.rank if levels is None else levels.sites[levels.site][levels.index]
+        rank = self.state.rank if levels is None else levels.rank
         is_lossless = self.request.feedback is None and isinstance(self.bundles[0].codec, Lossless)
         return is_lossless and self.request.source == rank
 
     def _make_buffers(self, inputs: Sequence[FlatBuffer], steps: Sequence[int]) -> list[EncodeBuffer]:
+        """Returns a buffer for each bundle. Without flat ``inputs``, buffers use the tensors in place.
+
+        ``steps`` counts the earlier encodes of each bundle, so that stochastic codecs draw new noise.
+        """
         buffers = []
         for index, bundle in enumerate(self.bundles):
             if inputs:
@@ -261,9 +249,14 @@ class Execution:
         result = flat_input
         if request.outputs is not None:
             result = FlatBuffer(request.outputs, self.device, read=False)
-        transport = self.select(group, None)
-        start = partial(transport.run, request, [EncodeBuffer(EXACT, flat_input.values)], result.values)
-        if transport.watch is not None:
+        transport = self._make_transport(group, None)
+
+        def start() -> Pending:
+            pending = transport.run(request, [EncodeBuffer(EXACT, flat_input.values)], result.values)
+            assert pending is not None
+            return pending
+
+        if transport.is_enqueued:
             self._enqueue(transport, lambda _: self._store_direct_result(start(), result), held=request)
             return
 
@@ -288,6 +281,7 @@ class Execution:
         result.copy_back()
 
     def _end_direct(self, result: FlatBuffer, start_s: float, pending: Waitable) -> None:
+        """Waits for torch's collective, stores its result, and ends the call."""
         error = capture_exception(partial(self._store_direct_result, pending, result))
         if error is not None:
             add_reason(error)
@@ -301,9 +295,10 @@ class Execution:
         return not self.request.async_op or is_staged(self.request.first.device)
 
     def _start(self, group: dist.ProcessGroup, transport: Transport, body: Body, held: object) -> None:
+        """Enqueues ``body`` on the GPU, or runs it on the host once the GPU has computed the inputs."""
         if is_profiling():
             self._profiler_event = begin_event(f"dance:{self.request.collective}")
-        if transport.watch is not None:
+        if transport.is_enqueued:
             self._enqueue(transport, body, held)
             return
         first = self.request.first

@@ -10,7 +10,7 @@ import torch.distributed as dist
 from dance.codecs.feedback import ErrorFeedback
 from dance.distributed.arguments import check_tensors
 from dance.distributed.execution import submit
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_state, group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.request import MIN_BYTES, CodecLike, Request, one_bundle
 from dance.distributed.work import Work
@@ -45,7 +45,7 @@ def all_gather_into_tensor(
     output = _pick_alias(name, output=output, output_tensor=output_tensor)
     input = _pick_alias(name, input=input, input_tensor=input_tensor)
     check_tensors(name, output, input)
-    world = group_and_state(process_group(group))[1].world
+    world = get_state(process_group(group)).world
     if output.numel() != world * input.numel():
         raise ValueError(
             f"{name}: expected an output of {world} times {input.numel()} elements, got {output.numel()}"
@@ -97,7 +97,7 @@ def all_gather(
         >>> dd.all_gather([torch.empty_like(x) for _ in range(world)], x, codec="int8")
     """
     check_tensors("all_gather", tensor, *tensor_list)
-    world = group_and_state(process_group(group))[1].world
+    world = get_state(process_group(group)).world
     sizes = [output.numel() for output in tensor_list]
     if sizes != [tensor.numel()] * world:
         raise ValueError(

@@ -1,4 +1,8 @@
-"""State that this process keeps per process group, from the first collective on."""
+"""State that this process keeps per process group, from the first collective on.
+
+The *wire* sends and receives dance's packets over gloo. The *worker* is the thread that executes the group's
+asynchronous calls in order.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +11,7 @@ import logging
 import weakref
 from collections.abc import Hashable, Iterable, Sequence
 from contextlib import AbstractContextManager, nullcontext
-from typing import Any
+from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -15,7 +19,7 @@ import torch.distributed as dist
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Lossless
 from dance.codecs.feedback import ErrorFeedback
-from dance.distributed.call_stats import DirectCallTimer, Totals
+from dance.distributed.call_stats import DirectCallTimer
 from dance.distributed.connections import path_of, watch_connections
 from dance.distributed.device_packets import find_kernel_problem
 from dance.distributed.gloo.wire import Wire
@@ -24,10 +28,21 @@ from dance.distributed.settings_check import gather_over, gather_settings, has_g
 from dance.distributed.sockets import keep_alive
 from dance.distributed.streams import SideStream
 from dance.distributed.threads import Worker
+from dance.distributed.totals import Totals
 from dance.plan import CHUNK_NUMEL
 
 _LOG = logging.getLogger("dance.distributed")
 _CPU = torch.device("cpu")
+
+
+class Backend(NamedTuple):
+    """Whether gloo carries the packets of a call, rather than NCCL, and where all ranks can encode them.
+
+    With gloo that device is the CPU, although each rank uses its own GPU if it can.
+    """
+
+    common_device: torch.device
+    is_gloo: bool
 
 
 class GroupState:
@@ -93,23 +108,22 @@ class GroupState:
             self.device = device  # NCCL uses one GPU per rank
         return self.side.entered(device)
 
-    def route(self, device: torch.device, codecs: Iterable[Codec] = ()) -> tuple[torch.device, bool]:
-        """Returns where all ranks can encode tensors of ``device``, and whether packets take the `wire`.
+    def route(self, device: torch.device, codecs: Iterable[Codec] = ()) -> Backend:
+        """Returns the backend for tensors of ``device``. All ranks call it alike.
 
-        Over the wire that is the CPU, although each rank uses its own GPU if it can. All ranks call it alike.
         Raises ValueError for ``codecs`` that the group cannot move.
         """
         on_gpu = device.type == "cuda" and self._has_nccl and self._kernels_work(device)
-        varying = [codec for codec in codecs if not codec.fixed_size and not isinstance(codec, Lossless)]
-        if self.over_host and (varying or not on_gpu):
-            return _CPU, True
-        if varying:
+        unsized = [codec for codec in codecs if not codec.fixed_size and not isinstance(codec, Lossless)]
+        if self.over_host and (unsized or not on_gpu):
+            return Backend(_CPU, is_gloo=True)
+        if unsized:
             raise ValueError(
-                f"{varying[0]}: its size varies, and a group without gloo moves bytes of known size only; "
+                f"{unsized[0]}: its size varies, and a group without gloo moves bytes of known size only; "
                 "take a codec of fixed size such as topk or bf16, or call "
                 "init_process_group('cpu:gloo,cuda:nccl')"
             )
-        return device if on_gpu else _CPU, False
+        return Backend(device if on_gpu else _CPU, is_gloo=False)
 
     def _kernels_work(self, device: torch.device) -> bool:
         """Returns whether all ranks can encode on their GPUs; the first call asks them."""
@@ -133,6 +147,7 @@ class GroupState:
         self.calls += 1
         if request.collective == "neighbor_exchange":  # neighbours may use other keys
             keys = ()
+        # Ranks compare the total size only if it must be equal, and the first packet does not tell it.
         numel = request.input_numel() if keys and not request.send_spans else 0
         if numel <= CHUNK_NUMEL:
             numel = 0
@@ -152,6 +167,12 @@ class GroupState:
 
 
 _STATES: weakref.WeakKeyDictionary[dist.ProcessGroup, GroupState] = weakref.WeakKeyDictionary()
+
+
+def get_state(group: dist.ProcessGroup | None) -> GroupState:
+    """Returns the state of ``group``; None is the default group."""
+    _, state = group_and_state(group)
+    return state
 
 
 def group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup, GroupState]:
@@ -174,6 +195,7 @@ def group_and_state(group: dist.ProcessGroup | None) -> tuple[dist.ProcessGroup,
         )
     if not isinstance(group, dist.ProcessGroup) or dist.get_rank(group) < 0:
         raise ValueError("dance.distributed: this process is no member of the group; call it in members only")
-    state = _STATES[group] = GroupState(group)
+    state = GroupState(group)
+    _STATES[group] = state
     weakref.finalize(group, state.close)
     return group, state

@@ -11,6 +11,7 @@ import math
 import os
 from collections.abc import Sequence
 from dataclasses import dataclass
+from itertools import chain
 from typing import NamedTuple, TypeAlias, cast
 from weakref import WeakKeyDictionary
 
@@ -18,7 +19,7 @@ import torch
 import torch.distributed as dist
 from torch.distributed.device_mesh import DeviceMesh
 
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_state, group_and_state
 from dance.distributed.lifetime import may_end
 from dance.distributed.settings_check import gather_over
 from dance.distributed.torch_internals import new_group, store_of, timeout_of
@@ -56,7 +57,7 @@ class Hierarchy:
     """The sites of ``group`` as this rank sees them; all ranks of the group create it together.
 
     Attributes:
-        sites: The group ranks of each site; this rank is ``sites[site][index]``.
+        sites: The group ranks of each site; this ``rank`` is ``sites[site][index]``.
         within: The process group of this rank's site.
         lanes: The process groups of the lanes that this rank serves, whose ranks are the numbers of sites.
         state: Replaces the group's state in two-level calls, with a site as one rank.
@@ -65,7 +66,8 @@ class Hierarchy:
 
     def __init__(self, group: dist.ProcessGroup, sites: Sites) -> None:
         self.sites = [[dist.get_group_rank(group, rank) for rank in site] for site in sites]
-        self.site, self.index = self.place(group.rank())
+        self.rank = group.rank()
+        self.site, self.index = self.place(self.rank)
         self.world = group.size()
         site_sizes = [len(site) for site in sites]
         self.size = site_sizes[self.site]
@@ -82,7 +84,7 @@ class Hierarchy:
         for spare in range(len(self.lanes), max_lanes_per_rank):
             _new_subgroup(group, [dist.get_rank()], f"{prefix} spare {spare}")
 
-        _, group_state = group_and_state(group)
+        group_state = get_state(group)
         self.state = group_state.for_sites(self.site, len(sites))
         self.in_call = False
 
@@ -145,7 +147,7 @@ def process_group(group: GroupLike) -> dist.ProcessGroup | None:
     if sites is None:
         return parent
 
-    ranks = sum(sites, ())
+    ranks = tuple(chain.from_iterable(sites))
     world, _ = group_and_state(None)
     backends = dist.get_backend_config(parent)
     if ranks == tuple(range(world.size())) and backends == dist.get_backend_config(world):
@@ -204,6 +206,7 @@ def _may_have_sites() -> bool:
     if ranks_per_machine is None or not dist.is_initialized():
         return False
     num_machines = os.environ.get("GROUP_WORLD_SIZE")
+    # Two levels need several machines, and more ranks than machines.
     return str(dist.get_world_size()) not in (ranks_per_machine, num_machines)
 
 

@@ -4,6 +4,10 @@ Everything is enqueued in the current stream, on the caller's thread and without
 and no checksums: all ranks know the sizes beforehand, and the kernels check indices. Receivers derive a
 packet's seed from its sender. If the CUDA kernels are unusable, the same code encodes on the CPU.
 Only for ``lossless`` does the host wait, once per hop: NCCL must be told the sizes, which are sent first.
+
+A *buffer* holds one input vector with its codec and residual; one that *streams* produces its elements on
+demand. A *span* is a range of its elements. On a GPU, an encode leaves two *kernel flags*: the index of the
+first non-finite element, and the size of the payload.
 """
 
 from __future__ import annotations
@@ -71,19 +75,24 @@ class _Sizes:
 class Nccl(Transport):
     """Enqueues a call on the device.
 
-    ``via`` is the device on which the group communicates. ``watch`` times coding and communication in turn.
+    The group communicates on ``comm_device``. ``watch`` times coding and communication in turn.
     """
 
     watch: Stopwatch
 
     def __init__(
-        self, group: dist.ProcessGroup, call: CallId, stats: CallStats, via: torch.device, watch: Stopwatch
+        self,
+        group: dist.ProcessGroup,
+        call: CallId,
+        stats: CallStats,
+        comm_device: torch.device,
+        watch: Stopwatch,
     ) -> None:
         self.group = group
         self.rank = group.rank()
         self.world = group.size()
         self.stats = stats
-        self.via = via
+        self.comm_device = comm_device
         self.watch = watch
         self._call = call
         self._flags: list[torch.Tensor | None] = []  # the `kernel_flags` of each packet encoded here
@@ -100,7 +109,7 @@ class Nccl(Transport):
         match request.collective:
             case "all_reduce":
                 for buffer in buffers:
-                    self._reduce_any(buffer, request)
+                    self._all_reduce_buffer(buffer, request)
             case "reduce_scatter":
                 self._reduce_scatter(buffers[0], out, request.mean)
             case "all_gather":
@@ -118,6 +127,10 @@ class Nccl(Transport):
             self._communicate(partial(collective, group=group), tensor)
 
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
+        """Returns on the device whether any input was not finite, and whether the ranks' calls differ.
+
+        It ends the call, so it also discards the residuals of a gradient spike.
+        """
         if self._has_compared_calls and all(buffer.keeps_all_bits() for buffer in buffers):
             self.stats.nonfinite = False  # NaN is sent like any other value, so nothing is left to find
             return None
@@ -143,11 +156,11 @@ class Nccl(Transport):
 
     # ---------------------------------------------------------------------------------------- collectives
 
-    def _reduce_any(self, buffer: EncodeBuffer, request: Request) -> None:
+    def _all_reduce_buffer(self, buffer: EncodeBuffer, request: Request) -> None:
         """All-reduces a buffer of any kind; one that streams is read and stored as a whole."""
         in_memory = _InMemory(buffer) if buffer.streams else buffer
         numel = len(in_memory.values)
-        if buffer.gathers:
+        if buffer.gathers:  # it combines the vectors of all ranks by itself
             vectors = in_memory.values.new_empty(self.world, numel)
             self._all_gather(in_memory, vectors)
             buffer.store_each(vectors.unbind())
@@ -167,13 +180,13 @@ class Nccl(Transport):
 
     def _all_reduce_in_shards(self, buffer: EncodeBuffer, mean: bool) -> None:
         """Each rank sums one shard, and sends that sum to all others."""
-        if adds_again(buffer.codec, self.world):
+        if adds_again(buffer.codec, self.world):  # a sparse codec divides its bytes between both hops
             buffer.codec = for_two_hops(buffer.codec, self.world)
         spans = shards(buffer.values.numel(), self.world)
         shard = spans[self.rank]
-        memory = _allocate(buffer, _length(spans[0]))  # as for the largest shard
-        sum_packet = _wrap(buffer, _length(shard), memory)
-        if _length(shard):
+        memory = _allocate(buffer, _count_elements(spans[0]))  # as for the largest shard
+        sum_packet = _wrap_in_packet(buffer, _count_elements(shard), memory)
+        if _count_elements(shard):
             packets = self._collect_shard(buffer, spans, feedback=False)
             buffer.encode_sum(packets, shard, sum_packet, buffer.packet_seed("sum", self.rank))
             self._flags.append(kernel_flags(sum_packet))
@@ -183,7 +196,7 @@ class Nccl(Transport):
         weight = 1.0 / self.world if mean else 1.0
         for sender, (start, stop) in enumerate(spans):
             if stop > start:
-                packet = _wrap(buffer, stop - start, payloads[sender])
+                packet = _wrap_in_packet(buffer, stop - start, payloads[sender])
                 packet.seed = buffer.packet_seed("sum", sender, rank=sender)
                 decode(packet, out=buffer.values[start:stop], weight=weight)
 
@@ -225,7 +238,7 @@ class Nccl(Transport):
             self.stats.bytes_received += payload.numel()
         if self.rank == root and buffer.keeps_all_bits():
             return  # the source is the result already, and other streams may be reading it
-        packet = _wrap(buffer, numel, payload)
+        packet = _wrap_in_packet(buffer, numel, payload)
         packet.seed = buffer.packet_seed("to all", 0, rank=root)
         decode(packet, out=buffer.values)
 
@@ -254,8 +267,8 @@ class Nccl(Transport):
     # -------------------------------------------------------------------------------------------- packets
 
     def _encode(self, buffer: EncodeBuffer, span: Span, seed: int) -> _Message:
-        memory = _allocate(buffer, _length(span))
-        packet = _wrap(buffer, _length(span), memory)
+        memory = _allocate(buffer, _count_elements(span))
+        packet = _wrap_in_packet(buffer, _count_elements(span), memory)
         buffer.encode(span, packet, seed=seed)
         self._flags.append(kernel_flags(packet))
         return _Message(packet, memory)
@@ -268,7 +281,7 @@ class Nccl(Transport):
         payloads = self._gather_payloads(buffer, self._encode_for_all(buffer))
         packets = []
         for sender, payload in enumerate(payloads):
-            packet = _wrap(buffer, buffer.values.numel(), payload)
+            packet = _wrap_in_packet(buffer, buffer.values.numel(), payload)
             packet.seed = buffer.packet_seed("to all", 0, rank=sender)
             packets.append(packet)
         return packets
@@ -279,7 +292,7 @@ class Nccl(Transport):
         """Sends each other rank its span; returns the packets that they sent, by sender."""
         messages = {}
         for peer, span in send_spans.items():
-            if peer != self.rank and _length(span):
+            if peer != self.rank and _count_elements(span):
                 messages[peer] = self._encode(buffer, span, buffer.packet_seed("to", peer))
         packets = self._exchange_messages(buffer, messages, recv_numels)
         for sender, packet in packets.items():
@@ -288,7 +301,7 @@ class Nccl(Transport):
 
     def _collect_shard(self, buffer: EncodeBuffer, spans: Sequence[Span], *, feedback: bool) -> list[Packet]:
         """Sends span r to rank r; returns the packets of this rank's span from all ranks, its own exact."""
-        numel = _length(spans[self.rank])
+        numel = _count_elements(spans[self.rank])
         payload = buffer.values.new_empty(numel * buffer.values.element_size(), dtype=torch.uint8)
         exact_packet = wrap_payload(EXACT, numel, buffer.dtype, payload)
         buffer.encode_own(spans[self.rank], exact_packet, feedback=feedback)
@@ -335,7 +348,7 @@ class Nccl(Transport):
         packets = {}
         for sender, payload in enumerate(torch.split(incoming, sizes.recv_nbytes)):
             if payload.numel():
-                packets[sender] = _wrap(buffer, numels[sender], payload)
+                packets[sender] = _wrap_in_packet(buffer, numels[sender], payload)
         return packets
 
     def _gather_payloads(self, buffer: EncodeBuffer, message: _Message) -> list[torch.Tensor]:
@@ -359,7 +372,7 @@ class Nccl(Transport):
         """
         numels_may_differ = self._call.collective in ("all_to_all", "neighbor_exchange")
         digest = self._digest_call((buffer.dtype, None if numels_may_differ else buffer.values.numel()))
-        outgoing = _tabulate(messages, self.world, digest, buffer.values.device).to(self.via)
+        outgoing = _tabulate_sizes(messages, self.world, digest, buffer.values.device).to(self.comm_device)
         incoming = torch.empty_like(outgoing)
         self._communicate(partial(dist.all_to_all_single, group=self.group), incoming, outgoing)
         self._count_per_peer(outgoing[0].nbytes)
@@ -375,9 +388,9 @@ class Nccl(Transport):
         return _Sizes(send_nbytes, recv_nbytes, recv_numels)
 
     def _communicate(self, collective: partial[Any], out: torch.Tensor, *inputs: torch.Tensor) -> None:
-        """Calls ``collective(out, *inputs)``, one of torch's, with tensors on `via`."""
+        """Calls ``collective(out, *inputs)``, one of torch's, with tensors on `comm_device`."""
         self.watch.lap()
-        tensors = [tensor.to(self.via) for tensor in (out, *inputs)]
+        tensors = [tensor.to(self.comm_device) for tensor in (out, *inputs)]
         if self.observer is not None:
             self.observer(collective, tensors)
         collective(*tensors, async_op=True).wait()  # with NCCL the stream waits, not the host
@@ -390,7 +403,7 @@ class Nccl(Transport):
         self.stats.bytes_received += (self.world - 1) * nbytes
 
 
-def _tabulate(
+def _tabulate_sizes(
     messages: Mapping[int, _Message], world: int, digest: int, device: torch.device
 ) -> torch.Tensor:
     """Returns a row (bytes, elements, digest) for each rank, without waiting for the encodes."""
@@ -421,7 +434,7 @@ def _copy_values(source: torch.Tensor, target: torch.Tensor) -> None:
             target.data.copy_(source)
 
 
-def _length(span: Span) -> int:
+def _count_elements(span: Span) -> int:
     return span[1] - span[0]
 
 
@@ -437,7 +450,7 @@ def _allocate(buffer: EncodeBuffer, numel: int) -> torch.Tensor:
     return torch.zeros(_padded_nbytes(buffer, numel), dtype=torch.uint8, device=buffer.values.device)
 
 
-def _wrap(buffer: EncodeBuffer, numel: int, memory: torch.Tensor) -> Packet:
+def _wrap_in_packet(buffer: EncodeBuffer, numel: int, memory: torch.Tensor) -> Packet:
     """Returns a packet at the start of ``memory``, to encode into or with a received payload."""
     _, nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
     return wrap_payload(buffer.codec, numel, buffer.dtype, memory[:nbytes])

@@ -85,9 +85,14 @@ def _split_into_spans(name: str, tensor: torch.Tensor, sizes: list[int], world: 
             f"all_to_all_single: expected {name}_split_sizes for {world} ranks that sum up to {rows}, "
             f"got {sizes}"
         )
-    row = tensor.numel() // rows if rows else 0
-    ends = [row * sum(sizes[: rank + 1]) for rank in range(world)]
-    return [(end - row * size, end) for end, size in zip(ends, sizes, strict=True)]
+    row_numel = tensor.numel() // rows if rows else 0
+    spans = []
+    start = 0
+    for num_rows in sizes:
+        stop = start + num_rows * row_numel
+        spans.append((start, stop))
+        start = stop
+    return spans
 
 
 def neighbor_exchange(

@@ -90,7 +90,8 @@ class FlatBuffer:
 
 def divide_exactly(values: torch.Tensor, divisor: int) -> None:
     """Divides in place, with the same bits on any device. CUDA would multiply by a number's reciprocal."""
-    if values.is_cuda and divisor & (divisor - 1):
+    is_power_of_two = divisor & (divisor - 1) == 0  # then the reciprocal is exact
+    if values.is_cuda and not is_power_of_two:
         values.div_(torch.full((), divisor, dtype=torch.float32, device=values.device))
     else:
         values.div_(divisor)

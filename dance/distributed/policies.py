@@ -1,4 +1,8 @@
-"""Policies in a collective: asks them for a codec, tells them its cost, and keeps all ranks in agreement."""
+"""Policies in a collective: asks them for a codec, tells them its cost, and keeps all ranks in agreement.
+
+A *policy* chooses a codec from measurements of earlier calls. A *bundle* is a set of input tensors that are
+encoded together. A *direct* call uses torch's own collective, uncompressed.
+"""
 
 from __future__ import annotations
 
@@ -15,7 +19,7 @@ import torch.distributed as dist
 from dance.base.tcp.meter import PathEstimate
 from dance.codecs import Codec, Uncompressed
 from dance.distributed.direct import gather_at_once
-from dance.distributed.group import GroupState, group_and_state
+from dance.distributed.group import GroupState, get_state
 from dance.distributed.request import NONE, Bundle, Request, dtype_text, join
 from dance.distributed.streams import Download, upload
 from dance.distributed.timeouts import lost
@@ -97,10 +101,11 @@ def ask(
 def _choose_codec(
     policy: Policy, bundle: Bundle, request: Request, state: GroupState, num_shares: int
 ) -> Choice:
+    """Describes the transfer of ``bundle`` to ``policy``, and returns the codec that it chooses."""
     if policy not in state.agreements:
         state.agreements[policy] = Agreement(policy)
     call_number = state.agreements[policy].begin()
-    common_device = state.route(request.first.device)[0]
+    common_device = state.route(request.first.device).common_device
     send = Send(
         kind=request.collective,
         target=bundle.keys[0] or "",
@@ -217,7 +222,7 @@ class Agreement:
 
         if self._calls <= _EARLY_CALLS:
             due_call = self._calls + 1
-        elif rows.is_cuda:
+        elif rows.is_cuda:  # at the end of the next batch of calls
             due_call = (self._calls // _GPU_CALLS + 2) * _GPU_CALLS
         else:
             due_call = self._calls + 2
@@ -227,15 +232,15 @@ class Agreement:
         return True
 
 
-def _start_exchange(figures: torch.Tensor, group: dist.ProcessGroup) -> tuple[dist.Work, torch.Tensor]:
-    """Returns torch's work, and the rows whose maximum is that of all ranks' ``figures`` once it is done."""
-    _, state = group_and_state(group)
+def _start_exchange(measurements: torch.Tensor, group: dist.ProcessGroup) -> tuple[dist.Work, torch.Tensor]:
+    """Returns torch's work, and rows that then have the same maximum as all ranks' ``measurements``."""
+    state = get_state(group)
     if state.over_host and state.wire.is_distant:
-        rows = figures.new_empty(state.world, *figures.shape)
-        return gather_at_once(rows.view(-1), figures.view(-1), group), rows
-    work = dist.all_reduce(figures, dist.ReduceOp.MAX, group=group, async_op=True)
+        rows = measurements.new_empty(state.world, *measurements.shape)
+        return gather_at_once(rows.view(-1), measurements.view(-1), group), rows
+    work = dist.all_reduce(measurements, dist.ReduceOp.MAX, group=group, async_op=True)
     assert work is not None
-    return work, figures.unsqueeze(0)
+    return work, measurements.unsqueeze(0)
 
 
 @contextmanager

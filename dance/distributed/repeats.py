@@ -18,7 +18,7 @@ from dance.distributed.buffers import EncodeBuffer, placeholder
 from dance.distributed.direct import Direct
 from dance.distributed.execution import Execution, levels_of
 from dance.distributed.gloo.transport import Gloo
-from dance.distributed.group import GroupState, group_and_state
+from dance.distributed.group import GroupState, get_state, group_and_state
 from dance.distributed.hierarchy import GroupLike, process_group
 from dance.distributed.profiling import is_profiling
 from dance.distributed.request import Request, is_policy, one_bundle
@@ -51,7 +51,7 @@ def remember(request: Request, group: GroupLike, arguments: Hashable) -> None:
         return
     if not request.compressible or not _is_plain(tensor, group) or levels_of(request, group) is not None:
         return
-    state = group_and_state(process_group(group))[1]
+    state = get_state(process_group(group))
     if state.over_host:
         if len(state.repeats) >= _MAX_REPEATS:
             state.repeats.clear()

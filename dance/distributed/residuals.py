@@ -4,13 +4,15 @@ A rank keeps one residual per tensor, in units of the sum over ranks. For the el
 residual is the encoding error (Seide et al. 2014). For the shard that it owns, whose own part it does not
 send, it is the error of re-encoding the sum. So the sum of all residuals is exactly the part of the inputs'
 sum that is still unsent, and another algorithm, codec, grouping or world size does not change that.
+
+The `ErrorFeedback` stores a *residual* for each key, and with momentum also a *velocity*. It saves their
+values before a step, so that the step can be undone if it was a *spike*: far larger than usual.
 """
 
 from __future__ import annotations
 
 import copy
-import math
-from collections.abc import Callable, Hashable, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from weakref import WeakKeyDictionary
 
@@ -23,7 +25,12 @@ from dance.codecs.packet import Packet
 from dance.distributed.group import GroupState
 from dance.distributed.pieces import FlatBuffer, as_vector
 from dance.distributed.request import Bundle, Request
+from dance.distributed.spikes import Spikes
 from dance.plan import CHUNK_NUMEL, Span
+
+_SAMPLE_RUNS = 16
+_SAMPLE_RUN_NUMEL = 1 << 10
+_SPIKES: WeakKeyDictionary[ErrorFeedback, Spikes] = WeakKeyDictionary()
 
 Keys = Sequence["str | None"]
 Shapes = Sequence[torch.Size]
@@ -87,13 +94,15 @@ class Residual:
         self.momentum = feedback.momentum
         velocity = None
         if self.momentum:
-            velocity = self.velocity = _join_arrays(feedback, "velocity", keys, shapes, device)
+            self.velocity = _join_arrays(feedback, "velocity", keys, shapes, device)
+            velocity = self.velocity
 
         # Keep the state from before the step for `drop_spike`. Arrays that were just replaced save a copy.
         self._replaced_arrays: list[torch.Tensor] = []
         if not self.momentum and feedback.save_former(keys, replaced_arrays):
             self._replaced_arrays = replaced_arrays
         self._saved_values, self._saved_velocity = feedback.save(keys, self.values, velocity)
+        # `drop_spike` measures the size of this step on a sample. None: the feedback keeps spikes.
         start_values = self._saved_values
         if start_values is None and (feedback.drops or self._replaced_arrays):
             start_values = self.values
@@ -278,50 +287,6 @@ def _copy_into_vector(
                 array.record_stream(torch.cuda.current_stream(array.device))
         views.append(part.view(shape))
     return vector, views
-
-
-# ------------------------------------------------------------------------------------------------- spikes
-
-_MAX_GROWTH = 30.0  # from the usual size of a step to that of the next; in ordinary training it is below 3
-_DECAY = 0.999  # of the usual size, per step
-_SAMPLE_RUNS = 16
-_SAMPLE_RUN_NUMEL = 1 << 10
-
-
-class Spikes:
-    """Detects steps that are out of proportion to earlier ones, so that error feedback does not repeat them.
-
-    A residual is sent in later steps. After one bad batch, whose gradient is a million times the usual one,
-    that would take hundreds of steps, long after the user has skipped or clipped that step. So the residual
-    of such a step is dropped. Large steps that persist or recur soon count as usual: only the first few lose
-    their residual. The usual sizes are kept in tensors by key, because reading one from a GPU would block.
-    """
-
-    def __init__(self) -> None:
-        self._usual: dict[Hashable, tuple[torch.Tensor, torch.Tensor]] = {}  # and its largest next growth
-
-    def ordinary(self, key: Hashable, size: torch.Tensor) -> torch.Tensor:
-        """Returns whether ``size`` is at most 30 times the usual one, and updates that; elementwise.
-
-        The first size above zero is ordinary. A non-finite size changes nothing. One spike raises the usual
-        size 30 times at most, the next in a row 900 times, and so on: after five, any size is usual.
-        """
-        finite_size = torch.where(size.isfinite(), size, 0.0)
-        if key not in self._usual:
-            self._usual[key] = (finite_size, torch.full_like(finite_size, _MAX_GROWTH))
-        usual_size, growth = self._usual[key]
-        limit = torch.where(usual_size > 0.0, _MAX_GROWTH * usual_size, math.inf)
-        is_spike = finite_size > limit
-
-        raised_size = torch.minimum(finite_size, growth * usual_size)
-        decayed_size = torch.maximum(finite_size, _DECAY * usual_size)
-        next_size = torch.where(is_spike, raised_size, decayed_size)
-        next_growth = torch.where(is_spike, growth * growth, _MAX_GROWTH)
-        self._usual[key] = (next_size, next_growth)
-        return size <= limit
-
-
-_SPIKES: WeakKeyDictionary[ErrorFeedback, Spikes] = WeakKeyDictionary()
 
 
 def _take_sample(x: torch.Tensor) -> torch.Tensor:

@@ -99,12 +99,13 @@ class Sliced(Transport):
 
     def _slice_shard(self, shard_numel: int, num_shards: int) -> list[Span]:
         """Returns spans of one shard, such that the same span of all shards makes a slice."""
-        size = max(1, _find_slice_numel(self._inner) // num_shards // SHARD_ALIGN) * SHARD_ALIGN
+        max_numel = _find_slice_numel(self._inner) // num_shards
+        size = max(1, max_numel // SHARD_ALIGN) * SHARD_ALIGN
         return [(start, min(start + size, shard_numel)) for start in range(0, shard_numel, size)]
 
 
 def _find_slice_numel(transport: Transport) -> int:
-    return SLICE_NUMEL if transport.watch is None else _ENQUEUED_SLICE_NUMEL
+    return _ENQUEUED_SLICE_NUMEL if transport.is_enqueued else SLICE_NUMEL
 
 
 def _shift(span: Span, offset: int) -> Span:

@@ -10,7 +10,8 @@ from dataclasses import dataclass
 from dance.base.tcp.connection import is_loopback, tcp_sockets
 from dance.base.tcp.meter import PathEstimate
 
-_PROBE_S, _PROBES = 3, 127  # the most that Linux allows: heartbeats decide whether a node is lost
+_PROBE_S = 3
+_PROBES = 127  # the most that Linux allows: heartbeats decide whether a node is lost
 
 
 @dataclass

@@ -11,7 +11,7 @@ import torch.distributed as dist
 from dance.distributed.bypass import bypass
 from dance.distributed.connections import link_stats, path_of
 from dance.distributed.gloo.wire import Wire
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_state, group_and_state
 from dance.distributed.hierarchy import GroupLike, hierarchies, process_group
 from dance.distributed.pairwise import neighbor_exchange
 
@@ -46,7 +46,7 @@ def policy(group: GroupLike = None, *, feedback: bool = False) -> Policy:
     """
     from dance.distributed.policies import get_auto
 
-    _, state = group_and_state(process_group(group))
+    state = get_state(process_group(group))
     return get_auto(state, feedback=feedback)
 
 
@@ -62,7 +62,7 @@ def links(group: GroupLike = None) -> dict[int, LinkMeter]:
         subgroups.extend(levels.lanes.values())
     meters = {}
     for subgroup in subgroups:
-        _, state = group_and_state(subgroup)
+        state = get_state(subgroup)
         for source, meter in _update_meters(state.wire).items():
             meter.path = path_of(subgroup)
             global_rank = dist.get_global_rank(subgroup, source)
@@ -94,22 +94,24 @@ def probe(group: GroupLike = None) -> None:
     torch_group, state = group_and_state(process_group(group))
     if state.world == 1:
         return
-    following = (state.rank + 1) % state.world
-    previous = (state.rank - 1) % state.world
+    next_rank = (state.rank + 1) % state.world
+    previous_rank = (state.rank - 1) % state.world
     for _ in range(_PROBES):
         for numel in _PROBE_NUMELS:
             sent = torch.zeros(numel, dtype=torch.float32, device="cpu")
             received = torch.empty_like(sent)
             neighbor_exchange(
-                [received], sent, [following], sources=[previous], codec="none", group=torch_group
+                [received], sent, [next_rank], sources=[previous_rank], codec="none", group=torch_group
             )
-    estimate = _update_meters(state.wire)[previous].estimate()
-    link = (0.0, 0.0) if estimate is None else (1.0 / estimate.rate_mbps, estimate.latency_s)
-    slowest = torch.tensor(link, dtype=torch.float64, device="cpu")  # seconds per 10^6 bits, and latency
+    estimate = _update_meters(state.wire)[previous_rank].estimate()
+    link = (0.0, 0.0)
+    if estimate is not None:
+        link = (1.0 / estimate.rate_mbps, estimate.latency_s)
+    slowest = torch.tensor(link, dtype=torch.float64, device="cpu")
     with bypass():
         dist.all_reduce(slowest, dist.ReduceOp.MAX, group=torch_group)
-    seconds, latency_s = slowest.tolist()
+    seconds_per_mbit, latency_s = slowest.tolist()
     for feedback in (False, True):
         auto: Any = policy(torch_group, feedback=feedback)
-        if seconds > 0.0 and auto.link_estimate() is None:
-            auto.believe(rate_mbps=1.0 / seconds, latency_s=latency_s)
+        if seconds_per_mbit > 0.0 and auto.link_estimate() is None:
+            auto.believe(rate_mbps=1.0 / seconds_per_mbit, latency_s=latency_s)

@@ -40,7 +40,7 @@ class Worker:
         with self._lock:
             self._pending += 1
             if self._thread is None:
-                arguments = (self._tasks, self._busy, self._finished)
+                arguments = (self._tasks, self._busy, self._count_finished)
                 self._thread = threading.Thread(
                     target=_run_tasks, args=arguments, name=self._name, daemon=True
                 )
@@ -91,7 +91,7 @@ class Worker:
         """Ends the thread after the submitted tasks."""
         self._tasks.put(None)
 
-    def _finished(self) -> None:
+    def _count_finished(self) -> None:
         with self._lock:
             self._pending -= 1
 
@@ -140,9 +140,9 @@ class Waiters:
         done: SimpleQueue[None] = SimpleQueue()
         for peer, task in tasks.items():
             self.submit(peer, partial(_run_and_signal, task, done))
-        return all(self._has_ended(done) for _ in tasks)
+        return all(self._wait_for_task(done) for _ in tasks)
 
-    def _has_ended(self, done: SimpleQueue[None]) -> bool:
+    def _wait_for_task(self, done: SimpleQueue[None]) -> bool:
         """Waits for the end of one more task; returns False if the group is gone first."""
         while True:
             with suppress(Empty):

@@ -9,10 +9,10 @@ class LostPeerError(PeerError, RuntimeError):
     """A peer is dead or silent. Programs written for torch catch that as a RuntimeError."""
 
 
-def lost(what: str, error: BaseException) -> str:
+def lost(operation: str, error: BaseException) -> str:
     """Returns the message for an operation that ``error`` ended; gloo then closes all connections."""
     reason = (str(error) or type(error).__name__).splitlines()[0]
-    return f"{what} did not get through ({reason}); the process group is now unusable"
+    return f"{operation} did not get through ({reason}); the process group is now unusable"
 
 
 def why_lost(error: BaseException) -> str:
@@ -31,8 +31,11 @@ def why_lost(error: BaseException) -> str:
 
 def add_reason(error: BaseException | None) -> None:
     """Adds the likely reason of a lost peer to torch's error, as a note (Python 3.11 or later)."""
-    if error is not None and (why := why_lost(error)) and hasattr(error, "add_note"):
-        error.add_note(f"dance.distributed: {why}")
+    if error is None or not hasattr(error, "add_note"):
+        return
+    causes = why_lost(error)
+    if causes:
+        error.add_note(f"dance.distributed: {causes}")
 
 
 def drains(payload_nbytes: int, numel: int) -> bool:

@@ -13,21 +13,20 @@ from dance.distributed.buffers import EncodeBuffer, ScatteredBuffer
 from dance.distributed.bypass import bypass
 from dance.distributed.request import Request
 from dance.distributed.streams import Stopwatch
-from dance.distributed.work import CallStats
+from dance.distributed.work import CallStats, Pending
 
 # One of torch's own collectives, and the tensor that it changes.
 PlainCall: TypeAlias = "tuple[Callable[..., Any], torch.Tensor]"
 
 
 class Transport:
-    """Executes one call among the ranks of a group. `execution` selects the subclass.
+    """Executes one call among the ranks of a group. `Route` selects the subclass.
 
     Attributes:
         stats: The statistics of the call, to which the transport adds its bytes and times.
         encodes: Whether buffers are encoded. Otherwise their values are sent as they are.
         works_in_spans: Whether it touches inputs and outputs a span at a time, in bounded memory.
-        watch: None if the call waits for its messages. Otherwise the call is only enqueued on a device, so
-            that the host cannot read its results, and this times its stages.
+        watch: Times the stages of a call that is enqueued. None if the call waits for its messages.
         observer: Is told each of torch's collectives that an enqueued call makes, with its tensors.
     """
 
@@ -37,7 +36,12 @@ class Transport:
     watch: Stopwatch | None = None
     observer: Callable[[partial[Any], Sequence[torch.Tensor]], None] | None = None
 
-    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Any:
+    @property
+    def is_enqueued(self) -> bool:
+        """Whether the call is only enqueued on a device, so that the host cannot read its results."""
+        return self.watch is not None
+
+    def run(self, request: Request, buffers: Sequence[EncodeBuffer], out: torch.Tensor) -> Pending | None:
         """Executes ``request`` on ``buffers``, which hold its inputs.
 
         An all-reduce leaves its results in the buffers, other collectives in the vector ``out``. Returns
@@ -57,7 +61,7 @@ class Transport:
             work.wait()
 
     def gather_number(self, number: int, /) -> list[int]:
-        """Returns a number below 2^63 from each rank, in order; only for transports without a ``watch``."""
+        """Returns a number below 2^63 from each rank, in order; only for calls that are not enqueued."""
         raise NotImplementedError
 
     def collect_error_flags(self, buffers: Sequence[EncodeBuffer]) -> torch.Tensor | None:
@@ -70,7 +74,8 @@ class Transport:
 def make_output(request: Request, buffer: EncodeBuffer, out: torch.Tensor) -> EncodeBuffer | None:
     """Returns the buffer that takes the results; None if they replace the input ``buffer``.
 
-    If that streams, ``out`` is a placeholder too, and the request's outputs are written directly.
+    If the input is not one vector in memory, ``out`` is not either, and the request's outputs are written
+    directly.
     """
     if request.outputs is None:
         return None

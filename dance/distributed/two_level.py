@@ -50,7 +50,7 @@ class TwoLevel(Transport):
         worker = self.levels.state.worker
         vectors = [buffer.values for buffer in buffers]
         if self.encodes:
-            if self.watch is not None:
+            if self.is_enqueued:
                 worker.drain()  # a site runs one call at a time
             TwoLevelCall(self.levels, request, self.inner, vectors, buffers).run(out)
             return None
@@ -99,7 +99,7 @@ class TwoLevelCall:
     @property
     def _reads_packets(self) -> bool:
         """Whether the host sees the packets, and so knows at once if one is not finite."""
-        return self.inner.encodes and self.inner.watch is None
+        return self.inner.encodes and not self.inner.is_enqueued
 
     def run(self, out: torch.Tensor) -> None:
         """Executes the call. Errors on any lane are raised at all ranks of the site."""
@@ -115,7 +115,7 @@ class TwoLevelCall:
                 self._run_collective(out)
         except _EndedTogetherError as ended:
             levels.in_call = False
-            raise ended.args[0] from ended.args[0].__cause__
+            raise ended.error from ended.error.__cause__
         levels.in_call = False
         if self._reads_packets:
             self.inner.stats.nonfinite = self._nonfinite
@@ -153,7 +153,7 @@ class TwoLevelCall:
         num_lanes = self.levels.num_lanes
         spans_by_vector: list[Sequence[Span]] = [shards(len(vector), num_lanes) for vector in self.vectors]
         for index, buffer in enumerate(self.buffers):
-            if buffer.gathers:  # it cannot be divided, so lanes take turns
+            if buffer.gathers:  # it needs each site's whole vector, so lanes take turns
                 spans = [(0, 0)] * num_lanes
                 spans[index % num_lanes] = (0, len(buffer.values))
                 spans_by_vector[index] = spans
@@ -328,8 +328,7 @@ class TwoLevelCall:
                     broadcast = partial(dist.broadcast, group_src=lane % self.levels.size)
                     broadcasts.append((broadcast, vector[start:stop].view(torch.uint8)))
 
-        rank = self.levels.sites[self.levels.site][self.levels.index]
-        status = [rank if self._errors else _NO_RANK, self._nonfinite]
+        status = [self.levels.rank if self._errors else _NO_RANK, self._nonfinite]
         failed_rank, nonfinite = self._max_over_site(status, broadcasts)
         self._nonfinite = bool(nonfinite)
         if self._errors:
@@ -345,7 +344,7 @@ class TwoLevelCall:
         Over NCCL, where reading the maxima would block, it returns just ``values``.
         """
         maxima = torch.tensor(values, dtype=torch.int64, device="cpu")
-        if self.vectors[0].is_cpu and self.inner.watch is None:
+        if self.vectors[0].is_cpu and not self.inner.is_enqueued:
             calls = [*calls, (partial(dist.all_reduce, op=dist.ReduceOp.MAX), maxima)]
         self._run_within_site(calls)
         return maxima.tolist()
@@ -360,6 +359,10 @@ class TwoLevelCall:
 
 class _EndedTogetherError(Exception):
     """Carries an error that ends a call at all ranks of a site, whose group thus stays usable."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(error)
+        self.error = error
 
 
 def _select_spans(vector: torch.Tensor, spans: Sequence[Span]) -> torch.Tensor:

@@ -22,6 +22,12 @@ class Waitable(Protocol):
     def wait(self) -> object: ...
 
 
+class Pending(Waitable, Protocol):
+    """A `Work`, of dance or torch."""
+
+    def get_future(self) -> torch.futures.Future[list[torch.Tensor]]: ...
+
+
 class WaitTimeoutError(TimeoutError, RuntimeError):
     """`Work.wait` has timed out. It is a RuntimeError too, as in torch."""
 
@@ -49,10 +55,10 @@ class Work:
         timeout applies. For CUDA tensors the current stream waits; the host only for ``nonfinite="raise"``.
         """
         timeout_s = timeout.total_seconds() if timeout else None  # as in torch, zero means none
-        if not self._has_ended() and not self._block(timeout_s):
+        if not self._has_ended() and not self._wait_until_done(timeout_s):
             collective = self._stats.collective
             raise WaitTimeoutError(f"{collective}: not done within {timeout}; wait again, or longer")
-        self._order_stream()
+        self._make_stream_wait()
         if (error := self._find_error()) is not None:
             raise copy_of(error)
         return True
@@ -61,11 +67,13 @@ class Work:
         """The callbacks of the future see the end first, so that they may call `wait`."""
         return self._is_done or self._finishing_thread == threading.get_ident()
 
-    def _block(self, timeout_s: float | None) -> bool:
+    def _wait_until_done(self, timeout_s: float | None) -> bool:
         with self._lock:
             if self._is_done:
                 return True
-            done = self._done = self._done or threading.Event()
+            if self._done is None:
+                self._done = threading.Event()
+            done = self._done
         return done.wait(timeout_s)
 
     def _find_error(self) -> BaseException | None:
@@ -79,7 +87,7 @@ class Work:
             self.check = None
         return self._error
 
-    def _order_stream(self) -> None:
+    def _make_stream_wait(self) -> None:
         """Makes the current stream of the tensors' GPU wait for the results."""
         if self._event is not None:
             self._event.wait(torch.cuda.current_stream(self._tensors[0].device))
@@ -102,7 +110,7 @@ class Work:
 
     def synchronize(self) -> None:
         """Makes the current CUDA stream wait for a collective that is done or enqueued."""
-        self._order_stream()
+        self._make_stream_wait()
 
     def exception(self) -> BaseException | None:
         """Returns the error of the collective, or None."""
@@ -111,15 +119,16 @@ class Work:
     def get_future(self) -> torch.futures.Future[list[torch.Tensor]]:
         """Returns a future of the list of result tensors; always the same one."""
         with self._lock:
-            late = self._future is None and self._finishing_thread is not None
+            # `finish` completes only a future that exists by then.
+            has_missed_finish = self._future is None and self._finishing_thread is not None
             if self._future is None:
                 devices: list[Any] = sorted(
                     {tensor.device.index for tensor in self._tensors if tensor.is_cuda}
                 )
                 self._future = torch.futures.Future(devices=devices or None)
             future = self._future
-        if late:
-            self._complete(future)
+        if has_missed_finish:
+            self._complete_future(future)
         return future
 
     def stats(self) -> CallStats:
@@ -137,20 +146,20 @@ class Work:
             future = self._future
         try:
             if future is not None:
-                self._complete(future)
+                self._complete_future(future)
         finally:
             with self._lock:
                 self._is_done = True
                 if self._done is not None:
                     self._done.set()
 
-    def _complete(self, future: torch.futures.Future[list[torch.Tensor]]) -> None:
+    def _complete_future(self, future: torch.futures.Future[list[torch.Tensor]]) -> None:
         if self._find_error() is not None:
             # The future lives in C++, where the garbage collector cannot find a reference cycle.
             torch._C.Future._set_unwrap_func(future, _raise_copy)
             future.set_result(self._error)  # type: ignore[arg-type]
             return
-        self._order_stream()  # the future records an event of that stream
+        self._make_stream_wait()  # the future records an event of that stream
         future.set_result(self._tensors)
 
 
@@ -179,6 +188,7 @@ def _raise_copy(error: BaseException) -> None:
 
 
 def _forget_frames(error: BaseException | None) -> None:
+    """Drops the tracebacks of an error and its causes, which would keep the process group alive."""
     while error is not None:
         error.__traceback__ = None
         error = error.__cause__ or error.__context__

@@ -102,7 +102,7 @@ class StreamedMean:
         with self._state.beside(device):
             self._execution = Execution(self._request, self._state, self._levels)
         self.stream = None
-        if self._execution.over_wire and device.type == "cuda":
+        if self._execution.route.over_gloo and device.type == "cuda":
             self.stream = self._state.worker_side.stream_of(device)
             if self._is_sharded:  # no sum within the site needs the floats on the host
                 self._execution.device = coding_device(device)
@@ -138,7 +138,7 @@ class StreamedMean:
 
     def _choose_buffer_numel(self, message_numel: int) -> int:
         """Returns the size of buffers, which shapes the messages and so is the same at all ranks."""
-        if not self._execution.over_wire:
+        if not self._execution.route.over_gloo:
             return GPU_SPAN_NUMEL
         if self._request.star:
             numel = max(message_numel // _STAR_BUFFERS, _MIN_STAR_NUMEL)
@@ -163,7 +163,7 @@ class StreamedMean:
         call = self._state.next_call(self._request, ())._replace(mean=not self._adds_within_site)
         if self.stream is not None and self.device.type == "cpu":
             body = partial(self._run_staged, buffers, note)
-        elif execution.over_wire:
+        elif execution.route.over_gloo:
             body = partial(self._run_over_gloo, buffers, note)
         else:
             execution.work.check = execution.stats.found_nonfinite  # completes the statistics

@@ -6,6 +6,8 @@ header. One operation that times out closes all connections of the group, so a t
 used to poll. A send does not complete before its receive is posted, and ``is_completed`` stays False until
 ``wait``. Every message of a group has its own tags, so a message that a faulty peer left unreceived is never
 taken for a later one.
+
+A *phase* is one call of `deliver` or `any`, which all nodes make together.
 """
 
 from __future__ import annotations
@@ -96,7 +98,7 @@ class ProcessGroupExchange:
             raise ValueError(f"exchange: expected timeout_s above 0, got {timeout_s}")
         if dist.get_rank(group) < 0:
             raise ValueError("exchange: this process is not a member of the group; make one in members only")
-        self._given_timeout_s = timeout_s
+        self._requested_timeout_s = timeout_s
         self._members = members
         self._deadline_s = math.inf  # of this phase
         self.counts = Traffic()
@@ -116,7 +118,7 @@ class ProcessGroupExchange:
         """Makes a copy, or pickle, a new exchange over the default group of its process."""
         default_twin = _TWINS.get(default_group()) if dist.is_initialized() else None
         check_group(None if self._group is default_twin else self._group, "exchange")
-        return partial(ProcessGroupExchange, timeout_s=self._given_timeout_s), ()
+        return partial(ProcessGroupExchange, timeout_s=self._requested_timeout_s), ()
 
     def continue_in(self, group: dist.ProcessGroup, nodes: Sequence[int], num_nodes: int) -> None:
         """Continues over a group whose ranks are ``nodes`` of ``num_nodes``; counts and meters stay."""

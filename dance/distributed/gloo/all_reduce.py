@@ -8,6 +8,10 @@ needs that place.
 Both work in chunks (`dance.plan.chunks`): while one is on the wire the next is encoded, and a chunk that has
 arrived from all ranks is added up while others still arrive. A large call is divided into windows that
 reuse one piece of memory for their packets, at the cost of two round trips each.
+
+A window consists of *rows*. A row has a *part* for each rank: the chunks that this rank adds up, which reach
+it in one message from each peer. The parts of a *sharded* (two-shot) row differ; otherwise all are the same.
+The *stager* moves packets between a GPU and the messages.
 """
 
 from __future__ import annotations

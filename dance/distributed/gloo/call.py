@@ -50,7 +50,7 @@ class WireCall:
         stats: CallStats,
         nonfinite: str,
         *,
-        meters: bool = True,
+        must_measure: bool = True,
         eager: bool = False,
     ) -> None:
         if wire.broken is not None:
@@ -60,7 +60,9 @@ class WireCall:
         self._raises_nonfinite = nonfinite == "raise"
         self._identity = CallIdentity(call, is_eager=eager)
         self._checker = Checker(self._identity)
-        self.sender = Sender(wire, self._identity, self._checker, stats, always_announces=meters or eager)
+        self.sender = Sender(
+            wire, self._identity, self._checker, stats, always_announces=must_measure or eager
+        )
         self.receiver = Receiver(wire, self._identity, self._checker, self.sender)
         self.decode_times_s: list[float] = []  # several threads append
         self._is_in_flight = False

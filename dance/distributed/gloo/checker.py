@@ -1,4 +1,8 @@
-"""`Checker`: validates what the peers of one call send, and collects their flags and errors."""
+"""`Checker`: validates what the peers of one call send, and collects their flags and errors.
+
+The `round` field of a header holds the bits that identify the call, and two flags: `NONFINITE` if an input
+held NaN or infinity, and `REFUSED` if the sender has refused a packet.
+"""
 
 from __future__ import annotations
 

@@ -7,6 +7,7 @@ ranks exchange their whole tensors, in one.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 import torch
@@ -46,8 +47,8 @@ def view_as_bytes(vector: torch.Tensor) -> torch.Tensor:
 
 def _split_as_ring(values: torch.Tensor, world: int) -> list[torch.Tensor]:
     """Returns the shard that each rank owns in gloo's ring; the last ones may be empty."""
-    segments_per_rank = max(2, -(-values.nbytes // (_SEGMENT_NBYTES * world)))
-    segment_numel = -(-values.numel() // (segments_per_rank * world))
+    segments_per_rank = max(2, math.ceil(values.nbytes / (_SEGMENT_NBYTES * world)))
+    segment_numel = math.ceil(values.numel() / (segments_per_rank * world))
     shard_numel = segments_per_rank * segment_numel
     return [values[rank * shard_numel : (rank + 1) * shard_numel] for rank in range(world)]
 
@@ -69,10 +70,8 @@ class ExactReduction:
         self._is_sharded = wire.world > 2
         self._shards = _split_as_ring(self._values, wire.world) if self._is_sharded else [self._values] * 2
         self._parts = {peer: torch.empty_like(self._shards[wire.rank]) for peer in wire.peers}
-        self._transfers: tuple[list[tuple[dist.Work, int]], ...] = (
-            [],
-            [],
-        )  # by phase: gloo's work and the peer
+        # For the phase of parts and that of results: gloo's works, each with its peer.
+        self._transfers: list[list[tuple[dist.Work, int]]] = [[], []]
         self._error: BaseException | None = None
 
     def start(self, *, wait: bool) -> None:

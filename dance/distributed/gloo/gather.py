@@ -2,6 +2,9 @@
 
 A large call is divided into windows that reuse their memory. Window w holds the same numbers of chunks for
 every pair of ranks, so that a rank need not know how much the others send to each other.
+
+A *span* is a range of elements, and a *chunk* is a span that is sent as one packet. The *stager* moves
+packets between a GPU and the messages.
 """
 
 from __future__ import annotations
@@ -19,6 +22,8 @@ from dance.distributed.gloo.receiver import Incoming
 from dance.distributed.gloo.stager import make_stager
 from dance.distributed.request import Request
 from dance.plan import CHUNK_NUMEL, Span, chunks
+
+_ONLY_PHASE = 0
 
 
 @dataclass
@@ -115,7 +120,8 @@ class Gather:
     def _start_window(self) -> None:
         for source, spans in self._incoming.items():
             for index, span in enumerate(spans[self._window.start : self._window.stop]):
-                self._call.receiver.expect(source, 0, index, self._find_layout(span))
+                self._call.receiver.expect(source, _ONLY_PHASE, index, self._find_layout(span))
+        # In the first window, the ranks that are no targets get an empty header to compare their calls.
         targets = None
         if self._involves_all_ranks and self._window.start == 0:
             targets = [peer for transfer in self._transfers if transfer.spans for peer in transfer.targets]
@@ -151,7 +157,9 @@ class Gather:
 
     def _send(self, chunk: _EncodedChunk) -> None:
         is_only = self._involves_all_ranks and len(chunk.transfer.spans) == 1  # `probe` times all messages
-        self._call.sender.send(chunk.message, chunk.transfer.targets, 0, chunk.index, is_only=is_only)
+        self._call.sender.send(
+            chunk.message, chunk.transfer.targets, _ONLY_PHASE, chunk.index, is_only=is_only
+        )
 
     def _store_local_chunk(self, chunk: _EncodedChunk) -> None:
         """Gives this rank what the others decode. The source of a lossless broadcast has that already."""
@@ -177,5 +185,5 @@ class Gather:
 
     def _decode(self, packet: Packet, output_span: Span) -> None:
         start_s = time.perf_counter()
-        self._output.store_sum(output_span, [packet], 1)
+        self._output.store_sum(output_span, [packet], divisor=1)
         self._call.decode_times_s.append(time.perf_counter() - start_s)

@@ -1,4 +1,11 @@
-"""`Receiver`: receives and times the messages of one call. `call` describes the protocol."""
+"""`Receiver`: receives and times the messages of one call. `call` describes the protocol.
+
+A call has one or two *phases*, and a large one is divided into *windows* that reuse their memory. The first
+message of a phase is *announced*: its header is sent alone, so that the receiver can check it before it
+accepts the rest. A small message that repeats an earlier one may be sent *whole* instead. In an *eager* call,
+between distant ranks, payloads do not wait for that check. A rank without data for a peer sends an *empty*
+header.
+"""
 
 from __future__ import annotations
 
@@ -165,7 +172,10 @@ class Receiver:
         num_receives = 0
         for messages in self._expected.values():
             for message in messages:
-                num_receives += message.is_announced + (message.payload_work is not None)
+                if message.is_announced:
+                    num_receives += 1
+                if message.payload_work is not None:
+                    num_receives += 1
         return RECEIVE_FRAMING_NBYTES * num_receives
 
     def abandon(self, failure: PeerError) -> None:
@@ -211,6 +221,7 @@ class Receiver:
             self._notify()
 
     def _receive_messages(self, source: int, messages: Sequence[Incoming]) -> None:
+        """Waits for the messages of ``source`` in order, and times, checks and delivers each one."""
         phase_start_s = 0.0
         phase_nbytes = 0
         for position, message in enumerate(messages):
@@ -229,7 +240,9 @@ class Receiver:
             if message.payload_work is not None:
                 self._wait_for_payload(message.payload_work, source)
                 if position > 0:
-                    message.nbytes = message.inbox.filled_nbytes() - HEADER_NBYTES * message.is_announced
+                    message.nbytes = message.inbox.filled_nbytes()
+                    if message.is_announced:
+                        message.nbytes -= HEADER_NBYTES
                 phase_nbytes += message.nbytes
                 ends_phase = message is messages[-1] or messages[position + 1].is_announced
                 self._record_timing(message, phase_start_s, phase_nbytes, ends_phase)
@@ -335,7 +348,8 @@ class Receiver:
             key = (message.phase, message.index)
             with self._lock:
                 self._num_accepting -= 1
-                self._num_arrived[key] = self._num_arrived.get(key, 0) + is_accepted
+                if is_accepted:
+                    self._num_arrived[key] = self._num_arrived.get(key, 0) + 1
                 self._notify()
         return True
 

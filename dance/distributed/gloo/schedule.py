@@ -1,6 +1,10 @@
 """The schedule of an all-reduce: which spans share a message, and which rank adds them up.
 
 It depends only on codecs and sizes, so it is the same at all ranks, and a repeated call finds it in a cache.
+
+A *span* is a range of elements. A large call runs in *windows*, each of which fits into the *arenas*, the
+memory that is reused for messages. In a *two-shot* all-reduce each rank adds up one shard and sends the sum
+to all; in a *star*, rank 0 owns the only shard.
 """
 
 from __future__ import annotations
@@ -87,9 +91,11 @@ def schedule(
             spans = [(rank * shard_numel, (rank + 1) * shard_numel) for rank in range(world)]
             sharded_chunks += _split_into_chunks(index, vector, spans)
         elif numel and not gathers and two_shot(codec, numel, world, DTYPES[dtype], two_hops=two_hops):
-            if adds_again(codec, world):
+            if adds_again(codec, world):  # a sparse codec divides its bytes between both hops
                 codec = for_two_hops(codec, world)
-            spans = [(0, numel)] + [(numel, numel)] * (world - 1) if star else list(shards(numel, world))
+            spans = list(shards(numel, world))
+            if star:
+                spans = [(0, numel)] + [(numel, numel)] * (world - 1)
             sharded_chunks += _split_into_chunks(index, vector._replace(codec=codec), spans)
         elif numel:
             whole_chunks += _split_into_chunks(index, vector, [(0, numel)])

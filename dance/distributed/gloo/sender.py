@@ -1,4 +1,11 @@
-"""`Sender`: sends the messages of one call without waiting. `call` describes the protocol."""
+"""`Sender`: sends the messages of one call without waiting. `call` describes the protocol.
+
+A call has one or two *phases*, and a large one is divided into *windows* that reuse their memory. The first
+message of a phase is *announced*: its header is sent alone, so that the receiver can check it before it
+accepts the rest. A small message that repeats an earlier one may be sent *whole* instead. In an *eager* call,
+between distant ranks, payloads do not wait for that check. A rank without data for a peer sends an *empty*
+header.
+"""
 
 from __future__ import annotations
 
@@ -62,7 +69,7 @@ class Sender:
         data = self._finalize(message)
         num_bytes = data.numel()
         message.times_sent += 1
-        can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and data is message.buffer
+        can_go_whole = is_only and num_bytes <= WHOLE_NBYTES and message.layout.is_fixed
         must_announce = self._always_announces or message.times_sent % _ANNOUNCE_EVERY == 1
         for target in targets:
             if can_go_whole and not must_announce:

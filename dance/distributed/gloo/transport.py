@@ -1,9 +1,15 @@
-"""`Gloo`: executes a request in packets."""
+"""`Gloo`: executes a request in packets.
+
+The *wire* is this rank's end of the gloo group. A *channel* is another wire over the same connections, with
+its own memory and thread. Between *distant* ranks, whose round trips are long, reductions are *eager*:
+payloads do not wait until their headers were checked.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
+from functools import partial
 
 import torch
 import torch.distributed as dist
@@ -13,7 +19,7 @@ from dance.distributed.gloo.all_reduce import AllReduce
 from dance.distributed.gloo.call import WireCall
 from dance.distributed.gloo.gather import Gather
 from dance.distributed.gloo.wire import Wire
-from dance.distributed.group import group_and_state
+from dance.distributed.group import get_state
 from dance.distributed.request import CallId, Request
 from dance.distributed.transport import Transport, make_output
 from dance.distributed.work import CallStats
@@ -22,19 +28,19 @@ from dance.distributed.work import CallStats
 class Gloo(Transport):
     """Sends and receives packets, and returns when all have arrived. It holds no reference to the group.
 
-    ``meters``: whether the call must measure its time on the wire, even if it repeats an earlier one.
+    With ``must_measure`` the call is timed on the wire, even if it repeats an earlier one.
     """
 
     works_in_spans = True
 
-    def __init__(self, wire: Wire, call: CallId, stats: CallStats, *, meters: bool = False) -> None:
+    def __init__(self, wire: Wire, call: CallId, stats: CallStats, *, must_measure: bool = False) -> None:
         self._wire = wire
         self._call = call
         self.stats = stats
-        self._meters = meters
+        self._must_measure = must_measure
 
     def over(self, group: dist.ProcessGroup) -> Gloo:
-        return Gloo(group_and_state(group)[1].wire, self._call, self.stats, meters=self._meters)
+        return Gloo(get_state(group).wire, self._call, self.stats, must_measure=self._must_measure)
 
     def run_on_channel(self, body: Callable[[Transport], object]) -> Future[object]:
         """Calls ``body`` in another thread, with a transport that does not wait for earlier calls."""
@@ -44,7 +50,7 @@ class Gloo(Transport):
         def task() -> None:
             wire.broken = wire.broken or self._wire.broken
             try:
-                future.set_result(body(Gloo(wire, self._call, self.stats, meters=self._meters)))
+                future.set_result(body(Gloo(wire, self._call, self.stats, must_measure=self._must_measure)))
             except BaseException as error:
                 self._wire.broken = self._wire.broken or wire.broken
                 future.set_exception(error)
@@ -56,7 +62,9 @@ class Gloo(Transport):
         self._wire.update_timeout(request.timeout_s)
         eager = request.op is not None and self._wire.is_distant
         call_id = _with_sizes(self._call, request, buffers) if eager else self._call
-        call = WireCall(self._wire, call_id, self.stats, request.nonfinite, meters=self._meters, eager=eager)
+        call = WireCall(
+            self._wire, call_id, self.stats, request.nonfinite, must_measure=self._must_measure, eager=eager
+        )
         output = make_output(request, buffers[0], out)
         if request.op is None:
             Gather(call, request, buffers[0], output or buffers[0]).run()
@@ -64,8 +72,10 @@ class Gloo(Transport):
             AllReduce(call, request, buffers, output).run()
 
     def gather_number(self, number: int) -> list[int]:
-        call = WireCall(self._wire, self._call, self.stats, "zero")
-        call.run(lambda: call.start(lambda message: None, [], number), ())
+        """Exchanges ``number`` in headers without payloads, and records which rank came last."""
+        call = WireCall(self._wire, self._call, self.stats, nonfinite="zero")
+        send_headers = partial(call.start, accept=lambda message: None, targets=[], number=number)
+        call.run(send_headers, buffers=())
         waits_s = call.receiver.number_waits_s
         self.stats.late_s += sum(waits_s.values())
         self.stats.late_rank = max(waits_s, key=waits_s.__getitem__, default=None)
@@ -77,6 +87,6 @@ def _with_sizes(call: CallId, request: Request, buffers: Sequence[EncodeBuffer])
     sizes: list[object] = [request.two_hops, request.star, request.window_nbytes]
     for buffer in buffers:
         numel = buffer.values.numel()
-        payload_nbytes = buffer.codec.layout(numel, buffer.dtype)[1]
+        _, payload_nbytes, _ = buffer.codec.layout(numel, buffer.dtype)
         sizes.append((buffer.codec.name, numel, payload_nbytes))
     return call._replace(keys=(*call.keys, repr(sizes)))

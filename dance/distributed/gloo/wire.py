@@ -89,31 +89,35 @@ class Wire:
         except RuntimeError as error:
             raise self.fail(f"rank {peer}", error) from error
 
-    def wait(self, work: dist.Work, deadline_s: float, collective: str, what: str, peer: int) -> None:
+    def wait(self, work: dist.Work, deadline_s: float, collective: str, operation: str, peer: int) -> None:
         """Waits for ``work``; PeerError after a timeout or a lost peer, which make the group unusable."""
         try:
             # At least 1 ms, because gloo reads a timeout of 0 as no timeout.
             work.wait(timedelta(0, max(0.001, deadline_s - time.monotonic())))
         except RuntimeError as error:
-            raise self.fail(f"{collective}: {what} rank {peer}", error) from error
+            raise self.fail(f"{collective}: {operation} rank {peer}", error) from error
 
-    def wait_for_message(self, work: dist.Work, collective: str, what: str, peer: int) -> None:
+    def wait_for_message(self, work: dist.Work, collective: str, operation: str, peer: int) -> None:
         """Waits with the group's whole timeout: as in gloo, that bounds each message and not the call."""
-        self.wait(work, time.monotonic() + self.timeout_s, collective, what, peer)
+        self.wait(work, time.monotonic() + self.timeout_s, collective, operation, peer)
 
     def fail_as_ended(self, collective: str) -> PeerError:
         """Returns the error of a call whose group was destroyed while threads waited in gloo."""
         return self.fail(collective, RuntimeError("the process group has ended"))
 
-    def fail(self, what: str, error: BaseException) -> PeerError:
+    def fail(self, operation: str, error: BaseException) -> PeerError:
         """Marks the group as unusable because of ``error``; returns the error to raise."""
         if self.broken is None:
-            why = why_lost(error)
-            self.broken = lost(what, error) + (f"; {why}" if why else "")
+            message = lost(operation, error)
+            causes = why_lost(error)
+            self.broken = f"{message}; {causes}" if causes else message
         return LostPeerError(self.broken)
 
     def keep(self, number: int, resources: Sequence[object]) -> None:
-        """Keeps works and buffers of call ``number`` forever; after 16 such calls the group is unusable."""
+        """Keeps the works and buffers of the failed call ``number`` forever, because gloo may still use them.
+
+        Later calls get new memory. After 16 such calls the group is unusable.
+        """
         self.receiving.forget()
         self.openings = defaultdict(OpeningBuffer)
         self._kept.setdefault(number, []).extend(resources)

@@ -5,6 +5,8 @@ heartbeats     heartbeats in the store, written and read by a thread
 arrivals       data received from a node whose heartbeats are late
 watch          idle connections that show at once when a process ends
 generation     the membership, decided by one compare_set in the store
+liveness       which processes count as alive
+proposal       whom the next generation waits for, and whom it leaves out
 connection     separate connections to the store
 interface      the network interface on which groups listen
 spares         stores that replace a lost one

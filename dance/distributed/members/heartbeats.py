@@ -9,6 +9,8 @@ Each process has a number N, drawn from the counter "starts". The other keys in 
     last/N      its final heartbeat, written by a peer that has seen it end
     called      "GENERATION REASON": the latest generation that a member has requested
     expelled    the nodes that the next generation must leave out, as JSON
+
+A *generation* is the membership from one regrouping to the next.
 """
 
 from __future__ import annotations
@@ -29,11 +31,11 @@ from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.sockets import NETWORK
 from dance.distributed.torch_internals import Store
 
-_PER_TIMEOUT = 10  # heartbeats per timeout
+_HEARTBEATS_PER_TIMEOUT = 10  # heartbeats per timeout
 _CUT_OFF = 1.5  # timeouts without an answer: by then the others have dropped a node that is cut off
 _CONNECTS_PER_TIMEOUT = 5  # while the store does not answer
 _SPARE_AFTER = 2  # intervals without an answer, after which heartbeats use the spare connection
-_UNHEARD = 3  # missed heartbeats, after which received data counts instead
+_MAX_MISSED = 3  # missed heartbeats, after which received data counts instead
 _LONG_CUT_OFF = 12.0  # replaces _CUT_OFF while packets still arrive from other machines
 # A closed connection means that a process has ended, unless two more heartbeats arrive: then it was reset.
 # Both ends then send them every _HURRIED_S, and wait _DOUBT_S for them.
@@ -64,10 +66,10 @@ class Process:
     def has_ended(self) -> bool:
         return time.monotonic() > self.closed_s + _DOUBT_S
 
-    def record_heartbeat(self, heartbeat: bytes, asked_s: float) -> None:
-        """Records a new heartbeat, read by a store request that was sent at ``asked_s``."""
+    def record_heartbeat(self, heartbeat: bytes, request_sent_s: float) -> None:
+        """Records a new heartbeat, read by a store request that was sent at ``request_sent_s``."""
         self.silent_s = 0.0
-        if asked_s > self.closed_s:
+        if request_sent_s > self.closed_s:
             self.heartbeats_since_close += 1
         if self.heartbeats_since_close >= _PROOF_OF_LIFE:
             self.closed_s = math.inf
@@ -97,7 +99,7 @@ class Heartbeats:
     @without_store_logging()
     def __init__(self, meeting: Meeting, node: int, timeout_s: float, changed: Callable[[], None]) -> None:
         self._meeting = meeting
-        self._interval_s = timeout_s / _PER_TIMEOUT
+        self._interval_s = timeout_s / _HEARTBEATS_PER_TIMEOUT
         self._timeout_s = timeout_s
         self._on_change = changed
         self._count = 0
@@ -206,9 +208,9 @@ class Heartbeats:
                     self._send_heartbeat(store)
                     if threading.current_thread() is not self._heartbeat_thread:
                         return
-                    asked_s = time.monotonic()
+                    request_sent_s = time.monotonic()
                     self._read(store)
-                answer_s = time.monotonic() - asked_s
+                answer_s = time.monotonic() - request_sent_s
             except RuntimeError:
                 if threading.current_thread() is not self._heartbeat_thread:
                     return
@@ -266,7 +268,7 @@ class Heartbeats:
         """
         while True:
             processes = dict(self.processes)
-            asked_s = time.monotonic()
+            request_sent_s = time.monotonic()
             keys = ["starts", generation.KEY, "called"]
             for number in processes:
                 keys += [f"sign/{number}", f"ready/{number}"]
@@ -288,7 +290,7 @@ class Heartbeats:
                 process.silent_s += elapsed_s
             else:
                 new_heartbeats.append(heartbeat)
-                process.record_heartbeat(heartbeat, asked_s)
+                process.record_heartbeat(heartbeat, request_sent_s)
             process.record_ready(values[f"ready/{number}"])
         self._credit_data(processes, new_heartbeats)
         for number, process in processes.items():
@@ -324,7 +326,10 @@ class Heartbeats:
         self._data_silences_s = self._measure_data_silences(processes)
         silences = list(self._data_silences_s.items())
         for heartbeat in heartbeats:
-            for report in heartbeat.split()[3:]:
+            if heartbeat == b"left":
+                continue
+            _count, _patience_s, _slow_s, *reports = heartbeat.split()
+            for report in reports:
                 number_text, seconds_text = report.split(b":")
                 silences.append((int(number_text), float(seconds_text)))
         for number, silent_s in silences:
@@ -336,7 +341,7 @@ class Heartbeats:
 
         Not for processes that share a machine, because the sender of the data is then unknown.
         """
-        late_s = _UNHEARD * self._interval_s
+        late_s = _MAX_MISSED * self._interval_s
         late_numbers = [number for number, process in processes.items() if process.silent_s >= late_s]
         if not late_numbers:
             return {}

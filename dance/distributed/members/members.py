@@ -1,4 +1,9 @@
-"""Membership of a run: tracks live and lost nodes, and forms new process groups of the live ones."""
+"""Membership of a run: tracks live and lost nodes, and forms new process groups of the live ones.
+
+A *generation* is the membership from one regrouping to the next. Its ``starts`` map each node to the number
+of its process, which changes when the node is restarted. The *meeting* is the part of the store in which the
+nodes agree on it. A member that wants a new generation writes its number to the key "called".
+"""
 
 from __future__ import annotations
 
@@ -20,8 +25,10 @@ from dance.distributed import lifetime
 from dance.distributed.members import generation
 from dance.distributed.members.connection import Meeting, Notes
 from dance.distributed.members.generation import Generation
-from dance.distributed.members.heartbeats import Heartbeats, Process, read_ready, write_ready
+from dance.distributed.members.heartbeats import Heartbeats, write_ready
 from dance.distributed.members.interface import NO_ROUTE, choose_interface
+from dance.distributed.members.liveness import Liveness
+from dance.distributed.members.proposal import Expulsion, Proposer
 from dance.distributed.members.store_logging import without_store_logging
 from dance.distributed.members.watch import Watch
 from dance.distributed.sockets import NETWORK, keep_alive
@@ -32,9 +39,6 @@ _LOG = logging.getLogger("dance.members")
 _MAX_POLL_S = 1.0  # between calls of `unless`, and at most between polls of the store
 _POLL_S = 0.01
 _RETRY_S = 0.5  # between tries to reach the store
-_GRACE_S = 1.0  # after a process has ended, in which others may finish with the data that it has sent
-_WAITING_S = 1.0  # how long members wait for a node that has asked to join but is not ready yet
-_EXPECTED = 2.0  # timeouts for which nodes wait for each other at a restarted store
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,14 +68,6 @@ class _Attempt:
     group: Group | None = None
     error: Exception | None = None
     is_abandoned: bool = False
-
-
-@dataclass(frozen=True)
-class _Expulsion:
-    """The nodes to leave out ``after`` the generation of that number, with the ``reasons``."""
-
-    after: int
-    reasons: dict[int, str]
 
 
 class Members:
@@ -127,7 +123,7 @@ class Members:
         self._outage = ""  # why, if the store was silent
         self._watch: Watch | None = None
         self._store: Store | None = None  # the connection on which nodes regroup
-        self._expulsion = _Expulsion(after=-1, reasons={})
+        self._expulsion = Expulsion(after=-1, reasons={})
         self._heartbeats = Heartbeats(self._meeting, node, timeout_s, self._check_group)
         atexit.register(self.close)  # threads must not wake up in an interpreter that is gone
         self.joins = joins or self._heartbeats.generation.number > 0
@@ -151,12 +147,11 @@ class Members:
 
     def alive(self) -> tuple[int, ...]:
         """Returns the live nodes, including this one and those that wait to join."""
-        return tuple(sorted(process.node for process in self._find_live_processes().values()))
+        return tuple(sorted(process.node for process in self._liveness.find_live_processes().values()))
 
     def lost(self) -> dict[int, str]:
         """Returns the nodes that the current group has lost, and the reasons."""
-        reasons = {node: self._loss_reason(number) for node, number in self._generation.starts.items()}
-        return {node: reason for node, reason in reasons.items() if reason}
+        return self._liveness.find_lost_nodes()
 
     def is_cut_off(self) -> bool:
         """Returns whether the store has long been silent: its host is lost, or this node is cut off."""
@@ -172,15 +167,7 @@ class Members:
 
     def waiting(self) -> tuple[int, ...]:
         """Returns the nodes that ask to join or to return; the next `regroup` admits them."""
-        latest = self._heartbeats.generation
-        if latest.number < self._generation.number:  # the heartbeats have not read it yet
-            latest = self._generation
-        nodes = []
-        for number, process in self._find_live_processes().items():
-            is_member = latest.starts.get(process.node) == number
-            if process.ready > latest.number and not is_member:
-                nodes.append(process.node)
-        return tuple(sorted(nodes))
+        return self._liveness.find_waiting_nodes()
 
     def regroup(
         self,
@@ -225,7 +212,7 @@ class Members:
 
         Each is told its entry in ``reasons``, and rejoins as a node that lacks the model.
         """
-        self._expulsion = _Expulsion(after=self._generation.number, reasons=dict(reasons))
+        self._expulsion = Expulsion(after=self._generation.number, reasons=dict(reasons))
 
     def explain(self, error: BaseException) -> PeerError:
         """Converts the ``error`` of an operation of the current group into one that names the lost node.
@@ -255,7 +242,7 @@ class Members:
 
     def slowest_s(self) -> float:
         """Returns the longest duration that a node of the current group has reported with `tell_slow`."""
-        durations_s = [process.slow_s for process in self._list_group_processes()]
+        durations_s = [process.slow_s for process in self._liveness.list_group_processes()]
         return max([self._heartbeats.slow_s, *durations_s])
 
     def end_group(self) -> None:
@@ -279,6 +266,10 @@ class Members:
 
     # ---------------------------------------------------------------------------------------------- liveness
 
+    @property
+    def _liveness(self) -> Liveness:
+        return Liveness(self.node, self._generation, self._heartbeats, self._timeout_s)
+
     def _find_cause(self) -> str:
         """Returns why the current group has failed, or "" if that is not known yet."""
         heartbeats = self._heartbeats
@@ -286,54 +277,23 @@ class Members:
             return losses
         if reason := heartbeats.generation.left_out.get(self.node):
             return f"the others went on without node {self.node}: {reason}; regroup to return"
-        if heartbeats.called > self._generation.number and not self._has_suspect():
+        if heartbeats.called > self._generation.number and not self._liveness.has_suspect():
             return (
                 heartbeats.reason
-                or self._describe_resets()
+                or self._liveness.describe_resets()
                 or "other nodes have left the group to form a new one"
             )
-        if resets := self._describe_resets():
+        if resets := self._liveness.describe_resets():
             return resets
         if outage := heartbeats.describe_outage() or self._outage:
             return f"node {self.node} is cut off, or the store's host is gone: {outage}"
         return ""
-
-    def _find_live_processes(self) -> dict[int, Process]:
-        processes = self._heartbeats.processes
-        return {number: process for number, process in processes.items() if not self._loss_reason(number)}
 
     def _describe_losses(self) -> str:
         reasons = self.lost()
         if self._expulsion.after == self._generation.number:
             reasons |= self._expulsion.reasons
         return "; ".join(f"node {node} is lost: {reason}" for node, reason in reasons.items())
-
-    def _list_group_processes(self) -> list[Process]:
-        """Returns the processes of the current group, except those that a restart has replaced."""
-        processes = self._heartbeats.processes
-        return [processes[number] for number in self._generation.starts.values() if number in processes]
-
-    def _has_suspect(self) -> bool:
-        """Returns whether a connection has closed, and it is not yet known if its process is alive."""
-        return any(
-            process.closed_s < math.inf and not process.has_ended for process in self._list_group_processes()
-        )
-
-    def _describe_resets(self) -> str:
-        nodes = (process.node for process in self._list_group_processes() if process.was_reset)
-        return "; ".join(f"the connection between nodes {self.node} and {node} was reset" for node in nodes)
-
-    def _loss_reason(self, number: int) -> str:
-        """Returns why the process ``number`` is lost, "" if it is not."""
-        process = self._heartbeats.processes.get(number)
-        if number in self._heartbeats.replaced or (process is not None and process.has_ended):
-            return "its process has ended"  # "replaced": a newer process of the node has started
-        if process is None or number == self._heartbeats.number:
-            return ""
-        if process.has_left:
-            return "it has left"
-        limit_s = max(self._timeout_s, process.patience_s)
-        return f"no heartbeat for {process.silent_s:.1f} s" if process.silent_s >= limit_s else ""
 
     def _check_group(self) -> None:
         """Interrupts the current group if it has become unusable. Called on background threads."""
@@ -342,25 +302,12 @@ class Members:
                 return
             heartbeats = self._heartbeats
             is_outdated = max(heartbeats.called, heartbeats.generation.number) > self._generation.number
-            is_blocked = any(self._may_block(number) for number in self._generation.starts.values())
+            is_blocked = any(self._liveness.may_block(number) for number in self._generation.starts.values())
             outage = heartbeats.describe_outage()
-            if is_outdated or is_blocked or outage or self._describe_resets():
+            if is_outdated or is_blocked or outage or self._liveness.describe_resets():
                 self._is_over = True
                 self._outage = outage or ""
                 lifetime.interrupt(self._group)
-
-    def _may_block(self, number: int) -> bool:
-        """Returns whether others could wait forever for the lost process ``number``.
-
-        At the end of a run, processes exit while others still use the data that they have sent. A node that
-        needs more from them gets an error from gloo.
-        """
-        process = self._heartbeats.processes.get(number)
-        if process is not None:
-            has_just_closed = 0.0 <= time.monotonic() - process.closed_s <= _GRACE_S
-            if process.has_left or has_just_closed:
-                return False
-        return bool(self._loss_reason(number))
 
     # -------------------------------------------------------------------------------------------- regrouping
 
@@ -394,7 +341,7 @@ class Members:
                     connect_s *= 2.0  # the link may be slow
                     continue
                 self._request_generation(store, latest, is_member)
-                attempt.obstacle = self._propose(store, latest, attempt)
+                attempt.obstacle = self._make_proposer(attempt).propose(store, latest)
             except RuntimeError as error:
                 attempt.obstacle = f"{self._meeting} has failed: {str(error).splitlines()[0]}"
                 if self._store is None:  # else its connection may only have been reset
@@ -433,58 +380,23 @@ class Members:
         if is_member:
             if self._expulsion.after == latest.number:
                 store.set("expelled", json.dumps(asdict(self._expulsion)))
-            store.set("called", f"{latest.number + 1} {self._describe_losses() or self._describe_resets()}")
+            store.set(
+                "called", f"{latest.number + 1} {self._describe_losses() or self._liveness.describe_resets()}"
+            )
         elif latest.number > 0 and not (self._renewed and latest.expected):
             self.joins = True  # the others have continued without it
         write_ready(store, self._heartbeats.number, latest.number + 1, self.joins)
 
-    def _propose(self, store: Store, latest: Generation, attempt: _Attempt) -> str:
-        """Proposes the generation after ``latest`` if all its nodes are ready; returns the reason to wait."""
-        if latest.number == 0 and self.joins:
-            return "there is no run to join yet"
-        live_processes = self._find_live_processes()
-        read_ready(store, live_processes)
-        starts = {}
-        for number, process in live_processes.items():
-            if process.closed_s == math.inf and process.ready == latest.number + 1:
-                starts[process.node] = number
-        awaited_nodes = self._find_awaited_nodes(latest, attempt)
-        # Read after all were ready, so that it includes the expulsions that any of them wrote.
-        exclusions = _read_expulsions(store, latest.number)
-        for node in exclusions:
-            starts.pop(node, None)
-        absent_nodes = sorted(awaited_nodes - starts.keys() - exclusions.keys())
-        is_late = time.monotonic() - attempt.start_s >= attempt.late_s
-        may_leave_out = is_late and bool(latest.starts) and not self.joins
-        if absent_nodes and not may_leave_out:
-            return f"nodes {absent_nodes} have not come"
-        for node in absent_nodes:
-            exclusions[node] = f"it is alive, but has been busy for {attempt.late_s:g} s"
-        if len(starts) < attempt.min_nodes:
-            return f"only nodes {sorted(starts)} are left, and at least {attempt.min_nodes} must be"
-        left_out = {}
-        for node in latest.starts or self._nodes:
-            if node not in starts:
-                left_out[node] = exclusions.get(node) or self._loss_reason(latest.starts.get(node, 0))
-        joined = sorted(node for node, number in starts.items() if live_processes[number].joins)
-        proposal = Generation(
-            number=latest.number + 1, starts=starts, joined=tuple(joined), left_out=left_out
+    def _make_proposer(self, attempt: _Attempt) -> Proposer:
+        return Proposer(
+            liveness=self._liveness,
+            initial_nodes=self._nodes,
+            joins=self.joins,
+            min_nodes=attempt.min_nodes,
+            start_s=attempt.start_s,
+            late_s=attempt.late_s,
+            arrived_s=self._arrived_s,
         )
-        generation.decide(store, latest, proposal)
-        return "another generation was decided"
-
-    def _find_awaited_nodes(self, latest: Generation, attempt: _Attempt) -> set[int]:
-        """Returns the nodes that must be ready before the generation after ``latest`` is proposed."""
-        if latest.number == 0:
-            processes = self._heartbeats.processes
-            lost_nodes = {process.node for number, process in processes.items() if self._loss_reason(number)}
-            return set(self._nodes) - lost_nodes
-        if latest.expected and time.monotonic() - self._arrived_s < _EXPECTED * self._timeout_s:
-            return set(latest.expected)
-        nodes = {node for node, number in latest.starts.items() if not self._loss_reason(number)}
-        if time.monotonic() - attempt.start_s < _WAITING_S:
-            nodes.update(self.waiting())
-        return nodes
 
     def _await_addresses(self, latest: Generation) -> list[str]:
         """Returns the addresses of the nodes of ``latest``, once the heartbeats have read them."""
@@ -561,16 +473,8 @@ class Members:
             self._is_over = False
             self._outage = ""
             self._renewed = False
-            for process in self._list_group_processes():
+            for process in self._liveness.list_group_processes():
                 process.was_reset = False
-
-
-def _read_expulsions(store: Store, after: int) -> dict[int, str]:
-    """Returns the reasons of the stored `_Expulsion`, if it is of the generation ``after``."""
-    expulsion = json.loads(store.get("expelled"))
-    if expulsion.get("after") != after:
-        return {}
-    return {int(node): str(reason) for node, reason in expulsion["reasons"].items()}
 
 
 def _pause_polling(first_poll_s: float, last_poll_s: float) -> None:

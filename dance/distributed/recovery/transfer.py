@@ -91,19 +91,19 @@ def send_state(group: ProcessGroup, ranks: Sequence[int], state: object) -> None
     """Sends ``state`` (see `dance.base.packing.pack`) to ``ranks``. Raises PeerError if one is lost."""
     packed = bytearray(_compress(pack(state)))
     head = bytearray(len(packed).to_bytes(_LENGTH_NBYTES, "little") + hashlib.sha256(packed).digest())
-    _move(group, group.send, ranks, head, begins=True)
-    _move(group, group.send, ranks, packed, begins=False)
+    _move(group, group.send, ranks, head, is_first=True)
+    _move(group, group.send, ranks, packed, is_first=False)
 
 
 def receive_state(group: ProcessGroup, rank: int, most_nbytes: int) -> Any:
     """Returns the state that ``rank`` sends. Raises PeerError if it is lost, or sends anything else."""
     head = bytearray(_HEAD_NBYTES)
-    _move(group, group.recv, [rank], head, begins=True)
+    _move(group, group.recv, [rank], head, is_first=True)
     size = int.from_bytes(head[:_LENGTH_NBYTES], "little")
     if not 0 < size <= most_nbytes:
         raise PeerError(f"rank {rank} announced a state of {size} bytes; expected at most {most_nbytes}")
     packed = bytearray(size)
-    _move(group, group.recv, [rank], packed, begins=False)
+    _move(group, group.recv, [rank], packed, is_first=False)
     if hashlib.sha256(packed).digest() != head[_LENGTH_NBYTES:]:
         raise PeerError(f"rank {rank} sent a state with a wrong checksum")
     try:
@@ -134,9 +134,9 @@ def _move(
     ranks: Sequence[int],
     data: bytearray,
     *,
-    begins: bool,
+    is_first: bool,
 ) -> None:
-    """Sends or receives ``data`` in chunks. ``begins``: the peer may be busy for the group's timeout.
+    """Sends or receives ``data`` in chunks. The first message may wait for the group's whole timeout.
 
     Threads wait for gloo, which does not end a half-received message when its sender is lost.
     """
@@ -146,7 +146,7 @@ def _move(
         try:
             for chunk in torch.split(torch.frombuffer(data, dtype=torch.uint8), _CHUNK_NBYTES):
                 work = operation([chunk], rank, _TAG)
-                if begins:
+                if is_first:
                     work.wait()
                 else:
                     work.wait(_CHUNK_TIMEOUT)
