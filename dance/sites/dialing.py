@@ -18,7 +18,7 @@ CONNECT_S = 15.0
 # After these times the next way is tried as well.
 _NEXT_ADDRESS_S = 0.25
 _WITHOUT_PROXY_S = 2.0
-_LONGEST_ANSWER = 1 << 14
+_MAX_ANSWER_NBYTES = 1 << 14
 
 Attempt = Callable[[], Awaitable[socket.socket]]
 
@@ -33,11 +33,11 @@ async def dial(address: str, turn: int = 0) -> socket.socket:
     if not proxy or proxy_bypass(address):
         return await _connect_to_host(host, port, turn)
     direct = partial(_connect_to_host, host, port, turn // 2)
-    ways: list[Attempt] = [
+    routes: list[Attempt] = [
         partial(_connect_through, proxy, host, port),
         partial(_label_failure, "without it", direct),
     ]
-    return await _race(ways, _WITHOUT_PROXY_S, turn)
+    return await _race(routes, _WITHOUT_PROXY_S, turn)
 
 
 async def _connect_to_host(host: str, port: int, turn: int) -> socket.socket:
@@ -47,9 +47,10 @@ async def _connect_to_host(host: str, port: int, turn: int) -> socket.socket:
         raise OSError(f"the name {host} cannot be resolved ({getattr(error, 'strerror', error)})") from None
     attempts = {sockaddr: partial(_connect, family, sockaddr) for family, *_, sockaddr in records}
     if len(attempts) == 1:
-        return await attempts.popitem()[1]()
-    ways = [partial(_label_failure, f"at {sockaddr[0]}", attempt) for sockaddr, attempt in attempts.items()]
-    return await _race(ways, _NEXT_ADDRESS_S, turn)
+        [attempt] = attempts.values()
+        return await attempt()
+    routes = [partial(_label_failure, f"at {sockaddr[0]}", attempt) for sockaddr, attempt in attempts.items()]
+    return await _race(routes, _NEXT_ADDRESS_S, turn)
 
 
 async def _connect(family: int, sockaddr: Any) -> socket.socket:
@@ -95,7 +96,10 @@ async def _request_tunnel(proxy: socket.socket, request: str) -> None:
     answer = b""
     await loop.sock_sendall(proxy, request.encode())
     while not answer.endswith((b"\n\r\n", b"\n\n")):
-        if len(answer) > _LONGEST_ANSWER or not (byte := await loop.sock_recv(proxy, 1)):
+        if len(answer) > _MAX_ANSWER_NBYTES:
+            raise OSError("its answer is not HTTP")
+        byte = await loop.sock_recv(proxy, 1)
+        if not byte:
             raise OSError("its answer is not HTTP" if answer else "it has closed the connection")
         answer += byte
     status = answer.splitlines()[0].decode(errors="replace").partition(" ")[2]
@@ -115,8 +119,8 @@ async def _label_failure(name: str, attempt: Attempt) -> socket.socket:
         raise OSError(f"{name}: {reason_of(error)}") from None
 
 
-async def _race(attempts: Sequence[Attempt], apart_s: float, turn: int) -> socket.socket:
-    """Begins the attempts one after another, without waiting longer than ``apart_s`` for each."""
+async def _race(attempts: Sequence[Attempt], stagger_s: float, turn: int) -> socket.socket:
+    """Begins the attempts one after another, without waiting longer than ``stagger_s`` for each."""
     turn %= len(attempts)
     waiting = [*attempts[turn:], *attempts[:turn]]
     tasks: list[asyncio.Future[socket.socket]] = []
@@ -127,12 +131,14 @@ async def _race(attempts: Sequence[Attempt], apart_s: float, turn: int) -> socke
                 tasks.append(asyncio.ensure_future(waiting.pop(0)()))
             running = [task for task in tasks if not task.done()]
             await asyncio.wait(
-                running, timeout=apart_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
+                running, timeout=stagger_s if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )
             winner = next((task for task in tasks if task.done() and not task.exception()), None)
     finally:
         for task in tasks:
-            if task is not winner and not task.cancel() and not task.exception():
+            if not task.done():
+                task.cancel()
+            elif task is not winner and not task.exception():
                 task.result().close()
     if winner is None:
         raise OSError(", ".join(sorted(str(task.exception()) for task in tasks)))
@@ -141,4 +147,6 @@ async def _race(attempts: Sequence[Attempt], apart_s: float, turn: int) -> socke
 
 def reason_of(error: BaseException) -> str:
     number = getattr(error, "errno", None) or 0
-    return os.strerror(number) if number > 0 else str(error) or "no answer"
+    if number > 0:
+        return os.strerror(number)
+    return str(error) or "no answer"

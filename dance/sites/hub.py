@@ -1,4 +1,8 @@
-"""The hub: an SSH server that admits invited sites, sends them the plan, and relays between them."""
+"""The hub: an SSH server that admits invited sites, sends them the plan, and relays between them.
+
+The *plan* describes the run: its ranks and settings. Each site has two SSH connections, or *lanes*: one for
+control and one for data. A `Door` is the hub's side of one of them.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +46,7 @@ _LOGIN_S = 20.0
 _ANSWER_S = 3.0  # timeout for probing the old connection of a site that reconnects
 _ENDING_S = 60.0  # how long a run may continue after a site has finished; later that site may rejoin
 _MEMBERS_S = 10.0  # in which a program may still create `Members` after its process group
-_MOST_STRANGERS = 20  # rejected addresses that are reported, at most
+_MAX_STRANGERS = 20  # rejected addresses that are reported, at most
 
 
 class Hub(End):
@@ -57,7 +61,7 @@ class Hub(End):
         self.store: object = None  # serves for as long as it is kept
         self._path = path
         self._fixed_ranks = job.earlier  # the ranks that keep their numbers
-        self._under_way = False
+        self._has_started = False
         self._done_s: dict[str, float] = {}
         self._listeners: dict[Door, asyncssh.SSHWriter[bytes]] = {}  # sites that receive each new plan
 
@@ -123,7 +127,7 @@ class Hub(End):
                 self._adopt(running)
                 ranks = list(self.plan.ranks)
                 if door.name not in ranks and door.name in self.invitation.keys and self._may_grow():
-                    ranks += self._ranks([door.name])
+                    ranks += self._list_ranks([door.name])
                 writer.write(Plan(settings=self.job.settings(ranks)).line())  # which the site may refuse
                 await reader.readline()  # its other connection is ready
                 if self.doors.get((door.name, CONTROL)) is door:
@@ -162,7 +166,10 @@ class Hub(End):
                     lane_door.connection.abort()
 
     def _is_closed(self) -> bool:
-        """`dance train`, which has settings, starts all ranks again for a new site."""
+        """Returns whether the program has formed its process group, and cannot take another site.
+
+        `dance train`, whose plan has settings, always can: it starts all ranks again.
+        """
         is_formed = time.monotonic() - self.program.formed_s > _MEMBERS_S
         return is_formed and not (self.program.regroups or self.plan.settings)
 
@@ -174,31 +181,36 @@ class Hub(End):
 
     def _adopt(self, running: Plan) -> None:
         """Continues the run of a site that has outlived an earlier process of the hub, if it is the same."""
-        if running.started and not self._under_way and running.settings == self.job.settings(running.ranks):
-            hub_ranks = self._ranks([HUB])
+        if running.started and not self._has_started and running.settings == self.job.settings(running.ranks):
+            hub_ranks = self._list_ranks([HUB])
             num_hub_ranks = len(hub_ranks)
             if list(running.ranks[:num_hub_ranks]) == hub_ranks and HUB not in running.ranks[num_hub_ranks:]:
                 self._fixed_ranks = running.ranks
-                self._under_way = True
+                self._has_started = True
 
-    def _ranks(self, names: Sequence[str]) -> list[str]:
-        return [name for name in names for _ in range(self.job.num_ranks(name, self.invitation.ranks[name]))]
+    def _list_ranks(self, names: Sequence[str]) -> list[str]:
+        """Returns the name of each site once for each of its ranks."""
+        ranks = []
+        for name in names:
+            num_ranks = self.job.num_ranks(name, self.invitation.ranks[name])
+            ranks += [name] * num_ranks
+        return ranks
 
     def _replan(self, newcomer: asyncssh.SSHWriter[bytes] | None = None) -> None:
         """Derives the plan from the sites; sends it to a ``newcomer``, and to all if it has changed."""
         invited = list(self.invitation.keys)
         present = self._present_sites()
         added = [name for name in present if name not in self._fixed_ranks and self._may_grow()]
-        ranks = [*self._fixed_ranks, *self._ranks(added if self._fixed_ranks else invited)]
+        ranks = [*self._fixed_ranks, *self._list_ranks(added if self._fixed_ranks else invited)]
         withdrawn = [name for name in dict.fromkeys(ranks) if name not in invited]
         if present and {*ranks} <= {HUB, *withdrawn, *present}:
-            self._under_way = True
-        if self._under_way:
+            self._has_started = True
+        if self._has_started:
             self._fixed_ranks = ranks
         settings = self.job.settings(ranks)
         running = self.running
         # With other settings all ranks stop, and start again once those of the hub have ended.
-        started = self._under_way and (running is None or running.settings == settings)
+        started = self._has_started and (running is None or running.settings == settings)
         plan = Plan(
             ranks=ranks, withdrawn=withdrawn, settings=settings, resumes=self.job.resumes, started=started
         )
@@ -246,7 +258,8 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
         super().__init__()
         self._hub = hub
         self._key = ""
-        self.name = self.lane = ""
+        self.name = ""
+        self.lane = ""
 
     def connection_made(self, conn: asyncssh.SSHServerConnection) -> None:
         self.connection = conn
@@ -264,7 +277,7 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
             return True
         address = self.connection.get_extra_info("peername")[0]
         strangers = self._hub.strangers
-        if address not in strangers and len(strangers) < _MOST_STRANGERS:
+        if address not in strangers and len(strangers) < _MAX_STRANGERS:
             strangers.add(address)
             say(f"refused a wrong or withdrawn invitation from {address}")
         return False
@@ -318,5 +331,7 @@ class Door(asyncssh.SSHServer, asyncssh.SSHListener):
     def _parse_user_name(self, username: str) -> tuple[str, str]:
         """Returns the site and lane of a user name (`dance.sites.site.user_name`); "" for no site."""
         lane, _, text = username.partition("-")
+        if lane not in (CONTROL, DATA):
+            return "", lane
         sites = {name.encode().hex(): name for name in self._hub.invitation.keys if name != HUB}
-        return sites.get(text, "") if lane in (CONTROL, DATA) else "", lane
+        return sites.get(text, ""), lane

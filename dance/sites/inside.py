@@ -54,29 +54,29 @@ def tunnel_gloo(network: int, invited_rank: int) -> None:
     @wraps(original_init)
     def init(self: Any, store: Store, rank: int, size: int, timeout: timedelta = _TIMEOUT) -> None:
         with _LOCK:
-            earlier_ports = _listening_ports(address)
+            earlier_ports = _list_listening_ports(address)
             options, timeout = gloo_options(timeout, address)
-            (port,) = _listening_ports(address) - earlier_ports
+            (port,) = _list_listening_ports(address) - earlier_ports
 
         def report(event: str) -> None:
             _report(event if _is_world_size(size) else "subgroup", timeout.total_seconds())
 
         report("forming")
         with _connect_to_tunnel() as tunnel:
-            _tell(tunnel, [invited_rank, port])
+            _ask_tunnel(tunnel, [invited_rank, port])
             store.set(f"port/{rank}", f"{invited_rank} {port}")
             listeners = _read_listeners(store, size, timeout)
             # A default group that is made again has the same keys; it must not find this one's values.
             fresh_store = PrefixStore(digest(str(listeners)), store)
             listeners[rank] = [invited_rank, port]
-            _tell(tunnel, listeners[:rank] + listeners[rank + 1 :])
+            _ask_tunnel(tunnel, listeners[:rank] + listeners[rank + 1 :])
             report("met")
-            earlier_connections = _connections()
+            earlier_connections = _list_connections()
             original_init(self, fresh_store, rank, size, options)
             store.delete_key(f"port/{rank}")
-            calling_sites = Counter(json.loads(_tell(tunnel, None)))
+            calling_sites = Counter(json.loads(_ask_tunnel(tunnel, None)))
         ranks = [peer for peer, _ in listeners]
-        called_addresses = {remote for _, remote in _connections() - earlier_connections}
+        called_addresses = {remote for _, remote in _list_connections() - earlier_connections}
         later_addresses = {
             (address_of(network, peer), port) for peer, port in listeners if peer > invited_rank
         }
@@ -167,19 +167,22 @@ def _check_ranks(group: Any, ranks: list[int], is_direct: bool) -> None:
     """
     rank = group.rank()
     expected = list(FORMING.get(()) or ranks)
-    heard = torch.full((len(ranks), 1), ranks[rank], dtype=torch.int64, device="cpu")
-    others = [other for other in range(len(ranks)) if other != rank]
-    works = [group.recv([heard[other]], other, 0) for other in others]
-    for work in works + [group.send([heard[rank]], other, 0) for other in others]:
+    announced_ranks = torch.full((len(ranks), 1), ranks[rank], dtype=torch.int64, device="cpu")
+    peers = [peer for peer in range(len(ranks)) if peer != rank]
+    works = [group.recv([announced_ranks[peer]], peer, 0) for peer in peers]
+    works += [group.send([announced_ranks[rank]], peer, 0) for peer in peers]
+    for work in works:
         work.wait()
-    if not (is_direct and heard.flatten().tolist() == ranks == expected and len({*ranks}) == len(ranks)):
+    are_as_expected = announced_ranks.flatten().tolist() == ranks == expected
+    are_distinct = len(set(ranks)) == len(ranks)
+    if not (is_direct and are_as_expected and are_distinct):
         raise RuntimeError(
             f"a site has taken the rank of another in the group of nodes {expected}; each process must use "
             "the RANK that dance gives it"
         )
 
 
-def _connections() -> set[tuple[Address, Address]]:
+def _list_connections() -> set[tuple[Address, Address]]:
     connections = set()
     for sock in tcp_sockets():
         with suppress(OSError):  # a listener
@@ -187,7 +190,7 @@ def _connections() -> set[tuple[Address, Address]]:
     return connections
 
 
-def _listening_ports(address: str) -> set[int]:
+def _list_listening_ports(address: str) -> set[int]:
     ports = set()
     for sock in tcp_sockets():
         if sock.getsockopt(socket.SOL_SOCKET, socket.SO_ACCEPTCONN):
@@ -224,13 +227,14 @@ def _connect_to_tunnel() -> socket.socket:
 def _report(event: str, timeout_s: float = 0.0) -> None:
     """Tells an event to `dance.sites.tunnel.Program`."""
     with _connect_to_tunnel() as tunnel:
-        _tell(tunnel, {"event": event, "timeout_s": timeout_s})
+        _ask_tunnel(tunnel, {"event": event, "timeout_s": timeout_s})
 
 
-def _tell(tunnel: socket.socket, ports: object) -> bytes:
-    tunnel.sendall(json.dumps(ports).encode() + b"\n")
+def _ask_tunnel(tunnel: socket.socket, request: object) -> bytes:
+    tunnel.sendall(json.dumps(request).encode() + b"\n")
     with tunnel.makefile("rb") as answers:
-        if not (answer := answers.readline()):
+        answer = answers.readline()
+        if not answer:
             raise RuntimeError("the tunnel to the hub cannot forward the ports of this group")
     return answer
 
@@ -246,7 +250,8 @@ def _tunnel_path(ranks: Sequence[int] | None) -> PathEstimate | None:
 
 
 def _name_sites(record: logging.LogRecord) -> bool:
-    record.msg, record.args = named(record.getMessage()), None
+    record.msg = named(record.getMessage())
+    record.args = None
     return True
 
 

@@ -24,8 +24,8 @@ from dance.base.write_text import digest, file_name, visible
 HUB = "hub"
 SUFFIX = ".invitation"
 _FORMAT = 1
-_LONGEST_NAME = 64
-_MOST_RANKS = 64
+_MAX_NAME_LENGTH = 64
+_MAX_RANKS = 64
 _MARK = "dance invitation"
 # Only the hub's file has "order", that of the ranks: secret stores and editors sort the keys of objects.
 _FIELDS: dict[str, type] = {
@@ -109,8 +109,9 @@ def read(path: Path) -> Invitation:
 
 def _refuse_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     names = [name for name, _ in pairs]
-    if twice := [name for name in names if names.count(name) > 1]:
-        raise ValueError(f"{twice[0]!r} comes twice; keep one of them")
+    duplicates = [name for name in names if names.count(name) > 1]
+    if duplicates:
+        raise ValueError(f"{duplicates[0]!r} comes twice; keep one of them")
     return dict(pairs)
 
 
@@ -150,9 +151,9 @@ def _parse_fields(values: dict[str, Any]) -> Invitation:
         with located(f"keys: {name!r}: "):
             _check_name(name)
             _parse_key(asyncssh.import_public_key, key, "ssh-ed25519 AAAA...")
-        if type(ranks.get(name)) is not int or not 1 <= ranks[name] <= _MOST_RANKS:
+        if type(ranks.get(name)) is not int or not 1 <= ranks[name] <= _MAX_RANKS:
             got = json.dumps(ranks[name]) if name in ranks else "none"
-            raise ValueError(f"ranks: {name!r}: expected a whole number from 1 to {_MOST_RANKS}, got {got}")
+            raise ValueError(f"ranks: {name!r}: expected a whole number from 1 to {_MAX_RANKS}, got {got}")
     with located("private_key: "):
         private = _parse_key(
             asyncssh.import_private_key, values["private_key"], "OpenSSH's form, with \\n after each line"
@@ -201,13 +202,15 @@ def create(
     """Writes the invitations of a new hub and its sites into ``folder``; returns the files by name."""
     _check_address(address)
     host, port = host_and_port(address)
-    listen = listen or (address if host in ("localhost", "::1") or host.startswith("127.") else f":{port}")
+    if not listen:
+        is_loopback = host in ("localhost", "::1") or host.startswith("127.")
+        listen = address if is_loopback else f":{port}"
     host_and_port(listen)
     path = folder / f"{HUB}{SUFFIX}"
     if path.exists():
         raise ValueError(f"{path} exists; add sites with `dance invite {path} NAME`, or use another --out")
     _check_site(HUB, ranks.get(HUB, 1))
-    private, public = _new_keys()
+    private, public = _generate_keys()
     hub = Invitation(
         name=HUB,
         address=address,
@@ -247,7 +250,7 @@ def change(
         if stem != name:
             stem = f"{stem}-{digest(name)}"
         file = folder / f"{stem}{SUFFIX}"
-        private_keys[name], keys[name] = _new_keys()
+        private_keys[name], keys[name] = _generate_keys()
         files[name] = file
         ranks_by_site[name] = ranks.get(name, hub.ranks.get(name, 1))
         if file.exists() and name not in withdrawn:
@@ -266,17 +269,17 @@ def _check_address(address: str) -> None:
 
 
 def _check_name(name: str) -> None:
-    if not 0 < len(name) <= _LONGEST_NAME or name != visible(name).strip():
-        raise ValueError(f"expected a name of 1 to {_LONGEST_NAME} visible characters, got {name!r}")
+    if not 0 < len(name) <= _MAX_NAME_LENGTH or name != visible(name).strip():
+        raise ValueError(f"expected a name of 1 to {_MAX_NAME_LENGTH} visible characters, got {name!r}")
 
 
 def _check_site(name: str, ranks: int) -> None:
     _check_name(name)
-    if not 1 <= ranks <= _MOST_RANKS:
-        raise ValueError(f"--ranks: expected 1 to {_MOST_RANKS} for {name!r}, got {ranks}")
+    if not 1 <= ranks <= _MAX_RANKS:
+        raise ValueError(f"--ranks: expected 1 to {_MAX_RANKS} for {name!r}, got {ranks}")
 
 
-def _new_keys() -> tuple[str, str]:
+def _generate_keys() -> tuple[str, str]:
     key = asyncssh.generate_private_key("ssh-ed25519")
     return key.export_private_key().decode(), key.export_public_key().decode().strip()
 

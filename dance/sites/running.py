@@ -1,4 +1,8 @@
-"""Runs the ranks of one site behind its end of the tunnel, which runs in a background thread."""
+"""Runs the ranks of one site behind its end of the tunnel, which runs in a background thread.
+
+The *hub* has the only open port, and the other *sites* connect to it. The *plan* is the hub's description of
+the run: its ranks and settings.
+"""
 
 from __future__ import annotations
 
@@ -62,11 +66,15 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
     if warning := invitations.protect(path):
         say(f"warning: {warning}")
     with suppress(OSError, ValueError):  # each group has a socket for each peer
-        resource.setrlimit(resource.RLIMIT_NOFILE, (resource.getrlimit(resource.RLIMIT_NOFILE)[1],) * 2)
-    with tempfile.TemporaryDirectory(prefix="dance-", dir=_folder_for_a_socket()) as name:
-        common = invitation, job, Path(name)
-        end = Hub(*common, path) if invitation.is_hub else Site(*common, wait_s)
-        with _opened(end):
+        _, hard_limit = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard_limit, hard_limit))
+    with tempfile.TemporaryDirectory(prefix="dance-", dir=_choose_socket_folder()) as name:
+        end: End
+        if invitation.is_hub:
+            end = Hub(invitation, job, Path(name), path)
+        else:
+            end = Site(invitation, job, Path(name), wait_s)
+        with _open_tunnel(end):
             if isinstance(end, Hub):  # imports torch while its ranks do; their connections wait meanwhile
                 before_torch()
                 threading.Thread(target=_start_store, args=(end,), name="dance-store").start()
@@ -78,18 +86,19 @@ def run(path: Path, job: Job, *, wait_s: float = 1800.0) -> int:
             return code
 
 
-def _folder_for_a_socket() -> str:
+def _choose_socket_folder() -> str:
     """Returns the temporary folder, or another if the path of a Unix socket in it would be too long."""
-    for folder in (usual := tempfile.gettempdir(), "/tmp", "/var/tmp", "/dev/shm"):
+    default = tempfile.gettempdir()
+    for folder in (default, "/tmp", "/var/tmp", "/dev/shm"):
         if len(os.fsencode(folder)) <= _LONGEST_FOLDER and os.access(folder, os.W_OK | os.X_OK):
             return folder
     raise DanceError(
-        f"{usual} is too long for a socket; set TMPDIR to a path of at most {_LONGEST_FOLDER} bytes"
+        f"{default} is too long for a socket; set TMPDIR to a path of at most {_LONGEST_FOLDER} bytes"
     )
 
 
 @contextmanager
-def _opened(end: End) -> Iterator[None]:
+def _open_tunnel(end: End) -> Iterator[None]:
     loop = asyncio.new_event_loop()
     threading.Thread(target=loop.run_forever, name="dance-tunnel", daemon=True).start()
     try:
@@ -111,8 +120,10 @@ def before_torch() -> None:
 def _start_store(hub: Hub) -> None:
     from torch.distributed import TCPStore  # type: ignore[attr-defined]  # public, but for the stubs
 
-    port, number = hub.store_port, hub.store_socket.detach()
-    hub.store = TCPStore("127.0.0.1", port, None, True, wait_for_workers=False, master_listen_fd=number)
+    listen_fd = hub.store_socket.detach()
+    hub.store = TCPStore(
+        "127.0.0.1", hub.store_port, is_master=True, wait_for_workers=False, master_listen_fd=listen_fd
+    )
 
 
 def _wait_for_start(end: End) -> Plan:
@@ -121,9 +132,9 @@ def _wait_for_start(end: End) -> Plan:
     absent_sites: list[str] = []
     reported_s = time.monotonic()
     while True:
-        plan = _plan_of(end)
+        plan = _get_plan(end)
         if plan != checked_plan:
-            _check(end, plan)
+            _check_plan(end, plan)
             checked_plan = plan
             if plan.started:
                 return plan
@@ -136,13 +147,13 @@ def _wait_for_start(end: End) -> Plan:
         time.sleep(_POLL_S)
 
 
-def _plan_of(end: End) -> Plan:
+def _get_plan(end: End) -> Plan:
     if end.error is not None:
         raise end.error
     return end.plan
 
 
-def _check(end: End, plan: Plan) -> None:
+def _check_plan(end: End, plan: Plan) -> None:
     end.job.check(plan)
     _check_open(end, plan)
     name = end.invitation.name
@@ -197,7 +208,9 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
     end.program.has_met = False
     kills = launch.kills_for_memory()
     try:
-        codes, _ = launch.supervise(start, len(ranks), partial(_follow, end, plan), end.job.restarts)
+        codes, _ = launch.supervise(
+            start, len(ranks), partial(_check_plan_continues, end, plan), end.job.restarts
+        )
     except _NewPlanError:
         say("the hub has changed the run's sites or settings; starting again")
         end.running = None
@@ -208,7 +221,7 @@ def _run_ranks(end: End, plan: Plan, path: Path) -> int | None:
     return launch.INTERRUPTED if code < 0 else code
 
 
-def _follow(end: End, plan: Plan) -> None:
+def _check_plan_continues(end: End, plan: Plan) -> None:
     _check_open(end, end.plan)
-    if not _plan_of(end).continues(plan, end.invitation.name):
+    if not _get_plan(end).continues(plan, end.invitation.name):
         raise _NewPlanError

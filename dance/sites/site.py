@@ -1,4 +1,8 @@
-"""A site: an SSH client that only makes outbound connections, and reconnects whenever it loses the hub."""
+"""A site: an SSH client that only makes outbound connections, and reconnects whenever it loses the hub.
+
+The *hub* has the only open port, and the other *sites* connect to it. The *plan* is the hub's description of
+the run: its ranks and settings. A site has two SSH connections, or *lanes*: one for control and one for data.
+"""
 
 from __future__ import annotations
 
@@ -142,7 +146,8 @@ class Site(End):
 
     async def _attend(self) -> None:
         """Connects, and follows the hub's plans until a connection ends."""
-        self._lanes[CONTROL] = control = await connect(self.invitation, CONTROL, self._turn)
+        control = await connect(self.invitation, CONTROL, self._turn)
+        self._lanes[CONTROL] = control
         reader, writer = await control.open_connection(PLANS, 1)
         self._writer = writer
         writer.write((self.running or Plan()).line())
@@ -153,7 +158,8 @@ class Site(End):
             raise DanceError(f"the invitation of {self.invitation.name} is in use; stop that process first")
         if not self.plan.ranks and offer.endswith(b"}\n"):  # before the hub changes its run for this site
             self.job.check(Plan.parse(offer))
-        self._lanes[DATA] = data = await connect(self.invitation, DATA, self._turn)
+        data = await connect(self.invitation, DATA, self._turn)
+        self._lanes[DATA] = data
         await data.create_server(self._accept_call, CALLBACK, 1, **CHANNEL)
         writer.write(b"\n")
         self.spawn(_end_together(data, control))
