@@ -75,6 +75,8 @@ class Hub(End):
                 partial(Door, self), host, port, server_host_keys=[key], login_timeout=_LOGIN_S, **SSH
             )
         except OSError as error:
+            await super().close()
+            self.store_socket.close()
             remedy = f'edit "listen" in {self._path}'
             if error.errno == errno.EADDRINUSE:
                 remedy = f"stop the program that listens there, or {remedy}"

@@ -22,6 +22,7 @@ import pytest
 asyncssh = pytest.importorskip("asyncssh")
 
 from dance.base.site_names import SOCKET, address_of  # noqa: E402
+from dance.errors import DanceError  # noqa: E402
 from dance.sites import dialing, invitation, tunnel  # noqa: E402
 from dance.sites import hub as hubs  # noqa: E402
 from dance.sites.hub import Hub  # noqa: E402
@@ -352,3 +353,15 @@ async def test_a_site_goes_through_the_proxy_and_says_what_it_answers() -> None:
             await until(lambda: a.plan.started or a.error)
         assert a.error is None
         assert [request.split()[:2] for request in requests] == [[b"CONNECT", b"hub.invalid:1"]] * 2
+
+
+@in_loop
+async def test_a_hub_whose_port_is_taken_names_it_and_leaves_no_task() -> None:
+    with TemporaryDirectory() as folder:
+        run = Run(Path(folder))
+        host, port = invitation.host_and_port(run.address)
+        tasks = asyncio.all_tasks()
+        with socket.create_server((host, port)), pytest.raises(DanceError, match=f"port {port}.*stop the"):
+            await run.start("hub")
+        assert asyncio.all_tasks() == tasks
+        await run.stop(await run.start("hub"))  # the remedy helps
