@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import re
+import signal
 from pathlib import Path
 
 import pytest
 import torch
 import torch.distributed as dist
-from processes import run_ranks
+from processes import HANGS_S, forkserver, prepare, run_ranks
 
 import dance.distributed as dd
 from dance import plan
 from dance.distributed import execution, sliced
 from dance.distributed.gloo import gather, schedule
-from dance.errors import NonFiniteError
+from dance.distributed.gloo.call import WireCall
+from dance.distributed.members import Members
+from dance.errors import NonFiniteError, PeerError
 
 pytestmark = pytest.mark.processes
 NUMEL = 9000
@@ -72,6 +76,47 @@ def check_in_small_windows(rank, world, sites, codec):
 @pytest.mark.parametrize("sites", [None, [[0, 1], [2]]])
 def test_windows_and_slices_give_the_whole_result(sites, codec):
     run_ranks(check_in_small_windows, 3, 3, sites, codec)
+
+
+def lose_a_node_between_windows(node, port, collective):
+    prepare()
+    plan.CHUNK_NUMEL = gather.CHUNK_NUMEL = 512
+    gather.WINDOW_NBYTES = schedule.WINDOW_NBYTES = 10_000
+    if node == 2:
+        WireCall.next_window = lambda call: os.kill(os.getpid(), signal.SIGKILL)
+
+    def add_up(group):
+        values = make_input(node, NUMEL)
+        if collective == "all_reduce":
+            dd.all_reduce(values, group=group, codec="bf16", min_bytes=0)
+            return values
+        rows = torch.empty(group.size(), NUMEL)
+        dd.all_gather_into_tensor(rows, values, group=group, codec="bf16", min_bytes=0)
+        return rows.sum(0)
+
+    members = Members(dist.TCPStore("127.0.0.1", port), node, range(3), timeout_s=30.0)
+    group = members.regroup().process_group
+    with pytest.raises(PeerError):
+        add_up(group)
+    total = add_up(members.regroup().process_group)
+    assert torch.equal(total, make_input(0, NUMEL) + make_input(1, NUMEL))
+    members.close()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("collective", ["all_reduce", "all_gather"])
+def test_survivors_repeat_a_call_in_which_a_node_was_killed(collective):
+    store = dist.TCPStore("127.0.0.1", 0, is_master=True)
+    processes = []
+    for node in range(3):
+        arguments = (node, store.port, collective)
+        processes.append(
+            forkserver().Process(target=lose_a_node_between_windows, args=arguments, daemon=True)
+        )
+        processes[-1].start()
+    for process in processes:
+        process.join(HANGS_S)
+    assert [process.exitcode for process in processes] == [0, 0, -signal.SIGKILL]
 
 
 def read_megabytes(field):
