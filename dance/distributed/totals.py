@@ -6,6 +6,7 @@ import threading
 from collections import Counter, deque
 from dataclasses import asdict, dataclass
 from functools import partial
+from typing import Any
 
 from dance.distributed.call_stats import CallStats
 
@@ -63,7 +64,7 @@ class Totals:
         with self._lock:
             self._sums.agreements += 1
 
-    def read(self) -> dict[str, object]:
+    def read(self) -> dict[str, Any]:
         """Returns the totals under the names that `dance.distributed.stats` lists."""
         self._add_up()
         with self._lock:

@@ -106,6 +106,7 @@ def test_every_target_and_number_of_threads_equals_the_oracle(
             )
 
 
+@pytest.mark.slow
 def test_an_unknown_target_is_an_error() -> None:
     done = run_target("sse9", "1")
     assert done.returncode != 0
@@ -140,6 +141,7 @@ finally:
     assert done.returncode == 0, (done.returncode, done.stderr)
 
 
+@pytest.mark.slow
 def test_bits_do_not_depend_on_the_callers_floating_point_mode() -> None:
     """torch.set_flush_denormal, or a library linked with -ffast-math, must not reach the kernels."""
     chosen = [case for case in cases.small_cases() if case.values in ("denormal", "smallest", "half")][::3]

@@ -254,6 +254,7 @@ print(pool.submit(torch.set_num_threads, 4).result(), pool.submit(count).result(
     assert run(code) == "3 2 3 2 None 4"
 
 
+@pytest.mark.slow
 def test_a_thread_can_leave_the_number_to_those_who_hand_it_work() -> None:
     code = """
 from threading import Thread
@@ -328,6 +329,7 @@ print(len(tasks) > 1, time.monotonic() < end)
     assert run(code) == "True True"
 
 
+@pytest.mark.slow
 def test_ranks_of_torchrun_share_the_cpus(tmp_path: Path) -> None:
     """Threads of four ranks, with OMP_NUM_THREADS as torchrun sets it, and at odd ranks without it."""
     script = tmp_path / "rank.py"

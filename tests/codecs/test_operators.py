@@ -27,7 +27,7 @@ def wave(numel: int = 300, phase: float = 0.0) -> torch.Tensor:
     return torch.sin(torch.arange(numel) + phase)
 
 
-@pytest.mark.skipif(not dance.operators._WAITS, reason="this torch has no such tag")
+@pytest.mark.skipif(not dance.operators._ENCODE_OPTIONS, reason="this torch has no such tag")
 def test_operators_that_may_wait_are_kept_out_of_cuda_graphs() -> None:
     for name in torch.ops.dance:
         waits = "encode" in name
@@ -196,6 +196,7 @@ def test_errors_pass_through() -> None:
         OPS.reduce([payload, payload], "int8", [300], seeds=[1])
 
 
+@pytest.mark.slow
 def test_importing_dance_registers_nothing() -> None:
     code = """
 import sys

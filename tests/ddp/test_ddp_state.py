@@ -178,6 +178,7 @@ BREAK, STEPS = 25, 50
 
 
 @pytest.mark.parametrize("algorithm", ["sign", "topk:ratio=0.1"])
+@pytest.mark.slow
 def test_the_loss_goes_on_with_other_ranks(algorithm: str) -> None:
     with tempfile.TemporaryDirectory() as folder:
         whole, *resumed = run_ranks(_curves, 4, algorithm, folder)[0]

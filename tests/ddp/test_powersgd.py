@@ -208,6 +208,7 @@ print(hashlib.sha256(b"".join(t.numpy().tobytes() for t in parts)).hexdigest())
 """
 
 
+@pytest.mark.slow
 def test_unlike_cpus_compute_the_same_bits() -> None:
     """What ranks compute from what they all have: with and without vector instructions and threads."""
     answers = []

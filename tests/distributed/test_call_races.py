@@ -44,6 +44,7 @@ def exchange_in_overlapping_views(rank, world):
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_an_output_may_overlap_the_input():
     for is_equal in run_once(exchange_in_overlapping_views, 2):
         assert is_equal == [True, True]

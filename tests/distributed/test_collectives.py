@@ -13,6 +13,7 @@ import torch
 import torch.distributed as dist
 from processes import run_ranks
 from test_distributed import RULES, _input, _raw, _small_rules, _tensor
+from tiers import slow_except
 
 import dance.distributed as dd
 
@@ -160,7 +161,7 @@ def _at_each_rank(rank: int, world: int) -> tuple[list[Any], list[Any], tuple[in
     return at_once, later, (me, [_collectives(me, size, case, group=without_first) for case in ANY_WORLD])
 
 
-@pytest.mark.parametrize("world", range(1, 10))
+@pytest.mark.parametrize("world", slow_except(range(1, 10), 1, 2, 3))
 def test_every_collective_has_the_bits_of_the_oracle(world: int) -> None:
     ranks = run_ranks(_at_each_rank, world, world)
     for k, case in enumerate(_cases(world)):

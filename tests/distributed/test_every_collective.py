@@ -93,6 +93,7 @@ def _work(rank: int, world: int) -> dict[str, Any]:
     return {"traffic": traffic, "inference": _differing_in_inference_mode(rank)}
 
 
+@pytest.mark.slow
 def test_asynchronous_calls_in_inference_mode_give_the_results_of_synchronous_ones() -> None:
     assert [each["inference"] for each in run_once(_work, WORLD)] == [[]] * WORLD
 

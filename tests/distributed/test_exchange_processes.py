@@ -257,6 +257,7 @@ def _alone(rank: int, timeout_s: float | None) -> list[str]:
 
 
 @pytest.mark.parametrize("timeout_s", [0.5, None])
+@pytest.mark.slow
 def test_a_silent_peer_ends_the_exchange_with_its_name(timeout_s: float | None) -> None:
     errors = run_ranks(_alone, 2, timeout_s)[1]
     assert len(errors) == 2

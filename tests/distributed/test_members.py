@@ -59,6 +59,7 @@ def test_killed_nodes_are_named_and_return() -> None:
         assert [answer[:3] for answer in run.next(1, 2)] == [((1, 2), (), 3.0)] * 2
 
 
+@pytest.mark.slow
 def test_a_frozen_node_is_left_out_and_returns() -> None:
     with nodes(_adds_up, *ALL) as run:
         run.next(*ALL)
@@ -82,6 +83,7 @@ def _alone(port: int, node: int, say: Callable[[Any], None], hear: Callable[[], 
             say(str(error))
 
 
+@pytest.mark.slow
 def test_regroup_waits_for_min_nodes_whose_earlier_name_is_least() -> None:
     with nodes(_alone, 0) as run:
         run.tell({"min_nodes": 1, "least": 2}, 0)  # the new name wins

@@ -37,6 +37,7 @@ def _gathers(address: str, port: int, node: int, nodes: Sequence[int], say: Any)
 
 
 @pytest.mark.shaped
+@pytest.mark.slow
 def test_a_slow_node_stays() -> None:
     if (reason := why_unavailable()) is not None:
         pytest.skip(f"no shaped links: {reason}")

@@ -495,5 +495,6 @@ def _interrupted(rank: int) -> int:
     return wrong + (rank == 0 and not torch.equal(x, torch.full_like(x, 5.0)))
 
 
+@pytest.mark.slow
 def test_what_an_interrupted_call_still_receives_spoils_nothing() -> None:
     assert run_ranks(_interrupted, 2) == [0, 0]

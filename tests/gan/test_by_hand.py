@@ -106,6 +106,7 @@ def test_a_late_generator_is_joined_afterwards(house: Path, tmp_path: Path) -> N
     assert all(torch.equal(tensor, whole[name]) for name, tensor in weights(out).items())
 
 
+@pytest.mark.slow
 def test_the_hub_has_the_fid_of_a_run_over_a_network(tmp_path: Path) -> None:
     own = replace(CONFIG, d_nodes=2, augment=(), mirror=False)
     digits, nodes = load("digits"), run_data(replace(own, data="digits", simulate=True), None).parts

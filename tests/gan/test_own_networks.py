@@ -125,6 +125,7 @@ def test_built_modules_are_copied_and_come_back_with_their_frozen_layers(
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_built_modules_and_lambdas_reach_local_processes(tmp_path: Path) -> None:
     config = replace(CONFIG, d_nodes=1, rounds=2)
     models = Models(generator=built().generator, discriminator=lambda shape: Discriminator())

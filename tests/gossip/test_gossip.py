@@ -184,6 +184,7 @@ def test_the_hub_agrees_and_all_hold_the_same_relayed_copy(text: str) -> None:
     assert drift <= 1e-6
 
 
+@pytest.mark.slow
 def test_signs_agree_through_a_hub_at_their_step_and_end_on_a_limit_cycle_at_smaller_ones() -> None:
     def apart(step_size: float | str, number: int) -> float:
         """What is left of the nodes' distance to their mean, of their size, after 400 gossips."""
@@ -203,6 +204,7 @@ def test_signs_agree_through_a_hub_at_their_step_and_end_on_a_limit_cycle_at_sma
 @pytest.mark.parametrize(
     ("text", "step_size"), [("none", "auto"), ("int8", "auto"), ("sign", 0.5), ("sign", "auto")]
 )
+@pytest.mark.slow
 def test_the_mean_through_a_hub_does_not_drift_with_the_rounds(text: str, step_size: float | str) -> None:
     """The relay sends what it has exactly, so all that could move the mean is rounding.
 

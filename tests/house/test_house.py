@@ -274,6 +274,7 @@ except ValueError as error:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_a_thread_of_a_process_group_leaves_the_number_of_threads_alone() -> None:
     """Its callers have set it, and to ask torch for it starts a thread for every packet."""
     code = """

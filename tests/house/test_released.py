@@ -18,6 +18,7 @@ import pytest
 import torch
 from processes import HANGS_S, run_ranks
 from released import attached, attached_gans, generators, invitations, patches, states, surface, trainers
+from tiers import slow_except
 
 import dance
 from dance import cli
@@ -110,7 +111,7 @@ def test_pickles_snapshots_and_checkpoints_go_on(release: Path, tmp_path: Path) 
         assert key[0] == "gossip" or np.array_equal(first[key][0], second[key][0]), key
 
 
-@pytest.fixture(params=SINCE_0_2, ids=lambda path: path.name)
+@pytest.fixture(params=slow_except(SINCE_0_2, SINCE_0_2[0]), ids=lambda path: path.name)
 def drawn(
     request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, one_thread: None
 ) -> dict[str, Any]:
@@ -216,7 +217,7 @@ def test_published_versions_are_followed_and_continued(release: Path, tmp_path: 
     assert followers[2].bytes_received < followers[0].bytes_received  # it began with patches
 
 
-@pytest.mark.parametrize("release", SINCE_0_3, ids=lambda path: path.name)
+@pytest.mark.parametrize("release", slow_except(SINCE_0_3, SINCE_0_3[0]), ids=lambda path: path.name)
 def test_checkpoints_of_a_trainer_go_on(release: Path, tmp_path: Path) -> None:
     """A step moves a weight by up to 0.1; the bound allows for some tens of roundings."""
     pytest.importorskip("transformers")

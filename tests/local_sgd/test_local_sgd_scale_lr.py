@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 from faults import nodes
 from processes import run_once
+from tiers import slow_except
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 from torch.optim import SGD, Adam, AdamW
@@ -104,7 +105,7 @@ def _results(rank: int, world: int) -> dict[Any, Any]:
 
 
 @pytest.mark.processes
-@pytest.mark.parametrize("world", [2, 3])
+@pytest.mark.parametrize("world", slow_except([2, 3], 2))
 class TestRanks:
     def test_the_mean_moves_as_far_as_under_ddp(self, world: int) -> None:
         for found in run_once(_results, world):

@@ -160,6 +160,7 @@ def test_powersgd_of_full_rank_equals_ddp() -> None:
 
 
 @pytest.mark.parametrize("kind", STRATEGIES, ids=lambda kind: kind.title())
+@pytest.mark.slow
 def test_every_strategy_learns(kind: type[Strategy]) -> None:
     class Quick(kind):  # type: ignore[misc, valid-type]
         every = 4
@@ -241,6 +242,7 @@ def follow_guide(rank: int, code: str) -> tuple[Any, int, int]:
 
 
 @pytest.mark.processes
+@pytest.mark.slow
 def test_the_ways_of_the_guide_run() -> None:
     ranks = run_ranks(follow_guide, 4, block("LocalSGD(", "quickstart.md"))
     for weight, sent, raw in ranks:

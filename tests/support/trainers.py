@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import faulthandler
 import gc
-import importlib
+import importlib.util
 import multiprocessing
 import os
 import pickle
@@ -66,7 +66,8 @@ def _import_libraries() -> None:
     hide_deepspeed()
     gc.disable()
     for name in _LIBRARIES:
-        importlib.import_module(name)
+        if importlib.util.find_spec(name.partition(".")[0]):  # `make test` installs neither TRL nor datasets
+            importlib.import_module(name)
     gc.freeze()
 
 

@@ -159,6 +159,7 @@ def test_every_error_is_copied_and_made_of_its_message() -> None:
             assert str(again) == "what happened"
 
 
+@pytest.mark.slow
 def test_policies_are_copied_with_what_they_know() -> None:
     send = dance.policy.Send(kind="all_reduce", round=1, numel=1 << 20, world=4)
     policy = dance.policy.PerLayer({"*.bias": "bf16"}, dance.policy.Auto(max_error=0.01))

@@ -26,6 +26,7 @@ import pytest
 import torch
 import torch.distributed as dist
 from processes import HANGS_S, dump_stacks, forkserver, prepare, run_ranks
+from tiers import slow_except
 
 import dance
 from dance.distributed.members import Members
@@ -204,6 +205,7 @@ def test_a_gan_ends_with_all_its_nodes(algorithm: str, tmp_path: Path) -> None:
 
 
 @pytest.mark.usefixtures("images")
+@pytest.mark.slow
 def test_experts_survive_kills_in_the_plan_and_at_the_end(tmp_path: Path) -> None:
     faults = [Fault("kill", 1, 0, 0.0), Fault("kill", 2, ROUNDS - 1, 0.0), Fault("kill", 0, ROUNDS - 2, 0.1)]
     _supervise(partial(_gan, "experts"), tmp_path, faults)
@@ -263,7 +265,10 @@ def _local_sgd(options: dict[str, Any], folder: Path, node: int, before_round: C
 
 @pytest.mark.parametrize(
     "options",
-    [{"every": 4}, {"every": 4, "delay": 2}, {"every": "auto"}, {"every": 4, "codec": Auto}],
+    slow_except(
+        [{"every": 4}, {"every": 4, "delay": 2}, {"every": "auto"}, {"every": 4, "codec": Auto}],
+        {"every": 4, "delay": 2},
+    ),
     ids=str,
 )
 def test_local_sgd_ends_with_one_model_that_has_taken_all_steps(options: Any, tmp_path: Path) -> None:

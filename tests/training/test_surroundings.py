@@ -25,7 +25,7 @@ from dance import topology
 from dance.gan import RunConfig, run
 from dance.local_sgd import LocalSGD
 
-pytestmark = pytest.mark.processes
+pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
 SHAPES = {"conv": (6, 8, 3, 5), "matrix": (40, 30), "vector": (7,)}
 

@@ -1,0 +1,8 @@
+"""Divides the cases of a parametrised test between `make test` and `make test-slow`."""
+
+import pytest
+
+
+def slow_except(cases, *main_cases):
+    """Returns ``cases`` for `pytest.mark.parametrize`, with all but ``main_cases`` marked as slow."""
+    return [case if case in main_cases else pytest.param(case, marks=pytest.mark.slow) for case in cases]
