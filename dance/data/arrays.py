@@ -1,337 +1,179 @@
-"""Array files (NumPy, torch, safetensors, pickle, tables of pixels) as datasets, read in blocks.
+"""Builds a dataset from arrays, whose names or order tell images, labels and splits apart.
 
-The names of arrays tell images, labels and the test split apart. A table has one image per line (label,
-pixel0, pixel1, ...), as MNIST has at Kaggle and OpenML.
+A `StoredArray` is an array in a file or in memory that is read in blocks. An `origin` is the file or dataset
+that error messages name. Unnamed arrays are called arr_0, arr_1, ..., as by `numpy.savez`.
 """
 
 from __future__ import annotations
 
-import gzip
-import io
-import math
-import pickle
 import re
-import zipfile
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Mapping
 from itertools import islice
-from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.base.read_text import blocks_of_lines
 from dance.data.images import ImageData
-from dance.data.pickled import load_pickled
+from dance.data.key_names import (
+    SPLITS,
+    decode_key,
+    find_split,
+    means_class_names,
+    means_images,
+    means_labels,
+    remove_split,
+)
 from dance.data.picture import Fit
-from dance.data.pixels import StoredArray, pictures_in, stored
-from dance.data.reading import reading
+from dance.data.pixels import StoredArray, collect_images, wrap_array
 from dance.errors import DanceError
 
-_ENDINGS = (".npz", ".npy", ".pt", ".pth", ".safetensors", ".pkl", ".pickle")
-_TABLES = (".csv", ".tsv", ".txt")
-# A dataset has fewer files than this, even with a file for the images and the labels of each split.
-_MOST_FILES = 20
 # A longer list of arrays of one shape is read as a list of single images.
-_FEW = 4
-# The smallest image in a table has this many pixels.
-_LEAST_PIXELS = 64
-_MOST_UNPACKED = 2 * 10**9
-_NPY, _GZIP = b"\x93NUMPY", b"\x1f\x8b"
-# Other files, by their first bytes.
-_OTHERS = {
-    b"\x89HDF": "an HDF5 file",
-    b"MATLAB 5": "a MATLAB file",
-    b"%PDF": "a PDF",
-    b"PAR1": "a Parquet file",
-    b"ARROW1": "an Arrow file",
-    b"Rar!": "a RAR archive",
-    b"7z\xbc\xaf": "a 7z archive",
-    **dict.fromkeys((b"\x89PNG", b"\xff\xd8\xff", b"GIF8"), "a single image"),
-    **dict.fromkeys((b"II*\0", b"MM\0*"), "an image, or several pages"),
-}
-_PART = re.compile("train(?:ing)?|test(?:ing)?|valid(?:ation)?|val|dev")
-# Suffixes of an array's name once the split is removed; x and y must be the whole name.
-_IMAGES = re.compile("(?:.*(?:images?|imgs?|pictures?|data|pixels|pixelvalues|features|inputs|samples))|x?")
-_LABELS = re.compile("(?:.*(?:labels?|targets?|class(?:es)?))|y")
-_CLASS_NAMES = re.compile(".*names|classes")
-_UNNAMED = re.compile(r"arr_\d+")
-# Number of arrays that an error names.
-_NAMED = 5
+_MAX_SEPARATE_ARRAYS = 4
+_MAX_ARRAYS_IN_ERROR = 5
+_DEFAULT_NAME = re.compile(r"arr_\d+")
 
 
-def open_arrays(path: Path) -> dict[str, StoredArray]:
-    """Returns the arrays of a file, or of such files in a folder, by their names.
+class _SplitKeys(NamedTuple):
+    """The names of the arrays of one split."""
 
-    A file that holds a tuple or list of arrays, or a single one, has them as arr_0, arr_1, ..., like
-    numpy.savez without names. Raises DanceError naming a file that is damaged or holds anything else.
+    images: str
+    labels: str | None
+
+
+def collect_arrays(origin: str, value: object, prefix: str = "") -> dict[str, StoredArray]:
+    """Returns the arrays in nested mappings and sequences by name. A list of numbers is one array.
+
+    A name consists of the keys that lead to the array, such as "train images"; `prefix` has those that lead
+    to `value`. Scalars are skipped.
     """
-    if not path.is_dir():
-        with reading(path):
-            return _opened(path)
-    files = sorted(file for file in path.iterdir() if file.is_file() and _has_arrays(file))
-    if len(files) > _MOST_FILES:
-        raise DanceError(
-            f"{path}: {len(files):,} files such as {files[0].name}; arrays of one image each are not "
-            "read, join them: numpy.save('images.npy', numpy.stack([numpy.load(file) for file in files]))"
-        )
-    found: dict[str, StoredArray] = {}
-    for file in files:  # X_train.npy, or images and labels in train.npz
-        for key, array in open_arrays(file).items():
-            own = {"arr_0": "", "arr_1": "labels"}.get(key, key)  # torchvision's training.pt has a pair
-            found[key if len(files) == 1 else f"{file.stem} {own}".strip()] = array
-    return found
-
-
-def _has_arrays(file: Path) -> bool:
-    """Returns whether a file holds arrays, by its extension; a table must be one of pixels."""
-    if file.name.startswith("."):
-        return False
-    if file.suffix.lower() != ".csv":
-        return file.suffix.lower() in _ENDINGS
-    with open(file, "rb") as table:
-        return max(map(table.readline(1 << 20).count, (b",", b";", b"\t"))) >= _LEAST_PIXELS
-
-
-def _opened(path: Path) -> dict[str, StoredArray]:
-    ending = path.suffix.lower()
-    with open(path, "rb") as file:
-        start = file.read(8)
-    if not start:
-        raise DanceError(f"{path}: an empty file; get it again")
-    if start.startswith(_NPY):
-        return {"arr_0": _mapped(path)}
-    if ending == ".safetensors":
-        from safetensors import safe_open
-
-        with safe_open(path, "pt") as tensors:
-            return {key: stored(f"{path}: {key}", tensors.get_tensor(key)) for key in tensors.keys()}  # noqa: SIM118
-    if start.startswith(b"PK"):
-        with zipfile.ZipFile(path) as archive:
-            names = archive.namelist()
-        if members := [name for name in names if name.endswith(".npy")]:
-            return {name[:-4]: _packed(path, name) for name in members}
-        if not any(name.endswith("data.pkl") for name in names):
-            raise DanceError(_refusal(path, f"a zip archive of {', '.join(names[:3]) or 'nothing'}"))
-    if start.startswith(b"PK") or ending in (".pt", ".pth"):
-        return named(str(path), _load_torch(path))
-    if start.startswith(_GZIP):
-        with gzip.open(path) as packed:
-            body = packed.read(_MOST_UNPACKED + 1)
-        if len(body) > _MOST_UNPACKED:
-            raise DanceError(f"{path}: over {_MOST_UNPACKED / 1e9:.0f} GB when unpacked; unpack it first")
-        if body.startswith(_NPY):
-            return named(str(path), np.load(io.BytesIO(body), allow_pickle=False))
-        return named(str(path), load_pickled(path, body))
-    if ending in _TABLES:
-        return _of_table(path)
-    if start.startswith(b"\x80") or ending in (".pkl", ".pickle"):
-        return named(str(path), load_pickled(path, path.read_bytes()))
-    others = (name for first, name in _OTHERS.items() if start.startswith(first))
-    raise DanceError(_refusal(path, next(others, f"a file that begins {start!r}")))
-
-
-def _refusal(path: Path, what: str) -> str:
-    remedy = (
-        "open it in Python and save the images with numpy.savez(file, images=..., labels=...), or "
-        "pass them as run(config, data=...)"
-    )
-    if "image" in what or "archive" in what:
-        remedy = "give the folder that it is in" if "image" in what else "unpack it and give its folder"
-    return f"{path}: {what}, which is not read; {remedy}"
-
-
-def _mapped(path: Path) -> StoredArray:
-    with open(path, "rb") as file:
-        shape, _, dtype = _header(file)
-    if dtype.hasobject:  # refused with its name when it is used
-        return StoredArray(where=str(path), shape=shape, dtype=dtype, blocks=lambda _: iter(()))
-    return stored(str(path), np.load(path, mmap_mode="r", allow_pickle=False))
-
-
-def _packed(path: Path, member: str) -> StoredArray:
-    """Returns an array of an .npz file; each pass over it reads, and checks, the whole member."""
-    with zipfile.ZipFile(path) as archive, archive.open(member) as file:
-        shape, fortran, dtype = _header(file)
-
-    def blocks(count: int) -> Iterator[NDArray[Any]]:
-        with reading(f"{path}: {member}"), zipfile.ZipFile(path) as archive, archive.open(member) as file:
-            if fortran or not shape:
-                yield from stored("", np.lib.format.read_array(file, allow_pickle=False)).blocks(count)
-                return
-            _header(file)
-            for start in range(0, shape[0], count):
-                part = (min(count, shape[0] - start), *shape[1:])
-                size = math.prod(part) * dtype.itemsize
-                body = file.read(size)
-                if len(body) < size:
-                    raise EOFError("it ends early")
-                yield np.frombuffer(body, dtype).reshape(part)
-
-    return StoredArray(where=f"{path}: {member[:-4]}", shape=shape, dtype=dtype, blocks=blocks)
-
-
-def _header(file: Any) -> tuple[tuple[int, ...], bool, np.dtype[Any]]:
-    version = np.lib.format.read_magic(file)
-    read = np.lib.format.read_array_header_1_0 if version == (1, 0) else np.lib.format.read_array_header_2_0
-    return read(file)
-
-
-def _load_torch(path: Path) -> Any:
-    import torch
-
-    try:
-        return torch.load(path, map_location="cpu", weights_only=True)
-    except (pickle.UnpicklingError, RuntimeError) as error:
-        raise DanceError(
-            f"{path}: torch.load(weights_only=True) refuses it ({str(error).splitlines()[0]}); save tensors "
-            "only, torch.save({'images': ..., 'labels': ...}, file)"
-        ) from error
-
-
-def named(where: str, value: Any, name: str = "") -> dict[str, StoredArray]:
-    """Returns the arrays inside mappings and sequences that `where` holds; numbers in a list are an array."""
     if isinstance(value, Mapping):
-        pairs = [(k.decode("latin1") if isinstance(k, bytes) else str(k), v) for k, v in value.items()]
-        return {key: array for k, v in pairs for key, array in named(where, v, f"{name}{k} ").items()}
-    if isinstance(value, (tuple, list)) and any(
-        hasattr(v, "shape") or isinstance(v, (tuple, list)) for v in value
-    ):
-        shapes = {getattr(v, "shape", ()) for v in value}
-        if isinstance(value, list) and len(value) > _FEW and len(shapes) == 1 and len(shapes.pop()) in (2, 3):
-            value = [np.stack([np.asarray(v) for v in value])]  # of single images
-        found = [array for v in value for array in named(where, v).values()]
-        return {f"{name}arr_{k}": array for k, array in enumerate(found)}
-    array = stored(f"{where}: {name.strip()}" if name else where, value)
-    return {name.strip() or "arr_0": array} if array.shape else {}
+        arrays: dict[str, StoredArray] = {}
+        for key, item in value.items():
+            arrays.update(collect_arrays(origin, item, f"{prefix}{decode_key(key)} "))
+        return arrays
+    if isinstance(value, (tuple, list)) and any(map(_is_array_or_sequence, value)):
+        if _is_list_of_images(value):
+            value = [np.stack([np.asarray(image) for image in value])]
+        members: list[StoredArray] = []
+        for item in value:
+            members.extend(collect_arrays(origin, item).values())
+        return {f"{prefix}arr_{index}": array for index, array in enumerate(members)}
+    name = prefix.strip()
+    array = wrap_array(f"{origin}: {name}" if prefix else origin, value)
+    if not array.shape:
+        return {}
+    return {name or "arr_0": array}
 
 
-def _of_table(path: Path) -> dict[str, StoredArray]:
-    """Returns the images, (n, pixels), and the labels of a table with commas, semicolons or tabs.
-
-    Labels are the column with a name like "label", else the first column if the number of the others is a
-    square. Raises DanceError for any other table.
-    """
-    names, blocks = [""], list[NDArray[Any]]()
-    try:
-        for lines in blocks_of_lines(path):
-            rows = [line for line in lines if line.strip()]
-            if rows and not blocks:
-                delimiter = max(",;\t", key=rows[0].count)
-                names = [name.strip(' "').lower() for name in rows[0].split(delimiter)]
-                rows = rows[not _is_number(names[-1]) :]
-            if rows:
-                numbers = np.loadtxt(rows, np.float32, delimiter=delimiter, quotechar='"', ndmin=2)
-                with np.errstate(invalid="ignore"):
-                    whole = numbers.astype(np.uint8)
-                blocks.append(whole if np.array_equal(whole, numbers) else numbers)
-        table = np.concatenate(blocks)
-    except ValueError as error:
-        reason = str(error).removeprefix(f"{path}: ")
-        raise DanceError(
-            f"{path}: no table of pixels ({reason}); a line must be a label and the pixels of an image"
-        ) from error
-    width = table.shape[1]
-    key = label_key(names)
-    column = names.index(key) if key else 0 if math.isqrt(width - 1) ** 2 == width - 1 else None
-    if column is None:
-        return {"images": stored(f"{path}: images", table)}
-    return {
-        "images": stored(f"{path}: images", np.delete(table, column, axis=1)),
-        "labels": stored(f"{path}: labels", table[:, column]),
-    }
+def _is_array_or_sequence(value: object) -> bool:
+    return hasattr(value, "shape") or isinstance(value, (tuple, list))
 
 
-def _is_number(text: str) -> bool:
-    try:
-        float(text)
-    except ValueError:
+def _is_list_of_images(value: object) -> bool:
+    """Returns whether this is a list of many arrays that have the same shape, of two or three dimensions."""
+    if not isinstance(value, list) or len(value) <= _MAX_SEPARATE_ARRAYS:
         return False
-    return True
+    shapes = {getattr(item, "shape", ()) for item in value}
+    return len(shapes) == 1 and len(shapes.pop()) in (2, 3)
 
 
-def from_arrays(name: str, where: str, arrays: Mapping[str, StoredArray], fit: Fit) -> ImageData:
+def from_arrays(name: str, origin: str, arrays: Mapping[str, StoredArray], fit: Fit) -> ImageData:
     """Returns the dataset in unnamed arrays, or arrays named like images, labels, x_train or test_images.
 
     Raises DanceError, listing the arrays, if none or several of them could be the images.
     """
-    parts = _by_name(arrays) or _by_order(where, arrays)
-    pictures = pictures_in([arrays[images] for images, _ in parts], where, fit)
-    taken = {key for part in parts for key in part}
-    texts = [key for key, array in arrays.items() if len(array.shape) == 1 and array.dtype.kind in "US"]
-    class_names = next(
-        (key for key in texts if key not in taken and _CLASS_NAMES.fullmatch(letters(key))), None
-    )
-    return pictures.data(
-        name,
-        [None if labels is None else _values(arrays[labels]) for _, labels in parts],
-        class_names=[] if class_names is None else _values(arrays[class_names]).tolist(),
-        left_out=[
-            f"array {key} {array.shape}"
-            for key, array in arrays.items()
-            if array.shape and key not in taken | {class_names}
-        ],
-    )
+    splits = _find_splits_by_name(arrays)
+    if not splits:
+        splits = _find_splits_by_order(origin, arrays)
+    collector = collect_images([arrays[split.images] for split in splits], origin, fit)
+
+    unused_arrays = dict(arrays)
+    labels: list[NDArray[Any] | None] = []
+    for split in splits:
+        del unused_arrays[split.images]
+        if split.labels is None:
+            labels.append(None)
+        else:
+            labels.append(_read_labels(unused_arrays.pop(split.labels)))
+
+    class_names = []
+    class_names_key = _find_class_names_key(unused_arrays)
+    if class_names_key is not None:
+        class_names = _read_labels(unused_arrays.pop(class_names_key)).tolist()
+    left_out = [f"array {key} {array.shape}" for key, array in unused_arrays.items() if array.shape]
+    return collector.build_dataset(name, labels, class_names=class_names, left_out=left_out)
 
 
-def _values(array: StoredArray) -> NDArray[Any]:
+def _find_class_names_key(arrays: Mapping[str, StoredArray]) -> str | None:
+    """Returns the name of the first vector of strings that is called like "classes" or "label_names"."""
+    for key, array in arrays.items():
+        if len(array.shape) == 1 and array.dtype.kind in "US" and means_class_names(key):
+            return key
+    return None
+
+
+def _read_labels(array: StoredArray) -> NDArray[Any]:
+    """Reads labels or class names into memory, and decodes byte strings."""
     if array.dtype.kind == "O":
-        raise DanceError(f"{array.where} holds Python objects; save labels as numbers or with .astype(str)")
-    values = array.whole()
+        raise DanceError(f"{array.origin} holds Python objects; save labels as numbers or with .astype(str)")
+    values = array.read_all()
     return np.char.decode(values, "utf-8", "replace") if values.dtype.kind == "S" else values
 
 
-def _by_name(arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
-    """Returns (images, labels) of the train and the optional test split; empty if no name means images."""
-    found: dict[tuple[str, str], str] = {}
-    for key in sorted(arrays, key=len, reverse=True):  # the shortest matching name wins
-        part = part_of(key) or "train"
-        rest, dimensions = _PART.sub("", letters(key)), len(arrays[key].shape)
-        if _IMAGES.fullmatch(rest) and dimensions > 1:
-            found[part, "images"] = key
-        elif _LABELS.fullmatch(rest) and dimensions > 0:
-            found[part, "labels"] = key
-    parts = [part for part in ("train", "test", "val") if (part, "images") in found][:2]
-    return [(found[part, "images"], found.get((part, "labels"))) for part in parts]
+def _find_splits_by_name(arrays: Mapping[str, StoredArray]) -> list[_SplitKeys]:
+    """Returns the train split and, if there is one, the test split; nothing if no name means images."""
+    image_keys = {}
+    label_keys = {}
+    for key in sorted(arrays, key=len, reverse=True):  # The shortest matching name comes last, and wins.
+        split = find_split(key) or "train"
+        stem = remove_split(key)
+        ndim = len(arrays[key].shape)
+        if means_images(stem) and ndim > 1:
+            image_keys[split] = key
+        elif means_labels(stem) and ndim > 0:
+            label_keys[split] = key
+    splits = [split for split in SPLITS if split in image_keys]
+    return [_SplitKeys(image_keys[split], label_keys.get(split)) for split in splits[:2]]
 
 
-def _by_order(where: str, arrays: Mapping[str, StoredArray]) -> list[tuple[str, str | None]]:
-    """Like `_by_name`, for unnamed arrays (train, validation, test), or if only one array holds images."""
-    deep = [key for key in arrays if len(arrays[key].shape) > 2]
-    images = deep or [key for key in arrays if len(arrays[key].shape) == 2]
-    unnamed = all(_UNNAMED.fullmatch(key) for key in arrays)
-    if not images or (len(images) > 1 and not unnamed) or len(images) > 3:
-        shapes = ", ".join(f"{key} {array.shape}" for key, array in islice(arrays.items(), _NAMED))
-        shapes += f" and {len(arrays) - _NAMED:,} more" if len(arrays) > _NAMED else ""
+def _find_splits_by_order(origin: str, arrays: Mapping[str, StoredArray]) -> list[_SplitKeys]:
+    """Returns the splits of unnamed arrays, or of named ones of which only one has the shape of images.
+
+    Images get the first unused array of their length as labels. Three arrays of images are taken for train,
+    validation and test, and the validation split is dropped.
+    """
+    image_keys = [key for key in arrays if len(arrays[key].shape) > 2]
+    if not image_keys:  # The images may be flattened.
+        image_keys = [key for key in arrays if len(arrays[key].shape) == 2]
+    are_unnamed = all(_DEFAULT_NAME.fullmatch(key) for key in arrays)
+    max_splits = len(SPLITS) if are_unnamed else 1
+    if not 1 <= len(image_keys) <= max_splits:
         raise DanceError(
-            f"{where}: no key 'images', found {shapes or 'no arrays'}; save it with "
+            f"{origin}: no key 'images', found {_describe_arrays(arrays)}; save it with "
             "numpy.savez(file, images=..., labels=...)"
         )
-    free = [key for key in arrays if key not in images and (unnamed or _LABELS.fullmatch(letters(key)))]
-    pairs: list[tuple[str, str | None]] = []
-    for key in images:
-        labels = next((other for other in free if arrays[other].shape[0] == arrays[key].shape[0]), None)
-        free = [other for other in free if other != labels]
-        pairs.append((key, labels))
-    return [pairs[0], *pairs[1:][-1:]]
+    label_keys = [key for key in arrays if key not in image_keys]
+    if not are_unnamed:
+        label_keys = [key for key in label_keys if means_labels(key)]
+    splits = []
+    for image_key in image_keys:
+        num_images = arrays[image_key].shape[0]
+        label_key = next((key for key in label_keys if arrays[key].shape[0] == num_images), None)
+        if label_key is not None:
+            label_keys.remove(label_key)
+        splits.append(_SplitKeys(image_key, label_key))
+    if len(splits) == len(SPLITS):
+        train, _validation, test = splits
+        return [train, test]
+    return splits
 
 
-def part_of(key: str) -> str | None:
-    """Returns the split in a name: train, test, val or None."""
-    match = _PART.search(letters(key))
-    return None if match is None else {"tr": "train", "te": "test"}.get(match[0][:2], "val")
-
-
-def image_key(keys: Iterable[str]) -> str | None:
-    """Returns the shortest name that means images."""
-    found = (key for key in keys if letters(key) and _IMAGES.fullmatch(letters(key)))
-    return min(found, key=len, default=None)
-
-
-def label_key(keys: Iterable[str]) -> str | None:
-    """Returns the shortest name that means labels, so fine labels win over coarse ones."""
-    return min((key for key in keys if _LABELS.fullmatch(letters(key))), key=len, default=None)
-
-
-def letters(key: str) -> str:
-    return re.sub("[^a-z]", "", key.lower())
+def _describe_arrays(arrays: Mapping[str, StoredArray]) -> str:
+    """Returns the names and shapes of the first arrays, for an error message."""
+    if not arrays:
+        return "no arrays"
+    text = ", ".join(f"{key} {array.shape}" for key, array in islice(arrays.items(), _MAX_ARRAYS_IN_ERROR))
+    if len(arrays) > _MAX_ARRAYS_IN_ERROR:
+        text += f" and {len(arrays) - _MAX_ARRAYS_IN_ERROR:,} more"
+    return text

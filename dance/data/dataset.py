@@ -1,4 +1,8 @@
-"""Datasets of torch, torchvision and Hugging Face, and arrays in memory, as an ImageData."""
+"""Reads datasets of torch, torchvision and Hugging Face, and arrays in memory, into an `ImageData`.
+
+Datasets and their items are recognized by their attributes, so that none of these libraries is required.
+A `Fit` says to which size, channels and value range the images are converted.
+"""
 
 from __future__ import annotations
 
@@ -9,16 +13,20 @@ from dataclasses import replace
 from typing import Any
 
 import numpy as np
+from numpy.typing import NDArray
 
-from dance.data.arrays import from_arrays, image_key, label_key, named, part_of
+from dance.data.arrays import collect_arrays, from_arrays
 from dance.data.images import ImageData
-from dance.data.picture import Fit, Fitted, as_array, fitted, pillow
-from dance.data.pixels import PictureSet
+from dance.data.key_names import SPLITS, find_image_key, find_label_key, find_split
+from dance.data.picture import Fit, as_array, fit_image, import_pillow
+from dance.data.pixels import MIN_SIDE, ImageCollector
 from dance.data.reading import with_bar
 
 _LOG = logging.getLogger("dance.data")
 _ATTACH = "dance.gan.attach (docs/own_gan.md)"
-_READ_AGAIN = 32  # items; a transform that changes a fifth of them is missed once in a thousand datasets
+# This many items are read twice to detect random transforms. One that changes a fifth of all items is missed
+# once in a thousand datasets.
+_NUM_REREAD_ITEMS = 32
 
 
 def from_dataset(
@@ -54,166 +62,247 @@ def from_dataset(
         fit = replace(fit, value_range=value_range, exact=True)
     if hasattr(dataset, "iloc"):  # a pandas DataFrame, such as one read from a Hugging Face Parquet file
         dataset = dataset.to_dict("records")
-    arrays = _arrays(dataset)
-    if arrays is not None and (test is None or _arrays(test) is not None):
-        both = arrays if test is None else (arrays, _arrays(test))
-        return from_arrays(name, name, named(name, both), fit)
+
+    train_arrays = _get_arrays(dataset)
+    if train_arrays is not None:
+        if test is None:
+            return from_arrays(name, name, collect_arrays(name, train_arrays), fit)
+        test_arrays = _get_arrays(test)
+        if test_arrays is not None:
+            return from_arrays(name, name, collect_arrays(name, (train_arrays, test_arrays)), fit)
+
     left_out: list[str] = []
     if isinstance(dataset, Mapping):
-        dataset, test, left_out = _parts(dataset, test, name)
-    sources = {name: dataset} if test is None else {name: dataset, f"{name} (test)": test}
-    for where, source in sources.items():
-        _check(where, source)
-    pictures = PictureSet(name, fit, [len(source) for source in sources.values()])
-    labels: dict[str, list[Any]] = {where: [] for where in sources}
-    places = [(where, index) for where, source in sources.items() for index in range(len(source))]
-    first: list[Fitted] = []
-    for where, index in with_bar(places, len(places), "reading the dataset"):
-        item, known = f"{where}, item {index}", labels[where]
+        dataset, test, left_out = _select_splits(dataset, test, name)
+    splits = {name: dataset}
+    if test is not None:
+        splits[f"{name} (test)"] = test
+    for split_name, split in splits.items():
+        _check_dataset(split_name, split)
+    return _read_items(name, splits, fit, left_out)
+
+
+def _read_items(name: str, splits: Mapping[str, Any], fit: Fit, left_out: list[str]) -> ImageData:
+    """Reads all items of the splits, of which `splits[name]` is the train split.
+
+    `left_out` describes the data that is not used; further images in the items are added to it.
+    """
+    collector = ImageCollector(name, fit, [len(split) for split in splits.values()])
+    labels_by_split: dict[str, list[object]] = {split_name: [] for split_name in splits}
+    positions: list[tuple[str, int]] = []
+    for split_name, split in splits.items():
+        positions.extend((split_name, index) for index in range(len(split)))
+
+    first_images = []
+    for split_name, index in with_bar(positions, len(positions), "reading the dataset"):
+        origin = f"{split_name}, item {index}"
         try:
-            image, label = _divided(given := sources[where][index])
-            picture = fitted(image, fit)
-        except Exception as error:  # whatever a dataset, its transforms or pillow raise for an item
-            kind = "" if isinstance(error, ValueError) else f"{type(error).__name__}: "
-            raise ValueError(f"{item}: {kind}{error}") from error
-        pictures.put(item, picture)
-        if where == name and index < _READ_AGAIN:
-            first.append(replace(picture, pixels=picture.pixels.copy()))
-        if where == name and index == 0 and (others := _other_images(given)):
-            left_out += [f"{key} of each item" for key in others if isinstance(given, Mapping)]
-            _LOG.warning(
-                f"warning: {name}: items have several images, and {', '.join(others)} is left out; to train "
-                f"on pairs of images use {_ATTACH}"
-            )
+            item = splits[split_name][index]
+            image, label = _split_image_and_label(item)
+            fitted_image = fit_image(image, fit)
+        except ValueError as error:
+            raise ValueError(f"{origin}: {error}") from error
+        except Exception as error:  # A dataset, its transforms and pillow may raise any exception.
+            raise ValueError(f"{origin}: {type(error).__name__}: {error}") from error
+        collector.add(origin, fitted_image)
+        if split_name == name and index < _NUM_REREAD_ITEMS:
+            first_images.append(fitted_image.pixels.copy())
+        if split_name == name and index == 0:
+            left_out.extend(_warn_of_other_images(name, item))
+        labels = labels_by_split[split_name]
         if label is not None:
-            known.append(_plain(label))
-        if known and len(known) <= index:
-            raise ValueError(f"{item}: every item must have a label, or none")
-    again = (fitted(_divided(dataset[index])[0], fit) for index in range(len(first)))
-    if not all(np.array_equal(one.pixels, other.pixels) for one, other in zip(first, again, strict=True)):
+            labels.append(_unwrap_label(label))
+        if labels and len(labels) != index + 1:
+            raise ValueError(f"{origin}: every item must have a label, or none")
+
+    _warn_of_random_transforms(name, splits[name], first_images, fit)
+    return collector.build_dataset(
+        name,
+        [labels if labels else None for labels in labels_by_split.values()],
+        class_names=_find_class_names(splits[name]),
+        left_out=left_out,
+    )
+
+
+def _warn_of_random_transforms(name: str, dataset: Any, first_images: list[NDArray[Any]], fit: Fit) -> None:
+    """Reads the first items again, and warns if one differs from its first reading."""
+    for index, pixels in enumerate(first_images):
+        image, _ = _split_image_and_label(dataset[index])
+        if not np.array_equal(pixels, fit_image(image, fit).pixels):
+            _LOG.warning(
+                f"warning: {name} has random transforms, but is read only once, so every image keeps its "
+                "first draw; to augment in every step use --mirror or --augment, or your DataLoader with "
+                f"{_ATTACH}"
+            )
+            return
+
+
+def _warn_of_other_images(name: str, item: object) -> list[str]:
+    """Warns if an item has several images. For a dict, it returns descriptions of those that are left out."""
+    keys = _find_other_images(item)
+    if keys:
         _LOG.warning(
-            f"warning: {name} has random transforms, but is read only once, so every image keeps its first "
-            f"draw; to augment in every step use --mirror or --augment, or your DataLoader with {_ATTACH}"
+            f"warning: {name}: items have several images, and {', '.join(keys)} is left out; to train "
+            f"on pairs of images use {_ATTACH}"
         )
-    known_labels = [known or None for known in labels.values()]
-    return pictures.data(name, known_labels, class_names=_class_names(dataset), left_out=left_out)
+    if isinstance(item, Mapping):
+        return [f"{key} of each item" for key in keys]
+    return []
 
 
-def _divided(item: Any) -> tuple[Any, Any]:
-    """Returns image and label of an item; None: it has no label."""
-    if isinstance(item, Mapping) and not _is_file(item):
-        image, label = image_key(item), label_key(item)
-        if image is None:
+def _split_image_and_label(item: Any) -> tuple[object, object]:
+    """Returns the image and the label of a dict, a sequence or a bare image. The label may be None."""
+    image = item
+    label = None
+    if isinstance(item, Mapping) and not _is_undecoded_image(item):
+        image_key = find_image_key(item)
+        label_key = find_label_key(item)
+        if image_key is None:
             raise ValueError(f"no image among {', '.join(map(str, item)) or 'nothing'}; call it 'image'")
-        item = (item[image], None if label is None else item[label])
-    image, label = (*item, None)[:2] if isinstance(item, (tuple, list)) and item else (item, None)
-    if _is_file(image):
-        image = pillow().open(io.BytesIO(image["bytes"]) if image.get("bytes") else image["path"])
+        image = item[image_key]
+        if label_key is not None:
+            label = item[label_key]
+    elif isinstance(item, (tuple, list)) and item:
+        image = item[0]
+        if len(item) > 1:
+            label = item[1]
+    if _is_undecoded_image(image):
+        file = io.BytesIO(image["bytes"]) if image.get("bytes") else image["path"]
+        image = import_pillow().open(file)
     return image, label
 
 
-def _other_images(item: Any) -> list[str]:
-    """Returns the names of an item's further images, such as masks, which are at least 8 x 8."""
-    others: dict[str, Any] = {}
-    if isinstance(item, Mapping) and not _is_file(item):
-        others = {repr(key): value for key, value in item.items() if key != image_key(item)}
+def _find_other_images(item: object) -> list[str]:
+    """Returns the names of an item's images besides the main one, such as masks."""
+    other_fields = {}
+    if isinstance(item, Mapping) and not _is_undecoded_image(item):
+        image_key = find_image_key(item)
+        other_fields = {repr(key): value for key, value in item.items() if key != image_key}
     elif isinstance(item, (tuple, list)):
-        others = {f"element {place}": value for place, value in enumerate(item) if place}
-    return [
-        key
-        for key, value in others.items()
-        if hasattr(value, "getexif")
-        or _is_file(value)
-        or (_is_array(value) and sum(side >= 8 for side in value.shape) > 1)
-    ]
+        other_fields = {f"element {index}": item[index] for index in range(1, len(item))}
+    return [key for key, value in other_fields.items() if _looks_like_image(value)]
 
 
-def _is_file(image: Any) -> bool:
+def _looks_like_image(value: Any) -> bool:
+    """Returns whether this is a PIL image, an undecoded image, or an array of at least 8 x 8."""
+    if hasattr(value, "getexif") or _is_undecoded_image(value):
+        return True
+    if not _is_array(value):
+        return False
+    long_sides = [side for side in value.shape if side >= MIN_SIDE]
+    return len(long_sides) >= 2
+
+
+def _is_undecoded_image(image: object) -> bool:
     """Returns whether this is Hugging Face's undecoded form, a dict with the bytes of a file or its path."""
-    return isinstance(image, Mapping) and not {"bytes", "path"}.isdisjoint(image)
+    return isinstance(image, Mapping) and ("bytes" in image or "path" in image)
 
 
-def _plain(label: Any) -> Any:
-    """Returns the number or text of a tensor or array with one element."""
+def _unwrap_label(label: object) -> object:
+    """Returns the number or text in a tensor or array with one element. Other labels keep their values."""
     if not _is_array(label):
         return label
-    label = as_array(label)
-    return label.item() if label.size == 1 else label
+    array = as_array(label)
+    return array.item() if array.size == 1 else array
 
 
-def _arrays(value: Any) -> Any:
-    """Returns arrays of all images, and perhaps labels, for `named`; None where `value` is a set of items."""
-    value = getattr(value, "tensors", value)  # of a TensorDataset
-    if _is_array(value):
-        return value if len(value.shape) > 2 else None
-    leaves = _leaves(value)
-    if len(leaves) < 2 or not all(map(_is_array, leaves)):
-        return value if isinstance(value, Mapping) and len(leaves) == 1 and _is_array(leaves[0]) else None
-    # A tuple of single images is a set of items.
-    images, labels = leaves[0].shape, leaves[1].shape
-    if isinstance(value, Mapping) or (images[:1] == labels[:1] and len(labels) < min(3, len(images))):
-        return value
-    return None
+def _get_arrays(dataset: Any) -> object | None:
+    """Returns the array of all images, or the tuple or dict that has it; None for a dataset of items."""
+    content: Any = getattr(dataset, "tensors", dataset)  # unwraps a TensorDataset
+    return content if _holds_stacked_images(content) else None
 
 
-def _leaves(value: Any) -> list[Any]:
+def _holds_stacked_images(content: Any) -> bool:
+    """Returns whether this is an array of many images, a dict of arrays, or a tuple (images, labels, ...)."""
+    if _is_array(content):
+        return len(content.shape) > 2
+    leaves = _flatten(content)
+    if not leaves or not all(map(_is_array, leaves)):
+        return False
+    if isinstance(content, Mapping):
+        return True
+    if len(leaves) < 2:
+        return False
+    # Unlike a second image, labels have one entry per image and fewer dimensions, at most two.
+    images_shape = leaves[0].shape
+    labels_shape = leaves[1].shape
+    has_same_length: bool = images_shape[:1] == labels_shape[:1]
+    return has_same_length and len(labels_shape) <= 2 and len(labels_shape) < len(images_shape)
+
+
+def _flatten(value: object) -> list[Any]:
+    """Returns the leaves of nested tuples and mappings. A list is a leaf."""
     if isinstance(value, Mapping):
         value = tuple(value.values())
-    return [leaf for part in value for leaf in _leaves(part)] if isinstance(value, tuple) else [value]
+    if not isinstance(value, tuple):
+        return [value]
+    leaves = []
+    for item in value:
+        leaves.extend(_flatten(item))
+    return leaves
 
 
-def _is_array(value: Any) -> bool:
+def _select_splits(datasets: Mapping[Any, Any], test: Any, name: str) -> tuple[Any, Any, list[str]]:
+    """Returns the train and test split of a dict of datasets, and descriptions of the unused splits.
+
+    `test` takes precedence over the dict's test split. If no key names a split, the first dataset is used.
+    """
+    if not datasets:
+        raise ValueError(f"{name}: the dataset is empty")
+    key_by_split: dict[str | None, object] = {}
+    for key in datasets:
+        key_by_split.setdefault(find_split(str(key)), key)
+    keys = [key_by_split[split] for split in SPLITS if split in key_by_split]
+    train_key = keys[0] if keys else next(iter(datasets))
+    used_keys = [train_key]
+    if test is None and len(keys) > 1:
+        test = datasets[keys[1]]
+        used_keys.append(keys[1])
+    left_out = [f"{key} ({len(datasets[key]):,} items)" for key in datasets if key not in used_keys]
+    return datasets[train_key], test, left_out
+
+
+def _is_array(value: object) -> bool:
     return hasattr(value, "dtype") and hasattr(value, "shape")
 
 
-def _parts(datasets: Mapping[Any, Any], test: Any, name: str) -> tuple[Any, Any, list[str]]:
-    """Returns train and test split of a dict of Datasets, and descriptions of the unused splits."""
-    found: dict[str, Any] = {}
-    for key in datasets:
-        found.setdefault(part_of(str(key)) or f"other {key}", key)
-    order = [found[part] for part in ("train", "test", "val") if part in found] or list(datasets)[:1]
-    if not order:
-        raise ValueError(f"{name}: the dataset is empty")
-    taken = order[:1] if test is not None else order[:2]
-    left_out = [f"{key} ({len(datasets[key]):,} items)" for key in datasets if key not in taken]
-    return datasets[taken[0]], datasets[taken[1]] if len(taken) > 1 else test, left_out
-
-
-def _check(where: str, source: Any) -> None:
+def _check_dataset(name: str, dataset: Any) -> None:
+    """Raises ValueError unless this is a map-style dataset with at least one item."""
     from torch.utils.data import DataLoader, IterableDataset
 
-    if isinstance(source, (str, bytes)) or hasattr(source, "__fspath__"):
-        raise ValueError(f"{where}: {source!r} is a path; use it as RunConfig(data=...) or dance.data.load")
-    if isinstance(source, DataLoader):
+    if isinstance(dataset, (str, bytes)) or hasattr(dataset, "__fspath__"):
+        raise ValueError(f"{name}: {dataset!r} is a path; use it as RunConfig(data=...) or dance.data.load")
+    if isinstance(dataset, DataLoader):
         raise ValueError(
-            f"{where}: a DataLoader gives batches; give its dataset, loader.dataset, or a Subset if its "
+            f"{name}: a DataLoader gives batches; give its dataset, loader.dataset, or a Subset if its "
             f"sampler selects items; to keep the loader use {_ATTACH}"
         )
-    has_items = hasattr(source, "__len__") and hasattr(source, "__getitem__")
-    if isinstance(source, IterableDataset) or not has_items:
+    has_items = hasattr(dataset, "__len__") and hasattr(dataset, "__getitem__")
+    if isinstance(dataset, IterableDataset) or not has_items:
         raise ValueError(
-            f"{where}: {type(source).__name__} cannot be indexed, and may never end; pass as many items as "
+            f"{name}: {type(dataset).__name__} cannot be indexed, and may never end; pass as many items as "
             "you want in a list: list(itertools.islice(dataset, 10_000))"
         )
-    if not len(source):
-        raise ValueError(f"{where}: the dataset is empty")
+    if not len(dataset):
+        raise ValueError(f"{name}: the dataset is empty")
 
 
-def _class_names(source: Any) -> tuple[str, ...]:
-    """Returns torchvision's (classes) or Hugging Face's (features) names of the labels 0, 1, ...; or ()."""
+def _find_class_names(source: Any) -> tuple[str, ...]:
+    """Returns the names of the labels from torchvision's `classes` or Hugging Face's `features`, or ()."""
     from torch.utils.data import ConcatDataset, Subset
 
     if isinstance(source, Subset):
-        return _class_names(source.dataset)
+        return _find_class_names(source.dataset)
     if isinstance(source, ConcatDataset):
-        names = {_class_names(dataset) for dataset in source.datasets}
+        names = {_find_class_names(dataset) for dataset in source.datasets}
         return names.pop() if len(names) == 1 else ()
     if getattr(source, "target_transform", None) is not None:
         return ()  # the transformed labels no longer match the names
     classes = getattr(source, "classes", None)
     features = getattr(source, "features", None)
     if isinstance(features, Mapping):
-        classes = getattr(features.get(label_key(features)), "names", None)
+        classes = getattr(features.get(find_label_key(features)), "names", None)
     if not isinstance(classes, (list, tuple)):
         return ()
+    # ImageNet has a tuple of synonyms per class.
     return tuple(", ".join(name) if isinstance(name, tuple) else str(name) for name in classes)

@@ -2,6 +2,11 @@
 
 PATH/train and PATH/test, or their usual synonyms, are the two splits. Sub-folders are classes; a flat folder
 has no labels. Under `--partition folders` each D-Node has a folder: PATH/node-1, PATH/node-2 and so on.
+A D-Node is a node of a GAN run that holds images.
+
+A `Folder` is a scanned directory: `files` are the names of its images, `folders` its sub-folders by name, and
+`left_out` counts the files that are not read, by description. A wrapper is a folder that only holds one other
+folder, as unpacking an archive often leaves it.
 """
 
 from __future__ import annotations
@@ -11,74 +16,83 @@ import os
 import re
 from collections import Counter
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
 
-from dance.data.folder_tree import Folder, in_words
+from dance.data.folder_tree import Folder, describe_left_out
 from dance.errors import DanceError
 
-_TRAIN = ("train", "training", "trn")
-_TEST = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # the first match wins
+_TRAIN_NAMES = ("train", "training", "trn")
+_TEST_NAMES = ("test", "testing", "val", "valid", "validation", "eval", "evaluation")  # best first
 # A folder with such a word in its name is not a class if it is the only sub-folder.
-_HOLDERS = {
+_GENERIC_WORDS = {
     *("images", "image", "imgs", "img", "pictures", "pics", "photos", "photo", "jpegimages", "jpeg", "jpg"),
-    *("png", "data", "dataset", "files", "all", "samples", *_TRAIN, *_TEST),
+    *("png", "data", "dataset", "files", "all", "samples", *_TRAIN_NAMES, *_TEST_NAMES),
 }
 # Name suffixes of masks, annotations and thumbnails that accompany an image or an image folder.
-_BESIDE = re.compile(
+_MASK_SUFFIX = re.compile(
     r"(?:^|[-_ .])(?:masks?|labels?|annotations?|annots?|gts?|gtfine|gtcoarse|ground[-_ ]?truths?"
     r"|thumbnails?|thumbs?|seg\w*)(?:[-_ ]?\d+)?$",
     re.IGNORECASE,
 )
-_IMAGES = re.compile(
+_IMAGE_FOLDER_NAME = re.compile(
     r"(?:.*[-_ ])?(?:images?|imgs?|pictures?|photos?|jpe?g|png|data|inputs?|originals?)"
     r"|jpegimages|leftimg8bit",
     re.IGNORECASE,
 )
 # Names that browsers and file managers give to duplicates.
-_AGAIN = re.compile(r"\(\d+\)$|\bcopy\b", re.IGNORECASE)
+_COPY_NAME = re.compile(r"\(\d+\)$|\bcopy\b", re.IGNORECASE)
 # Number of files that are compared to detect a duplicate folder.
-_SAMPLE = 8
+_NUM_COMPARED_FILES = 8
 
 
 @dataclass(frozen=True, kw_only=True)
-class PictureFiles:
-    """The files of a dataset's images: those of the train split and perhaps of the test split.
+class ImageFiles:
+    """The image files of a dataset.
 
-    labels: for each split the class of each file, as an index into `class_names`, or None. left_out:
-    descriptions of the skipped files.
+    Attributes:
+        splits: The paths of the train split and, if there is one, those of the test split.
+        labels: Per split, the class of each file as an index into `class_names`; None without labels.
+        left_out: Descriptions of the skipped files.
     """
 
-    parts: Sequence[Sequence[str]]
+    splits: Sequence[Sequence[str]]
     labels: Sequence[Sequence[int] | None]
     class_names: tuple[str, ...]
     left_out: tuple[str, ...]
 
 
-def picture_files(root: Folder) -> PictureFiles:
+def list_image_files(root: Folder) -> ImageFiles:
     """Returns the images of a scanned folder. Raises DanceError naming the folder at fault."""
     _leave_out_masks(root)
-    parts, unused = _parts(root)
-    for part in parts:
-        _check(part)
-    number = {name: k for k, name in enumerate(sorted({name for part in parts for name in _classes(part)}))}
-    return PictureFiles(
-        parts=[list(part.pictures()) for part in parts],
-        labels=[
-            [number[name] for name in _classes(part) for _ in range(part.folders[name].count)] or None
-            for part in parts
-        ],
-        class_names=tuple(number),
-        left_out=in_words(root.all_left_out() + unused),
+    splits, unused_counts = _find_splits(root)
+    class_names: set[str] = set()
+    for split in splits:
+        _check_split(split)
+        class_names.update(_list_classes(split))
+    label_by_class = {name: label for label, name in enumerate(sorted(class_names))}
+    return ImageFiles(
+        splits=[list(split.iterate_images()) for split in splits],
+        labels=[_list_labels(split, label_by_class) for split in splits],
+        class_names=tuple(label_by_class),
+        left_out=describe_left_out(root.count_left_out() + unused_counts),
     )
 
 
+def _list_labels(split: Folder, label_by_class: dict[str, int]) -> list[int] | None:
+    """Returns the label of each image of a split, in the order of their paths; None without classes."""
+    labels = []
+    for name in _list_classes(split):
+        labels += [label_by_class[name]] * split.folders[name].num_images
+    return labels if labels else None
+
+
 def test_folder(path: Path) -> Path | None:
-    """Returns PATH/test, or a usual synonym."""
-    found = _named([Folder(str(entry)) for entry in sorted(path.iterdir()) if entry.is_dir()], _TEST)
-    return None if found is None else Path(found.path)
+    """Returns PATH/test or a usual synonym, such as PATH/val; None if there is none."""
+    subfolders = [Folder(str(entry)) for entry in sorted(path.iterdir()) if entry.is_dir()]
+    folder = _find_by_name(subfolders, _TEST_NAMES)
+    return None if folder is None else Path(folder.path)
 
 
 def node_folder(path: Path, number: int, alone: bool) -> Path:
@@ -106,151 +120,197 @@ def node_folder(path: Path, number: int, alone: bool) -> Path:
     raise DanceError(f"partition folders: D-Node {number} has no folder {folder}; put its images there")
 
 
-def _parts(top: Folder) -> tuple[list[Folder], Counter[str]]:
-    """Returns the folder of all images, or those of the two splits; and counts of images in neither."""
-    unused: Counter[str] = Counter()
-    while True:
-        inside = [folder for folder in top.folders.values() if folder.may_be_a_class]
-        train = _named(inside, _TRAIN)
-        test = _named([folder for folder in inside if folder is not train], _TEST)
+def _find_splits(root: Folder) -> tuple[list[Folder], Counter[str]]:
+    """Returns the train and test folder, or the one folder of all images; and counts of the other images."""
+    unused_counts: Counter[str] = Counter()
+    while True:  # descends through wrappers
+        subfolders = [folder for folder in root.folders.values() if folder.may_be_a_class]
+        train = _find_by_name(subfolders, _TRAIN_NAMES)
+        test = _find_by_name([folder for folder in subfolders if folder is not train], _TEST_NAMES)
         if train is not None and test is not None:
-            unused.update({f"in {f.name}": f.count for f in inside if f not in (train, test)})
-            unused[f"beside {train.name}"] += len(top.files)
-            return [_unwrapped(train), _unwrapped(test)], unused
-        if domains := _domains(top.path, inside):
-            return domains, unused
-        top, copies = _without_copies(top)
-        unused += copies
-        inner = _inner(top)
-        if inner is top:
-            return [top], unused
-        top = inner
+            for folder in subfolders:
+                if folder not in (train, test):
+                    unused_counts[f"in {folder.name}"] += folder.num_images
+            unused_counts[f"beside {train.name}"] += len(root.files)
+            return [_unwrap_split(train), _unwrap_split(test)], unused_counts
+        cyclegan_splits = _find_cyclegan_splits(root.path, subfolders)
+        if cyclegan_splits:
+            return cyclegan_splits, unused_counts
+        root, copy_counts = _remove_copies(root)
+        unused_counts += copy_counts
+        child = _find_wrapped_folder(root)
+        if child is None:
+            return [root], unused_counts
+        root = child
 
 
-def _domains(path: str, folders: Sequence[Folder]) -> list[Folder]:
-    """Returns the splits, with classes A and B, of CycleGAN's layout: trainA, trainB, testA and testB."""
-    parts: dict[str, Folder] = {}
+def _find_cyclegan_splits(path: str, folders: Sequence[Folder]) -> list[Folder]:
+    """Returns two splits with the classes A and B for trainA, trainB, testA and testB; otherwise []."""
+    splits: dict[str, Folder] = {}
     for folder in folders:
         match = re.fullmatch(r"(train|test|val)[-_ ]?([ab])", folder.name, re.IGNORECASE)
         if match is None:
             return []
-        parts.setdefault(match[1].lower(), Folder(path)).folders[match[2].upper()] = folder
-    return [parts["train"], parts["test"]] if {"train", "test"} <= parts.keys() else []
+        split_name, domain = match.groups()
+        split = splits.setdefault(split_name.lower(), Folder(path))
+        split.folders[domain.upper()] = folder
+    if "train" in splits and "test" in splits:
+        return [splits["train"], splits["test"]]
+    return []
 
 
-def _unwrapped(part: Folder) -> Folder:
-    """Returns the split without wrapper folders, as in train/train/cat."""
-    while (inner := _inner(part)) is not part:
-        part = inner
-    return part
+def _unwrap_split(split: Folder) -> Folder:
+    """Returns the split without its wrappers: the inner `train` of train/train/cat."""
+    child = _find_wrapped_folder(split)
+    return split if child is None else _unwrap_split(child)
 
 
-def _inner(folder: Folder) -> Folder:
-    """Returns the only folder in this one if it is not a class (it holds folders, or is called `images`)."""
-    inside = [each for each in folder.folders.values() if each.may_be_a_class]
-    if folder.files or len(inside) != 1 or not inside[0].count:
-        return folder
-    is_holder = not inside[0].files or not _HOLDERS.isdisjoint(_words(inside[0].name))
-    return inside[0] if is_holder else folder
+def _find_wrapped_folder(folder: Folder) -> Folder | None:
+    """Returns the only sub-folder, unless it is a class.
+
+    It is no class if it only holds folders, or has a generic name such as `images`.
+    """
+    children = [child for child in folder.folders.values() if child.may_be_a_class]
+    if folder.files or len(children) != 1:
+        return None
+    child = children[0]
+    if not child.num_images:
+        return None
+    is_class = bool(child.files) and _GENERIC_WORDS.isdisjoint(_split_words(child.name))
+    return None if is_class else child
 
 
-def _named(folders: Sequence[Folder], words: Sequence[str]) -> Folder | None:
+def _find_by_name(folders: Sequence[Folder], words: Sequence[str]) -> Folder | None:
     """Returns the folder named after the first of `words` that matches (Test, test_set, val2017)."""
     for word in words:
-        exact = [folder for folder in folders if folder.name.lower() == word]
-        alike = exact or [folder for folder in folders if word in _words(folder.name)]
-        if len(alike) == 1 or exact:
-            return alike[0]
+        for folder in folders:
+            if folder.name.lower() == word:
+                return folder
+        partial_matches = [folder for folder in folders if word in _split_words(folder.name)]
+        if len(partial_matches) == 1:
+            return partial_matches[0]
     return None
 
 
-def _words(name: str) -> list[str]:
+def _split_words(name: str) -> list[str]:
     return re.findall("[a-z]+", name.lower())
 
 
-def _classes(part: Folder) -> list[str]:
-    """Returns the names of sub-folders that are classes, in order; none where images lie beside them."""
-    return [] if part.files else sorted(name for name, each in part.folders.items() if each.may_be_a_class)
+def _list_classes(split: Folder) -> list[str]:
+    """Returns the sorted names of the sub-folders that are classes. A split with loose images has none."""
+    if split.files:
+        return []
+    return sorted(name for name, folder in split.folders.items() if folder.may_be_a_class)
 
 
-def _check(part: Folder) -> None:
+def _check_split(split: Folder) -> None:
     """Raises DanceError if a split has no images, or has some both inside and outside of sub-folders."""
-    stray = next((folder for folder in part.folders.values() if folder.count), None)
-    if part.files and stray is not None:
+    image_folders = [folder for folder in split.folders.values() if folder.num_images]
+    if split.files and image_folders:
         raise DanceError(
-            f"{part.path}: {part.files[0]} is next to sub-folders with images ({stray.name}); "
+            f"{split.path}: {split.files[0]} is next to sub-folders with images ({image_folders[0].name}); "
             "put every image into a sub-folder (its class), or all of them into one folder without any"
         )
-    if not part.count:
-        found = ", ".join(in_words(part.all_left_out()))
-        raise DanceError(
-            f"{part.path}: no images in this folder; it should hold files such as .jpg, .png or .tif (flat, "
+    if not split.num_images:
+        message = (
+            f"{split.path}: no images in this folder; it should hold files such as .jpg, .png or .tif (flat, "
             "or a sub-folder for each class), files of arrays (.npz, .npy), or MNIST's IDX files"
-            + (f"; it holds {found}" if found else "")
         )
+        other_files = describe_left_out(split.count_left_out())
+        if other_files:
+            message += f"; it holds {', '.join(other_files)}"
+        raise DanceError(message)
 
 
 def _leave_out_masks(folder: Folder) -> None:
-    """Counts `masks` beside `images`, and cat_mask.png beside cat.png, as left out, here and below."""
-    for each in folder.folders.values():
-        _leave_out_masks(each)
-    images = any(_IMAGES.fullmatch(name) for name in folder.folders)
-    for name in list(folder.folders):
-        stem = _BESIDE.sub("", name)
-        if stem != name and (images or stem in folder.folders) and folder.folders[name].count:
-            folder.left_out[f"in {name}"] += folder.folders.pop(name).count
+    """Removes masks and annotations from this folder and those below it, and counts them as left out."""
+    for child in folder.folders.values():
+        _leave_out_masks(child)
+    _leave_out_mask_folders(folder)
+    _leave_out_mask_files(folder)
+
+
+def _leave_out_mask_folders(folder: Folder) -> None:
+    """Leaves out `masks` beside `images`, and `train_masks` beside `train`."""
+    has_image_folder = any(_IMAGE_FOLDER_NAME.fullmatch(name) for name in folder.folders)
+    for name, child in list(folder.folders.items()):
+        base_name = _MASK_SUFFIX.sub("", name)
+        is_mask = base_name != name and (has_image_folder or base_name in folder.folders)
+        if is_mask and child.num_images:
+            folder.left_out[f"in {name}"] += child.num_images
+            del folder.folders[name]
+
+
+def _leave_out_mask_files(folder: Folder) -> None:
+    """Leaves out cat_mask.png beside cat.png, and counts it under "_mask.png"."""
     stems = {os.path.splitext(name)[0] for name in folder.files}
-    pictures = []
+    image_names = []
     for name in folder.files:
-        whole = os.path.splitext(name)[0]
-        stem = _BESIDE.sub("", whole)
-        if stem == whole or stem not in stems:
-            pictures.append(name)
+        stem, _ = os.path.splitext(name)
+        base_stem = _MASK_SUFFIX.sub("", stem)
+        if base_stem != stem and base_stem in stems:
+            folder.left_out[name[len(base_stem) :]] += 1
         else:
-            folder.left_out[name[len(stem) :]] += 1
-    folder.files = pictures
+            image_names.append(name)
+    folder.files = image_names
 
 
-def _without_copies(folder: Folder) -> tuple[Folder, Counter[str]]:
-    """Returns the folder without sub-folders that duplicate one or all others, and their image counts."""
-    left_out: Counter[str] = Counter()
-    seen: dict[tuple[int, str], Folder] = {}
-    kept = dict(folder.folders)
-    for name, each in folder.folders.items():
-        if not each.count:
+def _remove_copies(folder: Folder) -> tuple[Folder, Counter[str]]:
+    """Returns the folder without duplicate sub-folders, and the numbers of images in those.
+
+    A sub-folder may be a copy of an earlier sub-folder, or of everything else in the folder.
+    """
+    copy_counts: Counter[str] = Counter()
+    child_by_fingerprint: dict[tuple[int, str], Folder] = {}
+    children = dict(folder.folders)
+    for name, child in folder.folders.items():
+        if not child.num_images:
             continue
-        key = each.count, _sample(each)[0][0]
-        others = [seen[key]] if key in seen else []
-        if 2 * each.count == folder.count and not left_out:
-            rest = {other: kept[other] for other in kept if other != name}
-            others.append(Folder(folder.path, folder.files, rest))
-        # Classes may well hold images of the same names and, by mistake, the same images.
-        whole = len(_home(each).folders) > 1 or _AGAIN.search(name)
-        if whole and any(_same(each, other) for other in others):
-            left_out[f"in {name}, a copy"] = kept.pop(name).count
+        first_image_name = next(iter(_sample_images(child)))
+        fingerprint = (child.num_images, first_image_name)
+        originals = []
+        if fingerprint in child_by_fingerprint:
+            originals.append(child_by_fingerprint[fingerprint])
+        if 2 * child.num_images == folder.num_images and not copy_counts:
+            siblings = dict(children)
+            del siblings[name]
+            originals.append(Folder(folder.path, folder.files, siblings))
+        # Two classes may well hold images of the same names and, by mistake, the same images. So a copy must
+        # have classes itself, or be named like a copy.
+        may_be_copy = len(_skip_wrappers(child).folders) > 1 or _COPY_NAME.search(name) is not None
+        if may_be_copy and any(_is_copy(child, original) for original in originals):
+            copy_counts[f"in {name}, a copy"] = child.num_images
+            del children[name]
         else:
-            seen[key] = each
-    return (Folder(folder.path, folder.files, kept) if left_out else folder), left_out
+            child_by_fingerprint[fingerprint] = child
+    if copy_counts:
+        folder = Folder(folder.path, folder.files, children)
+    return folder, copy_counts
 
 
-def _home(folder: Folder) -> Folder:
-    """Returns the first folder, from this one down, that is not just a wrapper of one sub-folder."""
+def _skip_wrappers(folder: Folder) -> Folder:
+    """Returns the first folder, from this one down, that is not a wrapper."""
     while not folder.files and len(folder.folders) == 1:
-        folder = next(iter(folder.folders.values()))
+        (folder,) = folder.folders.values()
     return folder
 
 
-def _sample(folder: Folder) -> list[tuple[str, str]]:
-    """Returns the first images: their paths relative to `_home`, and their full paths."""
-    home = _home(folder)
-    return [(os.path.relpath(path, home.path), path) for path in islice(home.pictures(), _SAMPLE)]
+def _sample_images(folder: Folder) -> dict[str, str]:
+    """Returns the full paths of the first images, keyed by their paths below the folder's wrappers."""
+    root = _skip_wrappers(folder)
+    paths = islice(root.iterate_images(), _NUM_COMPARED_FILES)
+    return {os.path.relpath(path, root.path): path for path in paths}
 
 
-def _same(one: Folder, other: Folder) -> bool:
-    """Returns whether both have as many images, and the first few have the same names and bytes."""
-    if one.count != other.count:
+def _is_copy(folder: Folder, original: Folder) -> bool:
+    """Returns whether both have equally many images, and the first few have the same names and bytes."""
+    if folder.num_images != original.num_images:
         return False
-    pairs = list(zip(_sample(one), _sample(other), strict=True))
-    with suppress(OSError):  # reported later, when the image is read
-        return all(a == b and filecmp.cmp(c, d, shallow=False) for (a, c), (b, d) in pairs)
-    return False
+    paths = _sample_images(folder)
+    original_paths = _sample_images(original)
+    if list(paths) != list(original_paths):
+        return False
+    try:
+        return all(filecmp.cmp(paths[name], original_paths[name], shallow=False) for name in paths)
+    except OSError:  # It is reported later, when the image is read.
+        return False

@@ -1,4 +1,4 @@
-"""The content of a folder and those below it: images by name, and counts of other files.
+"""Scans a folder and those below it: lists the images by name, and counts the other files by type.
 
 Links are followed. Hidden and system folders are left out.
 """
@@ -12,12 +12,14 @@ from dataclasses import dataclass, field
 from functools import cached_property
 
 from dance.data.images import counted, short_name
-from dance.data.picture import HEIC, pillow
+from dance.data.pages import is_heic
+from dance.data.picture import import_pillow
 from dance.data.reading import reading
 from dance.errors import DanceError
 
 # Larger folders are refused: high enough for real datasets, low enough to fail quickly.
-MOST_FILES, MOST_DEEP = 5_000_000, 100
+MAX_FILES = 5_000_000
+MAX_DEPTH = 100
 # File name or suffix of the privacy ledger. It is ignored, so that writing it does not change the dataset.
 LEDGER = "privacy.json"
 # Folders and files that operating systems and programs create. They are skipped, as are dotfiles.
@@ -27,35 +29,43 @@ _SYSTEM = (
 )
 _SYSTEM_NAMES = {*_SYSTEM.split(), "system volume information", "icon\r"}
 # Formats that pillow registers but cannot decode, or only with external programs.
-_NOT_DRAWN = {"BUFR", "GRIB", "HDF5", "MPEG", "WMF", "EPS"}
+_UNDECODABLE_FORMATS = {"BUFR", "GRIB", "HDF5", "MPEG", "WMF", "EPS"}
 # Recognised by their first bytes, whatever the file is called.
-_BY_CONTENT = ("JPEG", "PNG", "GIF", "WEBP", "TIFF", "BMP", "AVIF", "JPEG2000")
-_RAW = ".3fr .arw .cr2 .cr3 .dng .erf .nef .nrw .orf .pef .raf .raw .rw2 .srw"
+_SNIFFED_FORMATS = ("JPEG", "PNG", "GIF", "WEBP", "TIFF", "BMP", "AVIF", "JPEG2000")
+_CAMERA_RAW_SUFFIXES = ".3fr .arw .cr2 .cr3 .dng .erf .nef .nrw .orf .pef .raf .raw .rw2 .srw"
 # Image formats that need a plugin or a conversion.
 _REMEDIES = {
     ".heic .heif .hif": "pip install pillow-heif",
     ".dcm .dicom .ima .nii .nii.gz .mha .nrrd": "save them as PNG or TIFF",
-    _RAW: "export them as JPEG or TIFF",
+    _CAMERA_RAW_SUFFIXES: "export them as JPEG or TIFF",
     ".svg .svgz .eps .ps .ai .pdf .wmf .emf": "render them as PNG",
     ".mp4 .mov .avi .mkv .webm .m4v .mpg .mpeg .3gp .wmv": "save their frames as PNG",
     ".jxl .exr .hdr .xcf .svs .ndpi .czi .nd2": "save them as PNG or TIFF",
 }
-_REMEDY_OF = {ending: remedy for endings, remedy in _REMEDIES.items() for ending in endings.split()}
+_REMEDY_BY_SUFFIX = {suffix: remedy for suffixes, remedy in _REMEDIES.items() for suffix in suffixes.split()}
 # Extensions of files that are never opened: sidecar files, backups, partial downloads, and TIFF-like formats
 # (camera raw, slide scans) that pillow would read as a thumbnail or a huge image.
-_NO_PICTURES = {
+_SKIPPED_SUFFIXES = {
     *(".txt", ".json", ".xml", ".csv", ".npy", ".npz"),
     *(".bak", ".old", ".orig", ".tmp", ".part", ".crdownload"),
-    *(*_RAW.split(), ".svs", ".ndpi"),
+    *(*_CAMERA_RAW_SUFFIXES.split(), ".svs", ".ndpi"),
 }
-_HIDDEN, _BROKEN = "hidden or system folders", "broken links"
-# Number of kinds of files that a message names.
-_NAMED = 5
+_HIDDEN_FOLDERS = "hidden or system folders"
+_BROKEN_LINKS = "broken links"
+_MAX_TYPES_IN_MESSAGE = 5
+_DICOM_PREAMBLE_NBYTES = 128
+_DICOM_MAGIC = b"DICM"
 
 
 @dataclass
 class Folder:
-    """A folder with the names of its images and its sub-folders, each in order."""
+    """A scanned folder.
+
+    Attributes:
+        files: The sorted names of its images.
+        folders: Its sub-folders, sorted by name.
+        left_out: The numbers of its files that are not read, by extension or description.
+    """
 
     path: str
     files: list[str] = field(default_factory=list)
@@ -67,104 +77,137 @@ class Folder:
         return os.path.basename(self.path)
 
     @cached_property
-    def count(self) -> int:
+    def num_images(self) -> int:
         """The number of images here and below."""
-        return len(self.files) + sum(folder.count for folder in self.folders.values())
+        return len(self.files) + sum(folder.num_images for folder in self.folders.values())
 
     @cached_property
     def may_be_a_class(self) -> bool:
-        """False if it holds other files only (texts, tables); an empty folder keeps its class index."""
-        others = set(self.all_left_out()) - {_HIDDEN}
-        return self.count > 0 or not others or not others.isdisjoint({*_REMEDY_OF, _BROKEN})
+        """Whether it holds images, even unreadable ones, or nothing: an empty class keeps its index.
 
-    def pictures(self) -> Iterator[str]:
+        It is false for a folder that only holds other files, such as texts or tables.
+        """
+        if self.num_images > 0:
+            return True
+        file_types = set(self.count_left_out()) - {_HIDDEN_FOLDERS}
+        if not file_types:
+            return True
+        return _BROKEN_LINKS in file_types or any(suffix in _REMEDY_BY_SUFFIX for suffix in file_types)
+
+    def iterate_images(self) -> Iterator[str]:
         """Yields the paths of all images here and below, in order of their names."""
         for name in sorted([*self.files, *self.folders]):
             if name in self.folders:
-                yield from self.folders[name].pictures()
+                yield from self.folders[name].iterate_images()
             else:
                 yield os.path.join(self.path, name)
 
-    def all_left_out(self) -> Counter[str]:
+    def count_left_out(self) -> Counter[str]:
         """Returns the numbers of files here and below that are not read, by extension."""
         total = self.left_out.copy()
         for folder in self.folders.values():
-            total.update(folder.all_left_out())
+            total.update(folder.count_left_out())
         return total
 
 
-def scanned(path: str) -> Folder:
+def scan_folder(path: str) -> Folder:
     """Lists a folder and those below it. Raises DanceError for one that cannot be read, or is too large."""
-    return _scanned(path, (), Counter())
+    return _Scanner().scan(path, ancestors=())
 
 
-def in_words(left_out: Counter[str]) -> tuple[str, ...]:
-    """Returns counts of files by extension as texts with remedies: "30 .heic (pip install pillow-heif)"."""
-    order = sorted(left_out, key=lambda key: (key not in _REMEDY_OF, -left_out[key], key))
-    remedies = {key: f" ({_REMEDY_OF[key]})" if key in _REMEDY_OF else "" for key in order}
-    texts = [f"{left_out[key]:,} {short_name(key)}{remedies[key]}" for key in order[:_NAMED]]
-    rest = sum(left_out[key] for key in order[_NAMED:])
-    return (*texts, counted(rest, "other")) if rest else tuple(texts)
+def describe_left_out(counts: Counter[str]) -> tuple[str, ...]:
+    """Returns counts of files by type as texts, such as "30 .heic (pip install pillow-heif)".
+
+    Types with a remedy come first, then the most frequent ones.
+    """
+    file_types = sorted(counts, key=lambda key: (key not in _REMEDY_BY_SUFFIX, -counts[key], key))
+    texts = []
+    for file_type in file_types[:_MAX_TYPES_IN_MESSAGE]:
+        text = f"{counts[file_type]:,} {short_name(file_type)}"
+        if file_type in _REMEDY_BY_SUFFIX:
+            text += f" ({_REMEDY_BY_SUFFIX[file_type]})"
+        texts.append(text)
+    num_others = sum(counts[file_type] for file_type in file_types[_MAX_TYPES_IN_MESSAGE:])
+    if num_others:
+        texts.append(counted(num_others, "other"))
+    return tuple(texts)
 
 
-def _scanned(path: str, above: tuple[tuple[int, int], ...], seen: Counter[str]) -> Folder:
-    """Lists a folder. above: its ancestors, to detect symlink cycles; seen: the number of files so far."""
-    here = Folder(path)
-    with reading(path):
-        status = os.stat(path)
-        if (status.st_dev, status.st_ino) in above:
-            return here
-        above = (*above, (status.st_dev, status.st_ino))
-        with os.scandir(path) as found:
-            entries = sorted(found, key=lambda entry: entry.name)
-    seen["files"] += len(entries)
-    if len(above) > MOST_DEEP:
-        raise DanceError(f"{path}: more than {MOST_DEEP} folders deep; move the images up")
-    if seen["files"] > MOST_FILES:
-        raise DanceError(f"{path}: more than {MOST_FILES:,} files, links followed; name a smaller folder")
-    endings = _readable_endings()
-    for entry in entries:
-        name = entry.name.lower()
-        try:
-            is_folder, is_file = entry.is_dir(), entry.is_file()
-        except OSError:  # a link to itself
-            is_folder = is_file = False
-        if name.startswith(".") or name in _SYSTEM_NAMES or name.endswith(LEDGER):
-            here.left_out[_HIDDEN] += is_folder
-        elif is_folder:
-            here.folders[entry.name] = _scanned(entry.path, above, seen)
-        elif is_file:
-            ending = ".nii.gz" if name.endswith(".nii.gz") else os.path.splitext(name)[1]
-            kind = None if ending in endings else _kind(entry.path, ending)
-            if kind is None:
-                here.files.append(entry.name)
-            else:
-                here.left_out[kind] += 1
-        elif entry.is_symlink():
-            here.left_out[_BROKEN] += 1
-    here.left_out += Counter()  # without zeros
-    return here
+class _Scanner:
+    """Scans one tree of folders, and counts its entries against `MAX_FILES`."""
+
+    def __init__(self) -> None:
+        self._num_entries = 0
+
+    def scan(self, path: str, ancestors: tuple[tuple[int, int], ...]) -> Folder:
+        """Scans a folder. `ancestors` has the device and inode of those above it, to detect link cycles."""
+        folder = Folder(path)
+        with reading(path):
+            status = os.stat(path)
+            identity = (status.st_dev, status.st_ino)
+            if identity in ancestors:
+                return folder
+            with os.scandir(path) as listing:
+                entries = sorted(listing, key=lambda entry: entry.name)
+        self._num_entries += len(entries)
+        if len(ancestors) >= MAX_DEPTH:
+            raise DanceError(f"{path}: more than {MAX_DEPTH} folders deep; move the images up")
+        if self._num_entries > MAX_FILES:
+            raise DanceError(f"{path}: more than {MAX_FILES:,} files, links followed; name a smaller folder")
+
+        image_suffixes = _list_image_suffixes()
+        for entry in entries:
+            try:
+                is_folder = entry.is_dir()
+                is_file = entry.is_file()
+            except OSError:  # a link to itself
+                is_folder = False
+                is_file = False
+            if _is_hidden(entry.name):
+                if is_folder:
+                    folder.left_out[_HIDDEN_FOLDERS] += 1
+            elif is_folder:
+                folder.folders[entry.name] = self.scan(entry.path, (*ancestors, identity))
+            elif is_file:
+                file_type = _detect_non_image_type(entry, image_suffixes)
+                if file_type is None:
+                    folder.files.append(entry.name)
+                else:
+                    folder.left_out[file_type] += 1
+            elif entry.is_symlink():
+                folder.left_out[_BROKEN_LINKS] += 1
+        return folder
 
 
-def _readable_endings() -> frozenset[str]:
+def _is_hidden(name: str) -> bool:
+    name = name.lower()
+    return name.startswith(".") or name in _SYSTEM_NAMES or name.endswith(LEDGER)
+
+
+def _list_image_suffixes() -> set[str]:
     """Returns the extensions of all formats that the installed pillow and its plugins can read."""
-    image = pillow()
-    formats = image.registered_extensions().items()
-    return frozenset(ending for ending, name in formats if name in image.OPEN and name not in _NOT_DRAWN)
+    pillow = import_pillow()
+    format_by_suffix = pillow.registered_extensions()
+    readable_formats = set(pillow.OPEN) - _UNDECODABLE_FORMATS
+    return {suffix for suffix, name in format_by_suffix.items() if name in readable_formats}
 
 
-def _kind(path: str, ending: str) -> str | None:
-    """Returns the type of a file without an image extension; None if its content is an image."""
-    if ending in _NO_PICTURES or ending.endswith("~"):
-        return ending
+def _detect_non_image_type(entry: os.DirEntry[str], image_suffixes: set[str]) -> str | None:
+    """Returns None for an image, by extension or content. For other files it returns the type, as ".txt"."""
+    name = entry.name.lower()
+    suffix = ".nii.gz" if name.endswith(".nii.gz") else os.path.splitext(name)[1]
+    if suffix in image_suffixes:
+        return None
+    if suffix in _SKIPPED_SUFFIXES or suffix.endswith("~"):
+        return suffix
     try:
-        with open(path, "rb") as file:
-            start = file.read(132)
-        if start[128:] == b"DICM":
+        with open(entry.path, "rb") as file:
+            header = file.read(_DICOM_PREAMBLE_NBYTES + len(_DICOM_MAGIC))
+        if header[_DICOM_PREAMBLE_NBYTES:] == _DICOM_MAGIC:
             return ".dcm"
-        if start[4:12] in HEIC:
+        if is_heic(header):
             return ".heic"
-        with pillow().open(path, formats=_BY_CONTENT):
+        with import_pillow().open(entry.path, formats=_SNIFFED_FORMATS):
             return None
     except Exception:  # pillow's readers may raise any exception
-        return ending or "without an extension"
+        return suffix or "without an extension"

@@ -1,4 +1,8 @@
-"""IDX files, the format of MNIST and its relatives (yann.lecun.com/exdb/mnist), under any name."""
+"""Finds and reads IDX files, the format of MNIST and its relatives (yann.lecun.com/exdb/mnist).
+
+A file holds one array: two zero bytes, a code for the dtype, the number of dimensions, a big-endian uint32
+per dimension, and the data. It may be gzipped. A dataset has a file of images and one of labels per split.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +15,14 @@ import zlib
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import numpy as np
 from numpy.typing import NDArray
 
 from dance.data.images import ImageData
 from dance.data.picture import Fit
-from dance.data.pixels import pictures_in, stored
+from dance.data.pixels import collect_images, wrap_array
 from dance.data.reading import reading
 from dance.errors import DanceError
 
@@ -31,100 +35,168 @@ FILES = (
 )
 _DTYPES = {8: "u1", 9: "i1", 11: ">i2", 12: ">i4", 13: ">f4", 14: ">f8"}
 # The dataset's name (EMNIST has six in a folder) and the split precede "images" or "labels".
-_NAME = re.compile(
-    r"(.*?)[-_. ]*(?:(train|t10k|test|val)(?:ing|id|idation)?)?[-_. ]*(image|label)s?[-_. ]*(.*)",
+_FILE_NAME = re.compile(
+    r"(?P<dataset>.*?)[-_. ]*(?:(?P<split>train|t10k|test|val)(?:ing|id|idation)?)?[-_. ]*"
+    r"(?P<content>image|label)",
     re.IGNORECASE,
 )
-_IDX = re.compile(r"^[^.].*(idx|ubyte)", re.IGNORECASE)
-# No extension, or one that archives, browsers and wget add; image_idx3.png is an image.
-_ENDING = re.compile(r"|\.(gz|bin|\d+|idx.*|.*ubyte.*)", re.IGNORECASE)
-_PACKED = b"\x1f\x8b"
+_SPLIT_BY_WORD = {"t10k": "test", "test": "test", "val": "val"}  # All other files are for training.
+_IDX_MARK = re.compile(r"^[^.].*(idx|ubyte)", re.IGNORECASE)
+# An IDX file has no extension, or one that archives, browsers and wget add; image_idx3.png is an image.
+_IDX_SUFFIX = re.compile(r"|\.(gz|bin|\d+|idx.*|.*ubyte.*)", re.IGNORECASE)
+_GZIP_MAGIC = b"\x1f\x8b"
+_HEADER_NBYTES = 4
+_MAX_NDIM = 4
 # deflate packs at most 1,032 bytes into one, so a header that says more is damaged.
-_MAX_RATIO = 1032
-# Limits of the search for IDX files, so that a tree of a million photos is not walked.
-_MAX_DEPTH, _MAX_ENTRIES = 4, 10_000
+_MAX_GZIP_RATIO = 1032
+# These limit the search for IDX files, so that a tree of a million photos is not walked.
+_MAX_DEPTH = 4
+_MAX_ENTRIES = 10_000
+
+
+class _Header(NamedTuple):
+    dtype: str
+    ndim: int
+
+
+class _Role(NamedTuple):
+    """The purpose of a file within its dataset."""
+
+    split: str  # "train", "test" or "val"
+    content: str  # "image" or "label"
+
+
+class SplitFiles(NamedTuple):
+    images: Path
+    labels: Path | None
 
 
 @dataclass(frozen=True, kw_only=True)
 class IdxFiles:
-    """The files of one set: images and optional labels, for the train split and an optional test split.
+    """The files of one dataset: its train split, an optional test split, and unused copies of their files."""
 
-    spare: duplicates of these files.
-    """
-
-    parts: Sequence[tuple[Path, Path | None]]
-    spare: Sequence[Path] = ()
+    splits: Sequence[SplitFiles]
+    duplicates: Sequence[Path] = ()
 
     @property
     def images(self) -> Path:
         """The image file of the first split."""
-        return self.parts[0][0]
+        return self.splits[0].images
 
 
-def complete(folder: Path) -> bool:
-    """Returns whether images and labels of both splits exist."""
-    sets = find_idx(folder)
-    return len(sets) == 1 and len(sets[0].parts) == 2 and all(labels for _, labels in sets[0].parts)
+def is_complete(folder: Path) -> bool:
+    """Returns whether the folder holds exactly one dataset, with images and labels of both splits."""
+    datasets = find_idx(folder)
+    if len(datasets) != 1:
+        return False
+    splits = datasets[0].splits
+    return len(splits) == 2 and all(split.labels is not None for split in splits)
 
 
 def find_idx(path: Path) -> list[IdxFiles]:
-    """Returns the sets of IDX files in a folder, a few folders deep, or the one that a file belongs to."""
-    found: dict[tuple[Path, str], dict[str, list[Path]]] = {}
-    for file, match in _named_so(path if path.is_dir() else path.parent):
-        home = file.parent
-        while "idx" in home.name.lower():  # Kaggle's archives unpack each file into a folder of its own name
-            home = home.parent
-        part = {"t10k": "test", "test": "test", "val": "val"}.get((match[2] or "").lower(), "train")
-        files = found.setdefault((home, match[1].lower()), {})
-        files.setdefault(f"{part} {match[3].lower()}", []).append(file)
-    sets = []
-    for files in found.values():
-        for wanted, instead in (("test", "val"), ("train", "test")):
-            if f"{wanted} image" not in files:
-                files = {key.replace(instead, wanted): paths for key, paths in files.items()}
-        paths = [file for copies in files.values() for file in copies]
-        if "train image" in files and (path.is_dir() or path in paths):
-            # Among duplicates the shortest name wins: "name", then "name.gz", then "name (1).gz".
-            first = {key: min(copies, key=lambda p: (len(p.name), str(p))) for key, copies in files.items()}
-            parts = [part for part in ("train", "test") if f"{part} image" in first]
-            sets.append(
-                IdxFiles(
-                    parts=[(first[f"{part} image"], first.get(f"{part} label")) for part in parts],
-                    spare=[file for file in paths if file not in first.values()],
-                )
-            )
-    return sets
+    """Returns the datasets in a folder, a few levels deep, or the one that a file belongs to."""
+    datasets = []
+    for files in _group_by_dataset(path if path.is_dir() else path.parent):
+        if _Role("test", "image") not in files:
+            files = _rename_split(files, "val", "test")
+        if _Role("train", "image") not in files:
+            files = _rename_split(files, "test", "train")
+        if _Role("train", "image") not in files:
+            continue
+        if path.is_dir() or any(path in copies for copies in files.values()):
+            datasets.append(_choose_files(files))
+    return datasets
+
+
+def _group_by_dataset(root: Path) -> list[dict[_Role, list[Path]]]:
+    """Returns the files of each dataset by role. They share a folder and the start of their names."""
+    datasets: dict[tuple[Path, str], dict[_Role, list[Path]]] = {}
+    for file, match in _walk_idx_names(root):
+        folder = file.parent
+        while "idx" in folder.name.lower():  # Kaggle's archives unpack each file into a folder of its name.
+            folder = folder.parent
+        split_word = match["split"] or ""
+        role = _Role(_SPLIT_BY_WORD.get(split_word.lower(), "train"), match["content"].lower())
+        files = datasets.setdefault((folder, match["dataset"].lower()), {})
+        files.setdefault(role, []).append(file)
+    return list(datasets.values())
+
+
+def _rename_split(files: dict[_Role, list[Path]], old_split: str, new_split: str) -> dict[_Role, list[Path]]:
+    """Returns the files with those of `old_split` standing in for `new_split`."""
+    new_files = {}
+    for role, copies in files.items():
+        split = new_split if role.split == old_split else role.split
+        new_files[_Role(split, role.content)] = copies
+    return new_files
+
+
+def _choose_files(files: dict[_Role, list[Path]]) -> IdxFiles:
+    """Chooses one file per role. The shortest name wins: "name", then "name.gz", then "name (1).gz"."""
+    file_by_role = {}
+    duplicates = []
+    for role, copies in files.items():
+        file_by_role[role] = min(copies, key=lambda file: (len(file.name), str(file)))
+        duplicates += [file for file in copies if file != file_by_role[role]]
+    splits = []
+    for split in ("train", "test"):
+        images = file_by_role.get(_Role(split, "image"))
+        if images is not None:
+            splits.append(SplitFiles(images, file_by_role.get(_Role(split, "label"))))
+    return IdxFiles(splits=splits, duplicates=duplicates)
 
 
 def is_idx(path: Path) -> bool:
     """Returns whether a file starts with an IDX header, gzipped or not."""
     try:
         with open(path, "rb") as file:
-            head = file.read(4)
-        if head[:2] == _PACKED:
-            with gzip.open(path) as packed:
-                head = packed.read(4)
+            first_bytes = file.read(_HEADER_NBYTES)
+        if first_bytes.startswith(_GZIP_MAGIC):
+            with gzip.open(path) as gzip_file:
+                first_bytes = gzip_file.read(_HEADER_NBYTES)
     except (OSError, EOFError, zlib.error):
         return False
-    return len(head) == 4 and head[:2] == b"\0\0" and head[2] in _DTYPES and 0 < head[3] <= 4
+    header = _parse_header(first_bytes)
+    return header is not None and 0 < header.ndim <= _MAX_NDIM
 
 
-def set_of(path: Path) -> IdxFiles:
-    """Returns the set that an image file belongs to; for a file of test images, only that split."""
-    found = next(iter(find_idx(path)), IdxFiles(parts=[(path, None)]))
-    return next((IdxFiles(parts=[part]) for part in found.parts[1:] if part[0] == path), found)
+def _parse_header(first_bytes: bytes) -> _Header | None:
+    """Parses the first four bytes of a file; returns None if they are not those of an IDX file."""
+    if len(first_bytes) != _HEADER_NBYTES:
+        return None
+    zeros, dtype_code, ndim = struct.unpack(">HBB", first_bytes)
+    if zeros != 0 or dtype_code not in _DTYPES:
+        return None
+    return _Header(_DTYPES[dtype_code], ndim)
+
+
+def find_related_files(path: Path) -> IdxFiles:
+    """Returns the dataset that an image file belongs to; for a file of test images, only that split."""
+    datasets = find_idx(path)
+    if not datasets:
+        return IdxFiles(splits=[SplitFiles(path, labels=None)])
+    splits = datasets[0].splits
+    if len(splits) == 2 and splits[1].images == path:
+        return IdxFiles(splits=[splits[1]])
+    return datasets[0]
 
 
 def load_idx(name: str, files: IdxFiles, fit: Fit | None = None) -> ImageData:
-    """Reads a set; labels and the test split may be missing. EMNIST stores its images transposed."""
-    arrays, labels = [], []
-    for path, labels_path in files.parts:
-        images = read_idx(path, 3)
-        arrays.append(stored(str(path), images.swapaxes(1, 2) if "emnist" in path.name.lower() else images))
-        own = None if labels_path is None else read_idx(labels_path)
-        labels.append(own[:, 0] if own is not None and own.ndim == 2 else own)  # QMNIST has more columns
-    pictures = pictures_in(arrays, str(files.images.parent), fit or Fit())
-    return pictures.data(name, labels, left_out=[f"{path.name}, a further copy" for path in files.spare])
+    """Reads a dataset, and converts its images as `fit` says. Labels and the test split may be missing."""
+    arrays = []
+    labels_by_split = []
+    for split in files.splits:
+        images = read_idx(split.images, dimensions=3)
+        if "emnist" in split.images.name.lower():  # EMNIST stores its images transposed.
+            images = images.swapaxes(1, 2)
+        arrays.append(wrap_array(str(split.images), images))
+        labels = None if split.labels is None else read_idx(split.labels)
+        if labels is not None and labels.ndim == 2:  # QMNIST has further columns after the class.
+            labels = labels[:, 0]
+        labels_by_split.append(labels)
+    collector = collect_images(arrays, str(files.images.parent), fit or Fit())
+    left_out = [f"{path.name}, a further copy" for path in files.duplicates]
+    return collector.build_dataset(name, labels_by_split, left_out=left_out)
 
 
 def load_folder_of_idx(name: str, folder: Path, fit: Fit | None = None) -> ImageData:
@@ -155,38 +227,44 @@ def read_idx(path: Path, dimensions: int | None = None) -> NDArray[Any]:
         >>> labels = dance.data.read_idx(Path("train-labels-idx1-ubyte.gz"), 1)
     """
     remedy = "delete it and get it again (`dance data fetch`)"
-    with reading(path, remedy), open(path, "rb") as plain:
-        packed = plain.read(2) == _PACKED
-        plain.seek(0)
-        file: Any = gzip.GzipFile(fileobj=plain) if packed else plain
-        header = file.read(4)
-        dtype = _DTYPES.get(header[2]) if len(header) == 4 and header[:2] == b"\0\0" else None
-        if dtype is None or dimensions not in (None, header[3]):
-            what = "an IDX file" if dimensions is None else f"an IDX file of {dimensions} dimensions"
-            raise DanceError(f"{path}: not {what}; {remedy}")
-        sizes = struct.unpack(f">{header[3]}I", file.read(4 * header[3]))
-        num_bytes = math.prod(sizes) * np.dtype(dtype).itemsize
-        have: int | str = "fewer"
-        if num_bytes <= path.stat().st_size * (_MAX_RATIO if packed else 1):  # before allocating
-            array = np.empty(sizes, dtype)
-            have = file.readinto(array.reshape(-1).view(np.uint8).data)
-            if have == num_bytes and not file.read(1):
-                return array
-            have = "more" if have == num_bytes else have
-        raise DanceError(f"{path}: the header says {num_bytes} bytes of data, found {have}; {remedy}")
+    with reading(path, remedy), open(path, "rb") as raw_file:
+        is_gzipped = raw_file.read(len(_GZIP_MAGIC)) == _GZIP_MAGIC
+        raw_file.seek(0)
+        file = gzip.GzipFile(fileobj=raw_file) if is_gzipped else raw_file
+        header = _parse_header(file.read(_HEADER_NBYTES))
+        if header is None or dimensions not in (None, header.ndim):
+            detail = "" if dimensions is None else f" of {dimensions} dimensions"
+            raise DanceError(f"{path}: not an IDX file{detail}; {remedy}")
+        shape_format = struct.Struct(f">{header.ndim}I")
+        shape = shape_format.unpack(file.read(shape_format.size))
+
+        nbytes = math.prod(shape) * np.dtype(header.dtype).itemsize
+        size_message = f"{path}: the header says {nbytes} bytes of data"
+        max_nbytes = path.stat().st_size
+        if is_gzipped:
+            max_nbytes *= _MAX_GZIP_RATIO
+        if nbytes > max_nbytes:  # This is checked before the array is allocated.
+            raise DanceError(f"{size_message}, found fewer; {remedy}")
+        array = np.empty(shape, header.dtype)
+        nbytes_read = file.readinto(array.reshape(-1).view(np.uint8).data)
+        if nbytes_read != nbytes:
+            raise DanceError(f"{size_message}, found {nbytes_read}; {remedy}")
+        if file.read(1):
+            raise DanceError(f"{size_message}, found more; {remedy}")
+        return array
 
 
-def _named_so(folder: Path) -> Iterator[tuple[Path, re.Match[str]]]:
+def _walk_idx_names(folder: Path) -> Iterator[tuple[Path, re.Match[str]]]:
     """Yields files that are named like IDX files, with the parts of their names."""
-    seen = 0
-    for place, folders, files in os.walk(folder):
-        seen += len(folders) + len(files)
-        if seen > _MAX_ENTRIES:
+    num_entries = 0
+    for parent, folders, files in os.walk(folder):
+        num_entries += len(folders) + len(files)
+        if num_entries > _MAX_ENTRIES:
             return
-        if len(Path(place).relative_to(folder).parts) >= _MAX_DEPTH:
+        if len(Path(parent).relative_to(folder).parts) >= _MAX_DEPTH:
             folders.clear()
         folders.sort()
         for name in sorted(files):
-            match = _NAME.match(name)
-            if match and _IDX.search(name) and _ENDING.fullmatch(Path(name).suffix):
-                yield Path(place, name), match
+            match = _FILE_NAME.match(name)
+            if match and _IDX_MARK.search(name) and _IDX_SUFFIX.fullmatch(Path(name).suffix):
+                yield Path(parent, name), match

@@ -1,4 +1,10 @@
-"""Image labels from a table next to the images (train.csv), as in Kaggle and medical datasets."""
+"""Labels the images of a folder from tables beside them (train.csv), as in Kaggle and medical datasets.
+
+This module finds the tables, and decides between them and the sub-folders, which may be classes too.
+`folder_by_file` maps the path of each image to the name of that sub-folder, or to "" if it has none.
+A `Table` has the rows of a file, grouped by the image that each names; a `PathIndex` finds the path that a
+cell names. `left_out` collects notes for the user on everything that was skipped.
+"""
 
 from __future__ import annotations
 
@@ -9,265 +15,337 @@ from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
+from typing import NamedTuple
 
-from dance.base.read_text import LARGEST_TABLE, read_text
-from dance.data.arrays import letters
-from dance.data.folder_layout import PictureFiles
+from dance.data.folder_layout import ImageFiles
 from dance.data.folder_tree import LEDGER
-from dance.data.images import classes_of, counted
-from dance.data.tables import LABELS, ROW_NUMBERS, UNREAD, Index, Table, UnclearTableError, readings, table_in
+from dance.data.images import counted
+from dance.data.label_columns import has_label_heading, is_one_to_one, read_labels
+from dance.data.labels import classes_of
+from dance.data.table_files import PAIR_HEADER, UNSUPPORTED_SUFFIXES, Row, read_parsings
+from dance.data.tables import PathIndex, Table, UnclearTableError, match_table
 from dance.errors import DanceError
 
-_ENDINGS = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *UNREAD)
+_TABLE_SUFFIXES = (".csv", ".tsv", ".txt", ".json", ".jsonl", ".xlsx", ".xls", ".ods", *UNSUPPORTED_SUFFIXES)
 # Tables are searched in the given folder, in those between it and the images, and in these sub-folders.
-_FOLDERS = ("labels", "annotations", "metadata", "csv")
-# The only other column is not a label if it has such a name, or mostly unique values in _FEW or more rows.
-_NO_LABELS = (*ROW_NUMBERS, "split", "partition", "fold", "set", "subset", "usage", "caption", "text")
-_FEW = 20
+_TABLE_FOLDERS = ("labels", "annotations", "metadata", "csv")
+# With more tables than this, each is assumed to describe a single image.
+_MAX_TABLES = 20
 # Sub-folders with such names are shards of one dataset, not classes.
-_PIECE = re.compile(r"(.*[-_ ])?(part|images?|imgs?|batch|fold|chunk|split)[-_ ]*\d+", re.IGNORECASE)
-_HELD_OUT = re.compile(r"(?<![a-z])(val|test)", re.IGNORECASE)
-_STYLEGAN = re.compile(r".*/\d{5}/img\d{8}\.\w+")
-# Missing values of R, pandas, databases and spreadsheets. "None" is left alone: it is a common diagnosis.
-_MISSING = re.compile(r"|n/?a|n\.a\.|nan|null|<na>|\\n|[-?.\u2013\u2014]|#n/a|#nv|#[\w/]+[!?]", re.IGNORECASE)
-_MOST = 20  # with more tables than this, each is assumed to describe a single image
+_SHARD_NAME = re.compile(r"(.*[-_ ])?(part|images?|imgs?|batch|fold|chunk|split)[-_ ]*\d+", re.IGNORECASE)
+_STYLEGAN_PATH = re.compile(r".*/\d{5}/img\d{8}\.\w+")
+_HELD_OUT_NAME = re.compile(r"(?<![a-z])(val|test)", re.IGNORECASE)
+_CAMEL_CASE_BOUNDARY = re.compile(r"(?<=[a-z])(?=[A-Z])")
+_NON_NUMERIC_CHARACTER = re.compile(r"[^\d\s.,]")
+_MAX_CASE_SENSITIVE_LENGTH = 2
 
 
-def with_table(path: Path, pictures: PictureFiles) -> PictureFiles:
-    """Returns the images with labels from a table in `path`, unless their folders are classes.
+class _TableFile(NamedTuple):
+    path: str
+    table: Table
 
-    Images without a label are then left out. Raises DanceError for a table that gives an image two labels, or
-    has odd characters in them.
+    @property
+    def name(self) -> str:
+        return os.path.basename(self.path)
+
+
+def apply_label_tables(root: Path, files: ImageFiles) -> ImageFiles:
+    """Returns the images with labels from the tables in `root`, unless their folders are classes.
+
+    The tables must label at least half of the train split. Images without a label are then left out. Raises
+    DanceError for a table that gives an image two labels, or has odd characters in them.
     """
-    if _STYLEGAN.fullmatch(pictures.parts[0][0]):
-        pictures = replace(pictures, labels=[None] * len(pictures.parts), class_names=())
-    folders = {
-        file: "" if labels is None else pictures.class_names[labels[k]]
-        for part, labels in zip(pictures.parts, pictures.labels, strict=True)
-        for k, file in enumerate(part)
-    }
-    found, left_out = _labels_of(path, folders)
-    labelled = [[file for file in part if file in found] for part in pictures.parts]
-    missing = len(pictures.parts[0]) - len(labelled[0])
-    if 2 * missing > len(pictures.parts[0]):
-        left_out += [f"the labels of a table that has only {len(labelled[0]):,} images"] if found else []
-        return replace(pictures, left_out=(*pictures.left_out, *left_out))
-    if missing:
-        left_out.append(f"{counted(missing, 'image')} without a label")
-    classes = classes_of([[found[file] for file in part] or None for part in labelled])
-    return PictureFiles(
-        parts=[some or part for some, part in zip(labelled, pictures.parts, strict=True)],
-        labels=[None if numbers is None else numbers.tolist() for numbers in classes.parts],
+    train_files = files.splits[0]
+    if _STYLEGAN_PATH.fullmatch(train_files[0]):  # StyleGAN's numbered sub-folders are shards.
+        files = replace(files, labels=[None] * len(files.splits), class_names=())
+    reader = _LabelReader(_map_files_to_folders(files))
+    label_by_file = reader.read(root)
+    left_out = reader.left_out
+
+    num_labelled = len([file for file in train_files if file in label_by_file])
+    num_unlabelled = len(train_files) - num_labelled
+    if num_unlabelled > num_labelled:
+        if label_by_file:
+            left_out.append(f"the labels of a table that has only {num_labelled:,} images")
+        return replace(files, left_out=(*files.left_out, *left_out))
+    if num_unlabelled:
+        left_out.append(f"{counted(num_unlabelled, 'image')} without a label")
+    earlier_notes = [note for note in files.left_out if not _counts_few_tables(note)]
+    return _label_splits(files.splits, label_by_file, (*earlier_notes, *left_out))
+
+
+def _map_files_to_folders(files: ImageFiles) -> dict[str, str]:
+    """Returns the name of each image's sub-folder, which so far is its class; "" if it has none."""
+    folder_by_file = {}
+    for split, labels in zip(files.splits, files.labels, strict=True):
+        for index, file in enumerate(split):
+            folder_by_file[file] = "" if labels is None else files.class_names[labels[index]]
+    return folder_by_file
+
+
+def _counts_few_tables(note: str) -> bool:
+    """Returns whether a note on skipped files counts under ten tables, as "1 .csv" does; those were read."""
+    digits, _, file_type = note.partition(" ")
+    return len(digits) == 1 and file_type in _TABLE_SUFFIXES
+
+
+def _label_splits(
+    splits: Sequence[Sequence[str]], label_by_file: Mapping[str, str], left_out: tuple[str, ...]
+) -> ImageFiles:
+    """Returns the labelled images of each split with class indices. A split without any label stays whole."""
+    files_by_split: list[Sequence[str]] = []
+    labels_by_split: list[list[str] | None] = []
+    for split in splits:
+        labelled_files = [file for file in split if file in label_by_file]
+        if labelled_files:
+            files_by_split.append(labelled_files)
+            labels_by_split.append([label_by_file[file] for file in labelled_files])
+        else:
+            files_by_split.append(split)
+            labels_by_split.append(None)
+    classes = classes_of(labels_by_split)
+    return ImageFiles(
+        splits=files_by_split,
+        labels=[None if indices is None else indices.tolist() for indices in classes.parts],
         class_names=classes.names or tuple(map(str, range(classes.count))),
-        left_out=(*(text for text in pictures.left_out if text[2:] not in _ENDINGS), *left_out),
+        left_out=left_out,
     )
 
 
-def _labels_of(path: Path, folders: Mapping[str, str]) -> tuple[dict[str, str], list[str]]:
-    """Returns the labels in the tables below `path`, and what was skipped. ``folders``: class by file."""
-    places = _places(path, [*folders])
-    index = Index(folders if places else ())
-    repeat = bool(places) and len({*map(os.path.basename, folders)}) < len(folders)  # as in train/ and test/
-    may_be_classes = not all(not name or _PIECE.fullmatch(name) for name in {*folders.values()})
-    left_out: list[str] = []
-    tables: list[tuple[str, Table]] = []
-    for place in places:
+class _LabelReader:
+    """Reads and merges the labels of all tables of one dataset, and notes in `left_out` what it skips."""
+
+    def __init__(self, folder_by_file: Mapping[str, str]) -> None:
+        self.left_out: list[str] = []
+        self._folder_by_file = folder_by_file
+        folder_names = set(folder_by_file.values()) - {""}
+        self._has_class_folders = any(not _SHARD_NAME.fullmatch(name) for name in folder_names)
+
+    def read(self, root: Path) -> dict[str, str]:
+        """Returns the label of each image that the tables below `root` have; nothing if they disagree."""
+        table_files = self._open_tables(_find_table_paths(root, self._folder_by_file))
+        label_by_file: dict[str, str] = {}
+        used_files: list[_TableFile] = []
+        for table_file in sorted(table_files, key=_score_table, reverse=True):
+            earlier_file = _find_overlap(table_file, used_files)
+            if earlier_file is not None:
+                if self._contradicts(table_file, earlier_file, label_by_file):
+                    names = f"{earlier_file.name} and {table_file.name}"
+                    self.left_out.append(f"{names} (their labels differ; keep only the right one)")
+                    return {}
+                continue
+            new_labels = self._use_table(table_file)
+            if new_labels is not None:
+                label_by_file.update(new_labels)
+                used_files.append(table_file)
+        return _unify_case(label_by_file)
+
+    def _open_tables(self, paths: Sequence[str]) -> list[_TableFile]:
+        """Returns those of the files that are tables which name images."""
+        if not paths:
+            return []
+        files = self._folder_by_file.keys()
+        global_index = PathIndex(files)
+        names_repeat = len({os.path.basename(file) for file in files}) < len(files)
+        table_files = []
+        for path in paths:
+            index = global_index
+            if names_repeat:  # With train/1.png and test/1.png, "1.png" in train.csv means the former.
+                index = PathIndex(_select_files_for_table(path, files), global_index)
+            table = self._open_table(path, index)
+            if table is not None:
+                table_files.append(_TableFile(path, table))
+        return table_files
+
+    def _open_table(self, path: str, index: PathIndex) -> Table | None:
+        """Returns the table in a file, or None. It leaves a note if the user probably meant it as labels."""
+        name = os.path.basename(path)
         try:
-            if table := _table(place, Index(_meant(place, folders), index) if repeat else index, folders):
-                tables.append((place, table))
-            elif not may_be_classes and place.lower().endswith((".csv", ".tsv")):
-                left_out.append(f"{os.path.basename(place)} (no row names one image; list their paths)")
-        except UnclearTableError as error:  # noqa: PERF203
-            left_out.append(f"{os.path.basename(place)} ({error})")
+            table = _match_images(path, index, self._folder_by_file)
+        except UnclearTableError as error:
+            self.left_out.append(f"{name} ({error})")
+            return None
         except (ValueError, csv.Error) as error:
-            if not place.lower().endswith(".txt"):
-                left_out.append(str(error).removeprefix(f"{os.path.dirname(place)}{os.sep}"))
-    labels: dict[str, str] = {}
-    used: list[tuple[str, Table]] = []
-    for place, table in sorted(tables, key=lambda each: (-len(each[1].rows), not _names_labels(each[1]))):
-        name = os.path.basename(place)
-        before = next((each for each in used if not each[1].rows.keys().isdisjoint(table.rows)), None)
-        if before and _names_labels(before[1]) and not _names_labels(table):
-            continue
-        if (
-            before and _HELD_OUT.search(name) and not _HELD_OUT.search(before[0])
-        ):  # of images that are not read
-            continue
+            if not name.lower().endswith(".txt"):
+                self.left_out.append(str(error).removeprefix(f"{os.path.dirname(path)}{os.sep}"))
+            return None
+        if table is None and not self._has_class_folders and name.lower().endswith((".csv", ".tsv")):
+            self.left_out.append(f"{name} (no row names one image; list their paths)")
+        return table
+
+    def _use_table(self, table_file: _TableFile) -> dict[str, str] | None:
+        """Returns the labels of a table, or None if it is skipped, and leaves notes for the user.
+
+        A faulty table is an error, unless the sub-folders can serve as classes instead.
+        """
+        name = table_file.name
         try:
-            own = _labels(place, table, strict=may_be_classes and not _has_only_labels(name, table))
-            if may_be_classes and not _replaces_folders(table, own, folders):
-                continue
+            label_by_file = self._read_labels(table_file)
         except (DanceError, ValueError) as error:
-            if before:
-                continue
-            if not may_be_classes and not isinstance(error, UnclearTableError):
+            if not self._has_class_folders and not isinstance(error, UnclearTableError):
                 raise
-            left_out.append(f"{name} ({str(error).removeprefix(place).lstrip(':, ')})")
-            continue
-        if before:
-            if _agree(labels, own):
-                continue
-            return {}, [*left_out, f"{before[0]} and {name} (their labels differ; keep only the right one)"]
-        labels |= own
-        used.append((name, table))
-        if may_be_classes:
-            left_out.append(f"sub-folders as classes ({name} has the labels)")
-        if table.strays:
-            left_out.append(f"{counted(table.strays, 'line')} of {name} without an image")
-    # Merge hand-typed labels that differ only in case, except short ones such as the letters A and a.
-    usual = {label.casefold(): label for label, _ in reversed(Counter(labels.values()).most_common())}
-    return {file: usual[each.casefold()] if each[2:] else each for file, each in labels.items()}, left_out
+            reason = str(error).removeprefix(table_file.path).lstrip(":, ")
+            self.left_out.append(f"{name} ({reason})")
+            return None
+        if label_by_file is None:
+            return None
+        if self._has_class_folders:
+            self.left_out.append(f"sub-folders as classes ({name} has the labels)")
+        num_unmatched_rows = table_file.table.num_unmatched_rows
+        if num_unmatched_rows:
+            self.left_out.append(f"{counted(num_unmatched_rows, 'line')} of {name} without an image")
+        return label_by_file
+
+    def _read_labels(self, table_file: _TableFile) -> dict[str, str] | None:
+        """Returns the labels of a table; None if they only repeat the classes of the sub-folders."""
+        path, table = table_file
+        if not self._has_class_folders:
+            return read_labels(path, table, needs_heading=False)
+        # To compete with the sub-folders, a column must be named as labels, or else a file without a header.
+        is_named_as_labels = table.header in ([], PAIR_HEADER) and "label" in table_file.name.lower()
+        label_by_file = read_labels(path, table, needs_heading=not is_named_as_labels)
+        return label_by_file if _overrides_folders(table, label_by_file, self._folder_by_file) else None
+
+    def _contradicts(
+        self, table_file: _TableFile, earlier_file: _TableFile, label_by_file: Mapping[str, str]
+    ) -> bool:
+        """Returns whether a table that shares images with an earlier one is as credible, and disagrees."""
+        if has_label_heading(earlier_file.table) and not has_label_heading(table_file.table):
+            return False
+        if _HELD_OUT_NAME.search(table_file.name) and not _HELD_OUT_NAME.search(earlier_file.name):
+            return False  # It describes other images of the same names, which are not read.
+        try:
+            new_labels = self._read_labels(table_file)
+        except (DanceError, ValueError):
+            return False
+        return new_labels is not None and not _labels_agree(label_by_file, new_labels)
 
 
-def _meant(place: str, files: Collection[str]) -> list[str]:
-    """Returns the files of the sub-folders that a table's path names, as train.csv and train/a.csv do."""
-    root = os.path.dirname(os.path.commonprefix([*files]))  # noqa: RUF071 - keeps a leading ./
-    words = re.sub(r"(?<=[a-z])(?=[A-Z])", " ", os.path.relpath(place, root)).lower()
-    tops = {file: file[len(root) + 1 :].partition(os.sep)[0].lower() for file in files}
-    named = {*words.split(os.sep), *re.split(r"[\W_]+", words)}
-    return [file for file, top in tops.items() if top in named]
+def _score_table(table_file: _TableFile) -> tuple[int, bool]:
+    """Returns a sort key: a better table names more images, and then has a column named like labels."""
+    return len(table_file.table.rows_by_path), has_label_heading(table_file.table)
 
 
-def _names_labels(table: Table) -> bool:
-    return any(letters(name).removesuffix("id").endswith(LABELS) for name in table.header)
-
-
-def _agree(one: Mapping[str, str], other: Mapping[str, str]) -> bool:
-    """Returns whether two tables give common images equal labels, or equal classes under other names."""
-    pairs = {(one[file].casefold(), other[file].casefold()) for file in one.keys() & other.keys()}
-    if {*one.values()}.isdisjoint(other.values()):
-        return len(pairs) == len(dict(pairs)) == len({label for _, label in pairs})
-    return all(a == b for a, b in pairs)
-
-
-def _places(path: Path, files: Sequence[str]) -> list[str]:
-    """Returns files that may be tables, except the sample submissions of competitions."""
-    folders = {path, *(path / name for name in _FOLDERS)}
-    for folder in {os.path.dirname(file) for file in files}:
-        folders |= {above for above in (Path(folder), *Path(folder).parents) if path in above.parents}
-    tables = sorted(
-        entry.path
-        for folder in folders
-        if folder.is_dir()
-        for entry in os.scandir(folder)
-        if (name := entry.name.lower()).endswith(_ENDINGS)
-        and not (name.startswith((".", "~$")) or name.endswith(LEDGER) or "submission" in name)
-    )
-    for ending in (".txt", ".json", UNREAD):  # one beside each image, or shards
-        others = [place for place in tables if not place.lower().endswith(ending)]
-        tables = others if len(tables) - len(others) > _MOST else tables
-    return tables if len(tables) <= _MOST else []
-
-
-def _table(place: str, index: Index, folders: Mapping[str, str]) -> Table | None:
-    """Returns the rows of a table by file. It may name files, or their folders, such as those of patients."""
-    ways = readings(place)
-    by_file = table_in(ways, index)
-    if by_file is not None and 2 * len(by_file.rows) > len(folders):
-        return by_file
-    by_folder = table_in(ways, Index({*folders.values()}))
-    if by_folder is None:
-        return by_file
-    rows = {file: by_folder.rows[folder] for file, folder in folders.items() if folder in by_folder.rows}
-    single: dict[str, list[list[str]]] = {}  # where rows also name the file within the folder
-    for folder, own in by_folder.rows.items():
-        for row in own:
-            for cell in filter(re.compile(r"[^\d\s.,]").search, row):
-                if (file := index.find(f"{folder}/{cell}")) and folders[file] == folder:
-                    single.setdefault(file, []).append(row)
-    rows = single or rows
-    return by_file if by_file and len(by_file.rows) >= len(rows) else replace(by_folder, rows=rows)
-
-
-def _has_only_labels(name: str, table: Table) -> bool:
-    """Returns whether a table has no column names, and its file name says that it holds labels."""
-    return table.header in ([], ["file", "value"]) and "label" in name.lower()
-
-
-def _replaces_folders(table: Table, labels: Mapping[str, str], folders: Mapping[str, str]) -> bool:
-    """Returns whether a table overrides the folders, because these are numbered or are another column."""
-    pairs = {(folders[file], label) for file, label in labels.items() if folders[file]}
-    if len(pairs) == len(dict(pairs)) == len({label for _, label in pairs}):
-        return False  # both give the same classes
-    are_numbered = all(re.search(r"\d", folder) for folder, _ in pairs)
-    if are_numbered or all(folders[file] in map(str.strip, table.rows[file][0]) for file in labels):
-        return True
-    raise UnclearTableError("its labels differ from the sub-folders; to use them, move all images into one")
-
-
-def _labels(place: str, table: Table, *, strict: bool) -> dict[str, str]:
-    """Returns the label of each image that has one. ``strict``: its column must be named as such."""
-    column = _named_column(table)
-    if column is None and not strict:
-        column = _only_column(table)
-    if column is None:
-        return _one_hot(table)
-    found = {}
-    for file, rows in table.rows.items():
-        cells = (re.sub(r"^(-?\d+)[.,]0+$", r"\1", row[column].strip()) for row in rows if len(row) > column)
-        own = [*dict.fromkeys(cell for cell in cells if not _MISSING.fullmatch(cell))]
-        if own[1:]:
-            raise DanceError(
-                f"{place}: {os.path.basename(file)} has two labels, {own[0]!r} and {own[1]!r}; keep one line "
-                "for each image"
-            )
-        if own:
-            found[file] = own[0]
-    distinct = dict.fromkeys(found.values())
-    for label in distinct:
-        if re.search("[\udc80-\udcff]", label):
-            read_text(place, LARGEST_TABLE)  # raises an error with the line and the remedy
-        if re.fullmatch(r"-?\d*[.,]\d+", label):
-            raise UnclearTableError(f"the label {label} is a measurement, not a class")
-        parts = [part.strip() for part in re.split("[,;+]", label)]
-        if re.search(r"\||^[\[(].*,.*[\])]$", label) or (
-            parts[1:] and all(map(distinct.__contains__, parts))
-        ):
-            raise UnclearTableError(f"{label[:40]!r} is several labels; keep one for each image")
-    return found
-
-
-def _named_column(table: Table) -> int | None:
-    header = [letters(name).removesuffix("id") for name in table.header]
-    rows = [own[0] for own in table.rows.values()]
-    for pattern in (*LABELS, *(f".*{word}" for word in LABELS)):
-        columns = [k for k, name in enumerate(header) if k != table.column and re.fullmatch(pattern, name)]
-        if not columns:
-            continue
-        if any(any(row[len(header) :]) for row in rows):
-            raise UnclearTableError("rows have more cells than the header; quote cells with delimiters")
-        # Several columns may be equivalent, as class and class_id do.
-        cells = {tuple(row[k] for k in columns) for row in rows if len(row) > columns[-1]}
-        if any(len({*values}) < len(cells) for values in zip(*cells, strict=True)):
-            names = " and ".join(table.header[k].strip() for k in columns)
-            raise UnclearTableError(f"{names} differ; name only the right one label")
-        return columns[0]
+def _find_overlap(table_file: _TableFile, other_files: Sequence[_TableFile]) -> _TableFile | None:
+    """Returns the first of the other tables that shares an image with this one."""
+    for other_file in other_files:
+        if not other_file.table.rows_by_path.keys().isdisjoint(table_file.table.rows_by_path):
+            return other_file
     return None
 
 
-def _only_column(table: Table) -> int | None:
-    rows = [own[0] for own in table.rows.values()]
-    known = {k for k, name in enumerate(table.header) if letters(name) in _NO_LABELS}
-    others = {k for row in rows for k, cell in enumerate(row) if cell.strip()} - known - {table.column}
-    if len(others) != 1:
-        return None
-    column = others.pop()
-    values = [row[column] for row in rows if len(row) > column]
-    return None if len(values) >= _FEW and len(set(values)) > len(values) / 2 else column
+def _labels_agree(old_labels: Mapping[str, str], new_labels: Mapping[str, str]) -> bool:
+    """Returns whether two tables give common images equal labels, or equal classes under other names."""
+    common_files = old_labels.keys() & new_labels.keys()
+    pairs = {(old_labels[file].casefold(), new_labels[file].casefold()) for file in common_files}
+    if set(old_labels.values()).isdisjoint(new_labels.values()):
+        return is_one_to_one(pairs)
+    return all(old_label == new_label for old_label, new_label in pairs)
 
 
-def _one_hot(table: Table) -> dict[str, str]:
-    """Returns labels from one-hot columns, one for each class."""
-    bits = dict.fromkeys(("0", "0.0", "0,0", "false"), False) | dict.fromkeys(
-        ("1", "1.0", "1,0", "true"), True
-    )
-    rows = {file: [bits.get(cell.strip().lower()) for cell in own[0]] for file, own in table.rows.items()}
-    columns = [
-        k
-        for k in range(len(table.header))
-        if k != table.column and all(len(row) > k and row[k] is not None for row in rows.values())
-    ]
-    labels = {file: [table.header[k].strip() for k in columns if row[k]] for file, row in rows.items()}
-    if len(columns) < 2 or any(len(ones) != 1 for ones in labels.values()):
-        raise UnclearTableError("no label column found; name one label")
-    return {file: ones[0] for file, ones in labels.items()}
+def _overrides_folders(
+    table: Table, label_by_file: Mapping[str, str], folder_by_file: Mapping[str, str]
+) -> bool:
+    """Returns whether a table overrides the sub-folders, because these are numbered or are another column.
+
+    It returns False if both give the same classes, and raises UnclearTableError if they conflict.
+    """
+    pairs = {(folder_by_file[file], label) for file, label in label_by_file.items() if folder_by_file[file]}
+    if is_one_to_one(pairs):
+        return False
+    if all(re.search(r"\d", folder) for folder, _ in pairs):
+        return True
+    for file in label_by_file:
+        first_row = table.rows_by_path[file][0]
+        if folder_by_file[file] not in [cell.strip() for cell in first_row]:
+            raise UnclearTableError(
+                "its labels differ from the sub-folders; to use them, move all images into one"
+            )
+    return True
+
+
+def _unify_case(label_by_file: Mapping[str, str]) -> dict[str, str]:
+    """Gives labels that differ only in case their commonest spelling, except short ones such as A and a."""
+    spellings: dict[str, str] = {}
+    for label, _ in Counter(label_by_file.values()).most_common():
+        spellings.setdefault(label.casefold(), label)
+    new_labels = dict(label_by_file)
+    for file, label in label_by_file.items():
+        if len(label) > _MAX_CASE_SENSITIVE_LENGTH:
+            new_labels[file] = spellings[label.casefold()]
+    return new_labels
+
+
+def _find_table_paths(root: Path, image_files: Collection[str]) -> list[str]:
+    """Returns the sorted paths of the files that may be tables of labels."""
+    folders = {root, *(root / name for name in _TABLE_FOLDERS)}
+    for image_folder in {os.path.dirname(file) for file in image_files}:
+        folder = Path(image_folder)
+        while root in folder.parents:
+            folders.add(folder)
+            folder = folder.parent
+    paths = []
+    for folder in folders:
+        if folder.is_dir():
+            paths += [entry.path for entry in os.scandir(folder) if _may_be_table(entry.name)]
+    # Many files of one type are one per image, or shards. The tables of other types remain.
+    for suffixes in (".txt", ".json", UNSUPPORTED_SUFFIXES):
+        other_paths = [path for path in paths if not path.lower().endswith(suffixes)]
+        if len(paths) - len(other_paths) > _MAX_TABLES:
+            paths = other_paths
+    return sorted(paths) if len(paths) <= _MAX_TABLES else []
+
+
+def _may_be_table(name: str) -> bool:
+    """Judges by the extension, but skips hidden and lock files, the privacy ledger and sample submissions."""
+    name = name.lower()
+    if name.startswith((".", "~$")) or name.endswith(LEDGER) or "submission" in name:
+        return False
+    return name.endswith(_TABLE_SUFFIXES)
+
+
+def _select_files_for_table(table_path: str, files: Collection[str]) -> list[str]:
+    """Returns the files of the sub-folders that a table's path names, as train.csv and train/a.csv do."""
+    root = os.path.dirname(os.path.commonprefix(list(files)))  # noqa: RUF071 - keeps a leading ./
+    relative_path = _CAMEL_CASE_BOUNDARY.sub(" ", os.path.relpath(table_path, root)).lower()
+    words = {*relative_path.split(os.sep), *re.split(r"[\W_]+", relative_path)}
+    selection = []
+    for file in files:
+        top_folder, _, _ = file[len(root) + len(os.sep) :].partition(os.sep)
+        if top_folder.lower() in words:
+            selection.append(file)
+    return selection
+
+
+def _match_images(path: str, index: PathIndex, folder_by_file: Mapping[str, str]) -> Table | None:
+    """Returns the rows of a table by image. They may name files, or folders, such as those of patients."""
+    parsings = read_parsings(path)
+    file_table = match_table(parsings, index)
+    if file_table is not None and len(file_table.rows_by_path) > len(folder_by_file) / 2:
+        return file_table
+    folder_table = match_table(parsings, PathIndex(set(folder_by_file.values())))
+    if folder_table is None:
+        return file_table
+    rows_by_folder = folder_table.rows_by_path
+    rows_by_file = _match_within_folders(rows_by_folder, index, folder_by_file)
+    if not rows_by_file:  # The rows of a folder then apply to all of its images.
+        for file, folder in folder_by_file.items():
+            if folder in rows_by_folder:
+                rows_by_file[file] = rows_by_folder[folder]
+    if file_table is not None and len(file_table.rows_by_path) >= len(rows_by_file):
+        return file_table
+    return replace(folder_table, rows_by_path=rows_by_file)
+
+
+def _match_within_folders(
+    rows_by_folder: Mapping[str, list[Row]], index: PathIndex, folder_by_file: Mapping[str, str]
+) -> dict[str, list[Row]]:
+    """Returns, by image, the rows that name a folder in one cell and an image in it in another."""
+    rows_by_file: dict[str, list[Row]] = {}
+    for folder, rows in rows_by_folder.items():
+        for row in rows:
+            for cell in filter(_NON_NUMERIC_CHARACTER.search, row):  # Bare numbers would match by chance.
+                file = index.find(f"{folder}/{cell}")
+                if file is not None and folder_by_file[file] == folder:
+                    rows_by_file.setdefault(file, []).append(row)
+    return rows_by_file

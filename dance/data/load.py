@@ -1,7 +1,12 @@
-"""Loads a dataset into memory, by name or path."""
+"""Loads a dataset into memory, by name or path: detects its format, and calls the reader for it.
+
+A `Fit` says to which size, channels and value range the images are converted. A page is one image of a file;
+only TIFF files have several.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -9,23 +14,24 @@ from pathlib import Path
 import numpy as np
 
 from dance.data import cifar, idx
-from dance.data.arrays import from_arrays, open_arrays
-from dance.data.folder_layout import picture_files
-from dance.data.folder_tree import Folder, scanned
+from dance.data.array_files import open_arrays
+from dance.data.arrays import from_arrays
+from dance.data.folder_layout import list_image_files
+from dance.data.folder_tree import Folder, scan_folder
 from dance.data.images import ImageData, counted
-from dance.data.label_table import with_table
-from dance.data.picture import Fit, large_pictures, pages, read_page
-from dance.data.pixels import PictureSet
-from dance.data.reading import in_order, with_bar
-from dance.data.sources import BUILT_IN, SOURCES, find, names
+from dance.data.label_table import apply_label_tables
+from dance.data.pages import Page, PageFailure, allow_large_images, list_pages, read_page
+from dance.data.picture import Fit
+from dance.data.pixels import ImageCollector
+from dance.data.reading import map_in_threads, with_bar
+from dance.data.sources import BUILT_IN, SOURCES, find_folder, names
 from dance.errors import DanceError, needed_by
 
 FORMATS = (
     "folders of images; IDX files (MNIST); CIFAR-10 and CIFAR-100; arrays in .npz, .npy, .pt, "
     ".safetensors or .pkl files; pixels in .csv files"
 )
-# Number of unreadable files that an error names.
-_NAMED = 10
+_MAX_FAILURES_IN_ERROR = 10
 
 
 @needed_by("dance.data.load")
@@ -57,7 +63,7 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
         return BUILT_IN[text]()
     source = SOURCES.get(text)
     if source is not None:
-        folder = find(source)
+        folder = find_folder(source)
         return source.read(text, folder) if fit == Fit() else source.read(text, folder, fit)
     path = Path(text).expanduser()
     if path.exists():
@@ -69,32 +75,41 @@ def load(name_or_path: str | Path, fit: Fit | None = None) -> ImageData:
 
 def load_path(path: Path, fit: Fit) -> ImageData:
     """Reads a folder or a file of any form in `FORMATS`. Raises DanceError naming the file at fault."""
-    source = idx.set_of(path).images if path.is_file() and idx.is_idx(path) else path
-    return replace(_load_path(path, fit), source=source.absolute())
+    source = path
+    if path.is_file() and idx.is_idx(path):  # A file of labels stands for the images that it belongs to.
+        source = idx.find_related_files(path).images
+    data = _load_directory(path, fit) if path.is_dir() else _load_file(path, fit)
+    return replace(data, source=source.absolute())
 
 
-def _load_path(path: Path, fit: Fit) -> ImageData:
-    if not path.is_dir():
-        name = path.name.split(".")[0]
-        if idx.is_idx(path):
-            return idx.load_idx(name, idx.set_of(path), fit)
-        if cifar.find_cifar(path) is not None:
-            return cifar.load_cifar(name, path, fit)
-        return from_arrays(name, str(path), open_arrays(path), fit)
+def _load_file(path: Path, fit: Fit) -> ImageData:
+    """Reads an IDX file, a CIFAR archive or a file of arrays."""
+    name = path.name.split(".")[0]
+    if idx.is_idx(path):
+        return idx.load_idx(name, idx.find_related_files(path), fit)
+    if cifar.find_cifar(path) is not None:
+        return cifar.load_cifar(name, path, fit)
+    return from_arrays(name, str(path), open_arrays(path), fit)
+
+
+def _load_directory(path: Path, fit: Fit) -> ImageData:
+    """Reads a folder of IDX files, CIFAR batches, images or, if it has none of these, files of arrays."""
     name = path.resolve().name
-    sets, place = idx.find_idx(path), cifar.find_cifar(path)
-    if sets and place is not None:  # as below the root of torchvision's downloads
-        raise DanceError(
-            f"{path}: holds several datasets, {sets[0].images.parent} and {place}; give the path of one"
-        )
-    if sets:
+    idx_datasets = idx.find_idx(path)
+    cifar_path = cifar.find_cifar(path)
+    if idx_datasets and cifar_path is not None:  # as below the root of torchvision's downloads
+        idx_path = idx_datasets[0].images.parent
+        raise DanceError(f"{path}: holds several datasets, {idx_path} and {cifar_path}; give the path of one")
+    if idx_datasets:
         return idx.load_folder_of_idx(name, path, fit)
-    if place is not None:
-        return cifar.load_cifar(name, place, fit)
-    tree = scanned(str(path))
-    if not any(tree.pictures()) and (arrays := open_arrays(path)):
-        return from_arrays(name, str(path), arrays, fit)
-    return _load_pictures(tree, fit)
+    if cifar_path is not None:
+        return cifar.load_cifar(name, cifar_path, fit)
+    tree = scan_folder(str(path))
+    if not any(tree.iterate_images()):  # `num_images` would cache a count that still includes masks.
+        arrays = open_arrays(path)
+        if arrays:
+            return from_arrays(name, str(path), arrays, fit)
+    return _load_images(tree, fit)
 
 
 def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
@@ -113,37 +128,60 @@ def load_folder(path: Path, fit: Fit | None = None) -> ImageData:
     Example:
         >>> data = dance.data.load_folder(Path("photos"))
     """
-    return replace(_load_pictures(scanned(str(path)), fit or Fit()), source=Path(path).absolute())
+    data = _load_images(scan_folder(str(path)), fit or Fit())
+    return replace(data, source=Path(path).absolute())
 
 
-def _load_pictures(tree: Folder, fit: Fit) -> ImageData:
-    """Reads every image of a scanned folder, to the end, so that one error can name all bad files."""
+def _load_images(tree: Folder, fit: Fit) -> ImageData:
+    """Reads every image of a scanned folder, with labels from its sub-folders or from tables."""
     path = Path(tree.path)
-    found = with_table(path, picture_files(tree))
-    failures: list[str] = []
-    animations = 0
-    with large_pictures():
-        parts = [[pages(file) for file in part] for part in found.parts]
-        flat = [page for part in parts for file in part for page in file]
-        pictures = PictureSet(tree.path, fit, [sum(map(len, part)) for part in parts])
-        results = zip(flat, in_order(partial(read_page, fit=fit), flat), strict=True)
-        for (file, _), read in with_bar(results, len(flat), "reading images"):
-            if isinstance(read, str):
-                failures.append(read)
-            else:
-                picture, is_animation = read
-                animations += is_animation
-                pictures.put(file, picture)
-    if len(failures) == 1:
-        raise DanceError(failures[0])
+    files = apply_label_tables(path, list_image_files(tree))
+    pages: list[Page] = []
+    split_sizes = []
+    labels = []
+    with allow_large_images():
+        for split, file_labels in zip(files.splits, files.labels, strict=True):
+            page_counts = []
+            for file in split:
+                file_pages = list_pages(file)
+                pages.extend(file_pages)
+                page_counts.append(len(file_pages))
+            split_sizes.append(sum(page_counts))
+            labels.append(None if file_labels is None else np.repeat(file_labels, page_counts))
+        collector = ImageCollector(tree.path, fit, split_sizes)
+        num_animations = _read_pages(pages, fit, collector)
+    left_out = list(files.left_out)
+    if num_animations:
+        left_out.append(f"the later frames of {counted(num_animations, 'animation')}")
+    return collector.build_dataset(
+        path.resolve().name, labels, class_names=files.class_names, left_out=left_out
+    )
+
+
+def _read_pages(pages: Sequence[Page], fit: Fit, collector: ImageCollector) -> int:
+    """Adds all pages to `collector`, and returns how many of them are the first frame of an animation.
+
+    It goes on after a failure, so that one DanceError can name all bad files.
+    """
+    failures = []
+    num_animations = 0
+    results = map_in_threads(partial(read_page, fit=fit), pages)
+    for page, result in with_bar(zip(pages, results, strict=True), len(pages), "reading images"):
+        if isinstance(result, PageFailure):
+            failures.append(result.message)
+            continue
+        collector.add(page.path, result.image)
+        if result.is_animation:
+            num_animations += 1
     if failures:
-        more = f"\n  and {len(failures) - _NAMED:,} more" if len(failures) > _NAMED else ""
-        named = "\n  ".join(failures[:_NAMED])
-        raise DanceError(f"{len(failures):,} images cannot be read:\n  {named}{more}")
-    later = [f"the later frames of {counted(animations, 'animation')}"] if animations else []
-    labels = [
-        None if own is None else np.repeat(own, list(map(len, part)))
-        for own, part in zip(found.labels, parts, strict=True)
-    ]
-    left_out = [*found.left_out, *later]
-    return pictures.data(path.resolve().name, labels, class_names=found.class_names, left_out=left_out)
+        raise DanceError(_describe_failures(failures))
+    return num_animations
+
+
+def _describe_failures(failures: Sequence[str]) -> str:
+    if len(failures) == 1:
+        return failures[0]
+    lines = [f"{len(failures):,} images cannot be read:", *failures[:_MAX_FAILURES_IN_ERROR]]
+    if len(failures) > _MAX_FAILURES_IN_ERROR:
+        lines.append(f"and {len(failures) - _MAX_FAILURES_IN_ERROR:,} more")
+    return "\n  ".join(lines)

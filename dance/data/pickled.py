@@ -1,4 +1,4 @@
-"""Pickle files of arrays, text and numbers. Anything else is refused by name, and nothing is ever run."""
+"""Reads pickles of arrays, text and numbers safely. Other objects are refused, and no code of theirs runs."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ import numpy as np
 from dance.data.reading import reading
 from dance.errors import DanceError
 
-# What NumPy 1 and 2 call to rebuild arrays, and Python 3 to rebuild bytes in protocols up to 2.
-_MODULE = re.compile(r"numpy\.(?:_?core)\.(?:multiarray|numeric)|numpy|_codecs|__builtin__|builtins")
-_DTYPE = re.compile(r"[?biufSU]\d*")
+# The modules that NumPy 1 and 2 call to rebuild arrays, and Python 3 to rebuild bytes in protocols up to 2.
+_ALLOWED_MODULE = re.compile(r"numpy\.(?:_?core)\.(?:multiarray|numeric)|numpy|_codecs|__builtin__|builtins")
+_ALLOWED_DTYPE = re.compile(r"[?biufSU]\d*")
+_HARMLESS_MEMO_INDEX = 256
+_ARRAY_STATE_VERSION = 1
 
 
 def load_pickled(path: Path | str, body: bytes, remedy: str = "get it again") -> Any:
@@ -28,7 +30,7 @@ def load_pickled(path: Path | str, body: bytes, remedy: str = "get it again") ->
     with reading(path, remedy):
         try:
             _check_memo(body)
-            return _Arrays(body).load()
+            return _ArrayUnpickler(body).load()
         except _RefusedError as error:
             raise DanceError(
                 f"{path}: holds {error}, and only arrays, text and numbers are read from a pickle, for "
@@ -41,73 +43,82 @@ class _RefusedError(pickle.UnpicklingError):
 
 
 def _check_memo(body: bytes) -> None:
-    """Refuses memo numbers that no pickler writes: a list of that length would be allocated."""
-    for count, (opcode, argument, _) in enumerate(pickletools.genops(io.BytesIO(body))):
-        if opcode.name in ("PUT", "LONG_BINPUT") and int(argument or 0) > max(count, 256):
-            raise _RefusedError(f"memo number {argument}")
+    """Refuses huge indices into the memo, pickle's table of objects, which would be allocated at that size.
+
+    A real pickler numbers its objects consecutively, so no index exceeds the number of opcodes before it.
+    """
+    for num_opcodes, (opcode, argument, _) in enumerate(pickletools.genops(io.BytesIO(body))):
+        if opcode.name in ("PUT", "LONG_BINPUT"):
+            memo_index = int(argument or 0)
+            if memo_index > max(num_opcodes, _HARMLESS_MEMO_INDEX):
+                raise _RefusedError(f"memo number {argument}")
 
 
-class _Arrays(pickle.Unpickler):
+class _ArrayUnpickler(pickle.Unpickler):
     """A restricted unpickler that replaces every allowed global with a safe function."""
 
     def __init__(self, body: bytes) -> None:
         super().__init__(io.BytesIO(body), encoding="bytes")
-        self._room = 2 * len(body) + 1024
+        self._byte_budget = 2 * len(body) + 1024
 
     def find_class(self, module: str, name: str) -> Any:
-        makers: dict[str, Callable[..., Any]] = {
+        """Returns a safe substitute for a global that the pickle names, or raises _RefusedError."""
+        substitutes: dict[str, Callable[..., Any]] = {
             "_reconstruct": lambda *_: np.ndarray.__new__(_Array, (0,)),
             "_frombuffer": _from_buffer,
-            "scalar": lambda dtype, raw: np.frombuffer(raw, dtype.value)[0].item(),
+            "scalar": lambda dtype, data: np.frombuffer(data, dtype.value)[0].item(),
             "dtype": _Dtype,
             "encode": self._encode,
             "bytes": lambda: b"",
         }
-        if _MODULE.fullmatch(module) and name == "ndarray":
+        if _ALLOWED_MODULE.fullmatch(module) and name == "ndarray":
             return "ndarray"  # _reconstruct gets it and has no use for it
-        if not _MODULE.fullmatch(module) or name not in makers:
+        if not _ALLOWED_MODULE.fullmatch(module) or name not in substitutes:
             raise _RefusedError(f"{module}.{name}")
-        make = makers[name]
+        substitute = substitutes[name]
         # A new function each time: a pickle can set attributes of what it was given.
-        return lambda *arguments: make(*arguments)
+        return lambda *arguments: substitute(*arguments)
 
     def _encode(self, text: str, _: Any) -> bytes:
-        self._room -= len(text)
-        if self._room < 0:  # the same text, over and over
+        """Replaces `_codecs.encode`. The total is limited, since a pickle can encode one text many times."""
+        self._byte_budget -= len(text)
+        if self._byte_budget < 0:
             raise _RefusedError("more bytes than the file has")
         return text.encode("latin1")
 
 
 class _Dtype:
-    """A NumPy dtype whose byte order is not known yet."""
+    """Stands in for `numpy.dtype`. A pickle creates it by name, and then sets its byte order as state."""
 
     def __init__(self, name: str | bytes, *_: Any) -> None:
-        self.name = _text(name)
-        if not _DTYPE.fullmatch(self.name):
+        self.name = _decode(name)
+        if not _ALLOWED_DTYPE.fullmatch(self.name):
             raise _RefusedError(f"an array of dtype {self.name}")
         self.value = np.dtype(self.name)
 
     def __setstate__(self, state: tuple[Any, ...]) -> None:
-        order: Any = _text(state[1])
-        self.value = np.dtype(self.name).newbyteorder(order)
+        byte_order: Any = _decode(state[1])
+        self.value = np.dtype(self.name).newbyteorder(byte_order)
 
 
 class _Array(np.ndarray[Any, Any]):
     """An array that takes numbers and text only."""
 
     def __setstate__(self, state: Any) -> None:
-        *_, shape, dtype, fortran, raw = state
-        if not isinstance(raw, bytes):
-            raise _RefusedError(f"an array of {type(raw).__name__}")
-        super().__setstate__((1, shape, dtype.value, fortran, raw))
+        *_, shape, dtype, fortran_order, data = state
+        if not isinstance(data, bytes):
+            raise _RefusedError(f"an array of {type(data).__name__}")
+        super().__setstate__((_ARRAY_STATE_VERSION, shape, dtype.value, fortran_order, data))
 
 
 def _from_buffer(buffer: Any, dtype: _Dtype, shape: tuple[int, ...], order: Any, axes: Any = None) -> Any:
-    flat = np.frombuffer(buffer, dtype.value)
+    """Replaces NumPy's `_frombuffer`, which rebuilds arrays in pickles of protocol 5."""
+    vector = np.frombuffer(buffer, dtype.value)
     if axes is not None:  # a transposed array, stored in memory order
-        return flat.reshape(shape).transpose(axes)
-    return flat.reshape(shape, order=_text(order))
+        return vector.reshape(shape).transpose(axes)
+    return vector.reshape(shape, order=_decode(order))
 
 
-def _text(value: Any) -> Any:
+def _decode(value: Any) -> Any:
+    """Decodes the strings of Python 2, which arrive as bytes. Other values pass unchanged."""
     return value.decode("latin1") if isinstance(value, bytes) else value

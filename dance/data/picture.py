@@ -1,46 +1,43 @@
 """Converts one image from a file, a Dataset or an array to resized pixels, as a viewer would show it.
 
-Files are decoded no larger than needed and up to `MOST_PIXELS`; TIFFs are decoded page by page.
+To "fit" an image is to convert it as a `Fit` says. A value range is the pair of values that stand for black
+and white. If the user gives none, images carry their `PixelStats`, from which it is inferred for the whole
+dataset later.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import cache
 from importlib import import_module
-from threading import RLock
 from typing import TYPE_CHECKING, Any
 
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.data.reading import required
-from dance.data.value_range import BYTES, Values, bytes_in, check_inside, scaled
+from dance.data.reading import import_optional
+from dance.data.value_range import BYTES, PixelStats, check_inside, make_byte_lookup, normalize
 
 if TYPE_CHECKING:
     from PIL import Image
 
 NOT_IMAGES = "for tables, signals and volumes use dance.gan.attach (docs/own_gan.md)"
 NOT_FINITE = "values that are not finite; replace NaN and infinity by numbers"
-# Signatures of HEIC files (phone photos), after their first four bytes.
-HEIC = (b"ftypheic", b"ftypheix", b"ftyphevc", b"ftypmif1", b"ftypmsf1")
-_GREY = ("1", "L", "LA", "La", "F")  # and I, I;16, I;16B ...
-_TO_GREY = np.array([0.299, 0.587, 0.114], np.float32)  # ITU-R 601, as pillow's convert("L")
-# Tags of Exif and TIFF. Orientation 1: upright; subfile type, bit 0: a thumbnail, bit 2: a mask; photometric
-# interpretation 0: zero is white.
-_ORIENTATION, _SUBFILE_TYPE, _PHOTOMETRIC, _BANDS = 274, 254, 262, 277
-_MORE_BANDS = "bands after the third"
-_OPACITY = "the last channel, taken for opacity over white (remove it first if it is a band such as infrared)"
-# Photos of 200 megapixels are read; a larger one takes more than a GB before it is resized.
-MOST_PIXELS = 250_000_000
-# A JPEG is decoded at 1/2, 1/4 or 1/8 where that leaves at least this many times the size asked for, and then
-# resized. For noise and for waves of any length the result is on average within one level (of 255) of that
-# from the whole image.
-_MARGIN = 4
-
-_loading = RLock()
+# These are pillow's modes. Those of more than 8 bits are F, I, I;16, I;16B and so on.
+_GREY_MODES = ("1", "L", "LA", "La", "F")
+_ALPHA_MODES = ("RGBA", "LA", "PA", "RGBa", "La")
+_DEEP_MODE_PREFIXES = ("I", "F")
+_MODE_BY_CHANNELS = {1: "L", 2: "LA", 3: "RGB", 4: "RGBA"}
+_GREY_WEIGHTS = np.array([0.299, 0.587, 0.114], np.float32)  # ITU-R 601, as pillow's convert("L")
+_EXIF_ORIENTATION_TAG = 274
+_UPRIGHT = 1
+_TIFF_NUM_BANDS_TAG = 277
+_IMAGE_AXES = (-3, -2, -1)
+_EXTRA_BANDS_NOTE = "bands after the third"
+_OPACITY_NOTE = (
+    "the last channel, taken for opacity over white (remove it first if it is a band such as infrared)"
+)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -68,154 +65,211 @@ class Fit:
     @property
     def range_of_bytes(self) -> tuple[float, float] | None:
         """The value_range if it applies to images of 8 bits too; any other leaves them as they are."""
-        span = self.value_range
-        applies = span is not None and span != BYTES and span[0] >= 0 and span[1] <= 255 and not self.exact
-        return span if applies else None
+        if self.value_range is None or self.value_range == BYTES or self.exact:
+            return None
+        low, high = self.value_range
+        return self.value_range if low >= 0 and high <= 255 else None
 
 
 @dataclass(frozen=True, kw_only=True)
-class Fitted:
+class FittedImage:
     """An image of the right size, (height, width, 1 or 3), or a block of them, (n, height, width, 1 or 3).
 
-    pixels: uint8, or float32 for more than 8 bits: in [-1, 1], or unscaled while the value range is unknown.
-    values: statistics before resizing, for `range_of`; None if the range is known.
-    negative: the lowest value is white. dropped: what the image had besides its pixels, in words.
+    Attributes:
+        pixels: uint8, or float32 for more than 8 bits: in [-1, 1], or unscaled while the range is unknown.
+        stats: The statistics before resizing; None if the value range is known.
+        is_inverted: Whether the lowest value is white.
+        left_out: A description of the channels that were dropped, if any.
     """
 
     pixels: NDArray[Any]
-    values: Values | None
-    negative: bool = False
-    dropped: str = ""
+    stats: PixelStats | None
+    is_inverted: bool = False
+    left_out: str = ""
 
 
-def fitted(picture: Any, fit: Fit) -> Fitted:
+def fit_image(image: Any, fit: Fit) -> FittedImage:
     """Returns a PIL image, array or tensor as pixels: upright, opaque on white, grey or colour, resized.
 
     Arrays are (h, w), (h, w, c) or (c, h, w) with c from 1 to 4 (the last of 2 or 4 is opacity), tensors
     (h, w) or (c, h, w). Raises ValueError saying what is wrong with the image.
     """
-    if not hasattr(picture, "getexif"):
-        return fitted_array(_channels_last(picture), fit)
+    is_pil_image = hasattr(image, "getexif")
+    if not is_pil_image:
+        return fit_array(_move_channels_last(image), fit)
     from PIL import ImageOps
 
-    # Pillow has no mode for 16 bits per channel of colour, and gives the upper 8.
-    is_cut = not picture.mode.startswith(("I", "F")) and any(
-        ";16" in str(tile[3]) for tile in getattr(picture, "tile", ())
-    )
-    if is_cut and fit.value_range not in (None, (0, 65535)):
-        raise ValueError("16 bits a colour, of which 8 are read; save it with 8, or as an array of NumPy")
-    turned = picture.getexif().get(_ORIENTATION, 1) != 1
-    image = ImageOps.exif_transpose(picture) if turned else picture
-    image.load()
-    if image.mode.startswith(("I", "F")):
-        return fitted_array(np.asarray(image)[..., None], fit)
-    found = _fitted_image(image, fit)
-    bands = getattr(picture, "tag_v2", {}).get(_BANDS, 0)
-    return (
-        replace(found, dropped=_MORE_BANDS)
-        if image.mode == "RGBX" or bands > len(image.getbands())
-        else found
-    )
+    if _has_16_bit_colour(image) and fit.value_range not in (None, (0, 65535)):
+        raise ValueError("16 bits per colour, of which 8 are read; save it with 8, or as an array of NumPy")
+    upright_image = image
+    if image.getexif().get(_EXIF_ORIENTATION_TAG, _UPRIGHT) != _UPRIGHT:
+        upright_image = ImageOps.exif_transpose(image)
+    upright_image.load()
+    if upright_image.mode.startswith(_DEEP_MODE_PREFIXES):
+        return fit_array(np.asarray(upright_image)[..., None], fit)
+    result = _fit_8_bit_image(upright_image, fit)
+    bands_in_file = getattr(image, "tag_v2", {}).get(_TIFF_NUM_BANDS_TAG, 0)
+    if upright_image.mode == "RGBX" or bands_in_file > len(upright_image.getbands()):
+        return replace(result, left_out=_EXTRA_BANDS_NOTE)
+    return result
+
+
+def _has_16_bit_colour(image: Image.Image) -> bool:
+    """Returns whether an image that is not loaded yet has 16 bits per colour. Pillow reads the upper 8."""
+    if image.mode.startswith(_DEEP_MODE_PREFIXES):
+        return False
+    # The arguments of a tile's decoder have the mode in the file, such as "RGB;16B".
+    return any(";16" in str(decoder_args) for _, _, _, decoder_args in getattr(image, "tile", ()))
 
 
 def as_array(value: Any) -> NDArray[Any]:
     """Returns a tensor of any device and dtype, or anything that NumPy takes, as an array."""
     if hasattr(value, "detach"):
         value = value.detach().cpu()
-        value = value.float() if value.is_floating_point() else value  # NumPy has no bfloat16
+        if value.is_floating_point():
+            value = value.float()  # NumPy has no bfloat16.
     return np.asarray(value)
 
 
-def _fitted_image(image: Image.Image, fit: Fit) -> Fitted:
-    values = None
-    if image.mode in ("L", "RGB"):  # the value range does not apply to palettes
+def _fit_8_bit_image(image: Image.Image, fit: Fit) -> FittedImage:
+    """Applies the value range, removes transparency, converts to grey or RGB, and resizes."""
+    stats = None
+    if image.mode in ("L", "RGB"):  # The value range does not apply to palettes.
         if fit.value_range is None:
-            extrema: Any = image.getextrema()  # of each band, if there are several
-            low, high = extrema if image.mode == "L" else (min(map(min, extrema)), max(map(max, extrema)))
-            values = Values(low=low, high=high, count=image.width * image.height, varied=low != high)
-        elif span := fit.range_of_bytes:
-            image = image.point(bytes_in(span).tolist() * len(image.getbands()))
-    image, was_transparent = _opaque(image)
-    grey = image.mode in _GREY if fit.channels is None else fit.channels == 1
+            stats = _measure_image(image)
+        elif fit.range_of_bytes:
+            lookup = make_byte_lookup(fit.range_of_bytes).tolist()
+            image = image.point(lookup * len(image.getbands()))
+    image, was_transparent = _remove_transparency(image)
+    is_grey = fit.channels == 1 or (fit.channels is None and image.mode in _GREY_MODES)
     if image.mode == "LAB":
-        from PIL import ImageCms
+        image = _convert_lab_to_rgb(image)
+    mode = "L" if is_grey else "RGB"
+    if image.mode != mode:
+        image = image.convert(mode)
+    pixels = np.asarray(image) if fit.size is None else _resize(image, fit.size, pad=fit.pad)
+    if pixels.ndim == 2:
+        pixels = pixels[..., None]
+    return FittedImage(pixels=pixels, stats=stats, left_out=_OPACITY_NOTE if was_transparent else "")
 
-        profiles = ImageCms.createProfile("LAB"), ImageCms.createProfile("sRGB")
-        image = ImageCms.buildTransform(*profiles, "LAB", "RGB").apply(image)
-    if image.mode != ("L" if grey else "RGB"):
-        image = image.convert("L" if grey else "RGB")
-    pixels = np.asarray(image) if fit.size is None else _resized(image, fit.size, pad=fit.pad)
-    pixels = pixels[..., None] if pixels.ndim == 2 else pixels
-    return Fitted(pixels=pixels, values=values, dropped=_OPACITY if was_transparent else "")
+
+def _measure_image(image: Image.Image) -> PixelStats:
+    """Returns the statistics of an image of mode L or RGB."""
+    extrema: Any = image.getextrema()  # (minimum, maximum), or such a pair per band
+    if image.mode == "L":
+        low, high = extrema
+    else:
+        low = min(band_low for band_low, _ in extrema)
+        high = max(band_high for _, band_high in extrema)
+    return PixelStats(low=low, high=high, count=image.width * image.height, has_contrast=low != high)
 
 
-def fitted_array(array: NDArray[Any], fit: Fit) -> Fitted:
-    """Returns an image with values of any dtype, (height, width, 1 to 4), of the right size.
+def _convert_lab_to_rgb(image: Image.Image) -> Image.Image:
+    from PIL import ImageCms
+
+    lab_profile = ImageCms.createProfile("LAB")
+    rgb_profile = ImageCms.createProfile("sRGB")
+    return ImageCms.buildTransform(lab_profile, rgb_profile, "LAB", "RGB").apply(image)
+
+
+def fit_array(array: NDArray[Any], fit: Fit) -> FittedImage:
+    """Converts an image of any dtype, (height, width, 1 to 4), as `fit` says.
 
     It also accepts a block of images, (n, height, width, 1 or 3), whose size and channels need no change.
     """
     if not array.size:
         raise ValueError(f"an empty image of shape {array.shape}")
-    channels = array.shape[-1]
     if array.dtype == np.bool_:
-        array, fit = array * np.uint8(255), replace(fit, value_range=BYTES, exact=False)
+        array = array * np.uint8(255)
+        fit = replace(fit, value_range=BYTES, exact=False)
     if array.dtype == np.uint8 and array.ndim == 3:
+        channels = array.shape[-1]
         array = np.ascontiguousarray(array[..., 0] if channels == 1 else array)
-        return _fitted_image(pillow().fromarray(array, ("L", "LA", "RGB", "RGBA")[channels - 1]), fit)
+        return _fit_8_bit_image(import_pillow().fromarray(array, _MODE_BY_CHANNELS[channels]), fit)
+    stats = _measure_array(array)
+    pixels: NDArray[Any]
+    if array.dtype != np.uint8:
+        pixels = _fit_deep_array(array, stats, fit)
+    elif fit.range_of_bytes:
+        pixels = make_byte_lookup(fit.range_of_bytes)[array]
+    else:
+        pixels = array
+    return FittedImage(pixels=pixels, stats=stats if fit.value_range is None else None)
+
+
+def _measure_array(array: NDArray[Any]) -> PixelStats:
+    """Returns the statistics of an image or a block of images. Raises ValueError unless all are finite."""
     if array.dtype.kind not in "iuf":
         raise ValueError(f"values of dtype {array.dtype}; expected integers or floats")
-    lows, highs = array.min((-3, -2, -1)), array.max((-3, -2, -1))
-    if not (np.isfinite(lows) & np.isfinite(highs)).all():
+    minima = array.min(_IMAGE_AXES)
+    maxima = array.max(_IMAGE_AXES)
+    if not (np.isfinite(minima) & np.isfinite(maxima)).all():
         raise ValueError(NOT_FINITE)
-    values = Values.between(lows, highs, array.size, whole=array.dtype.kind != "f")
-    if array.dtype == np.uint8:
-        levels = bytes_in(fit.range_of_bytes)[array] if fit.range_of_bytes else array
-        return Fitted(pixels=levels, values=values if fit.value_range is None else None)
+    return PixelStats(
+        low=float(np.min(minima)),
+        high=float(np.max(maxima)),
+        count=array.size,
+        has_contrast=bool(np.not_equal(minima, maxima).any()),
+        is_integer=array.dtype.kind != "f",
+    )
+
+
+def _fit_deep_array(array: NDArray[Any], stats: PixelStats, fit: Fit) -> NDArray[np.float32]:
+    """Converts pixels of another dtype than uint8 to float32, in [-1, 1] if the value range is known."""
     if fit.exact and fit.value_range is not None:
-        check_inside(values, fit.value_range)
+        check_inside(stats, fit.value_range)
+    channels = array.shape[-1]
     if channels in (2, 4):
         raise ValueError(
             f"{channels} channels of {array.dtype}; opacity is read from 8-bit images only, so keep 1 or 3"
         )
-    levels = array.astype(np.float32)
+    pixels = array.astype(np.float32)
     if fit.channels == 1 and channels == 3:
-        levels = (levels @ _TO_GREY)[..., None]
-    low, high = values.low, values.high
+        pixels = (pixels @ _GREY_WEIGHTS)[..., None]
+    bounds = (stats.low, stats.high)
     if fit.value_range is not None:
-        levels, low, high = scaled(levels, fit.value_range), -1.0, 1.0
-    if fit.size is not None and levels.shape[-3:-1] != (fit.size, fit.size):
-        planes = [pillow().fromarray(np.ascontiguousarray(plane)) for plane in np.moveaxis(levels, 2, 0)]
-        levels = np.stack([_resized(plane, fit.size, pad=fit.pad) for plane in planes], -1).clip(low, high)
-    return Fitted(pixels=levels, values=values if fit.value_range is None else None)
+        pixels = normalize(pixels, fit.value_range)
+        bounds = (-1.0, 1.0)
+    if fit.size is not None and pixels.shape[-3:-1] != (fit.size, fit.size):
+        planes = []
+        for plane in np.moveaxis(pixels, 2, 0):  # Pillow's float images have only one channel.
+            image = import_pillow().fromarray(np.ascontiguousarray(plane))
+            planes.append(_resize(image, fit.size, pad=fit.pad))
+        pixels = np.stack(planes, -1).clip(*bounds)  # Lanczos resampling overshoots at edges.
+    return pixels
 
 
-def _resized(image: Image.Image, size: int, *, pad: bool) -> NDArray[Any]:
+def _resize(image: Image.Image, size: int, *, pad: bool) -> NDArray[Any]:
     """Returns the image centre-cropped or padded to a square, as (size, size) or (size, size, 3)."""
     from PIL import Image, ImageOps
 
     if pad and image.width != image.height:
-        return _padded(np.asarray(ImageOps.contain(image, (size, size), Image.Resampling.LANCZOS)), size)
+        image = ImageOps.contain(image, (size, size), Image.Resampling.LANCZOS)
+        return _pad_to_square(np.asarray(image), size)
     if image.size != (size, size):
         image = ImageOps.fit(image, (size, size), Image.Resampling.LANCZOS)
     return np.asarray(image)
 
 
-def _padded(pixels: NDArray[Any], size: int) -> NDArray[Any]:
+def _pad_to_square(pixels: NDArray[Any], size: int) -> NDArray[Any]:
     """Returns pixels (height, width, ...) in the middle of a square, on the mean colour of their border."""
     height, width = pixels.shape[:2]
     border = np.concatenate([pixels[0], pixels[-1], pixels[:, 0], pixels[:, -1]]).mean(0, dtype=np.float64)
     square = np.empty((size, size, *pixels.shape[2:]), pixels.dtype)
     square[:] = np.rint(border) if pixels.dtype == np.uint8 else border
-    top, left = (size - height) // 2, (size - width) // 2
+    top = (size - height) // 2
+    left = (size - width) // 2
     square[top : top + height, left : left + width] = pixels
     return square
 
 
-def _channels_last(picture: Any) -> NDArray[Any]:
-    array = as_array(picture)
+def _move_channels_last(image: object) -> NDArray[Any]:
+    """Returns an array or tensor as (height, width, channels). A tensor always has its channels first."""
+    is_tensor = hasattr(image, "detach")
+    array = as_array(image)
     if array.ndim == 2:
         return array[..., None]
-    if array.ndim == 3 and 1 <= array.shape[2] <= 4 and not hasattr(picture, "detach"):
+    if array.ndim == 3 and 1 <= array.shape[2] <= 4 and not is_tensor:
         return array
     if array.ndim == 3 and 1 <= array.shape[0] <= 4:
         return np.moveaxis(array, 0, 2)
@@ -224,97 +278,26 @@ def _channels_last(picture: Any) -> NDArray[Any]:
     )
 
 
-def _opaque(image: Image.Image) -> tuple[Image.Image, bool]:
-    """Returns the image on white where it is transparent, and whether it is so anywhere."""
-    if image.mode not in ("RGBA", "LA", "PA", "RGBa", "La") and "transparency" not in image.info:
+def _remove_transparency(image: Image.Image) -> tuple[Image.Image, bool]:
+    """Returns the image on a white background, and whether any of its pixels was transparent."""
+    if image.mode not in _ALPHA_MODES and "transparency" not in image.info:
         return image, False
-    grey = image.mode in _GREY
-    if image.mode in ("RGBa", "La"):
-        image = image.convert("RGBA" if image.mode == "RGBa" else "LA")
-    clear = image.convert("RGBA")
-    if shows := clear.getchannel("A").getextrema() != (255, 255):
-        clear = pillow().alpha_composite(pillow().new("RGBA", clear.size, "white"), clear)
-    return clear.convert("L" if grey else "RGB"), shows
+    mode = "L" if image.mode in _GREY_MODES else "RGB"
+    if image.mode == "La":  # Premultiplied grey cannot be converted to RGBA directly.
+        image = image.convert("LA")
+    image = image.convert("RGBA")
+    was_transparent = image.getchannel("A").getextrema() != (255, 255)
+    if was_transparent:
+        pillow = import_pillow()
+        image = pillow.alpha_composite(pillow.new("RGBA", image.size, "white"), image)
+    return image.convert(mode), was_transparent
 
 
 @cache
-def pillow() -> Any:
+def import_pillow() -> Any:
     """Returns pillow's Image module, with all formats. Raises UnavailableError where it is not installed."""
-    image = required("PIL.Image", "reading images")
+    module = import_optional("PIL.Image", "reading images")
     with suppress(ImportError):
         import_module("pillow_heif").register_heif_opener()
-    image.init()
-    return image
-
-
-def pages(path: str) -> list[tuple[str, int]]:
-    """Returns (path, number) of a TIFF's pages of the size of its first, without thumbnails and masks.
-
-    Any other file is one page.
-    """
-    found = [(path, 0)]
-    if not path.lower().endswith((".tif", ".tiff")):
-        return found
-    try:
-        with pillow().open(path) as file:
-            size = file.size
-            for number in range(1, getattr(file, "n_frames", 1)):
-                file.seek(number)
-                if file.size == size and not file.tag_v2.get(_SUBFILE_TYPE, 0) & 5:
-                    found.append((path, number))
-    except Exception:  # `read_page` says what is wrong
-        return found[:1]
-    return found
-
-
-def read_page(page: tuple[str, int], fit: Fit) -> tuple[Fitted, bool] | str:
-    """Returns a page and whether it is the first frame of an animation, or what is wrong with its file."""
-    path, number = page
-    too_large = f"{path}: more than the {MOST_PIXELS:,} pixels that are read; make it smaller"
-    try:
-        with pillow().open(path) as file:
-            if file.width * file.height > MOST_PIXELS:
-                return too_large
-            if number:
-                file.seek(number)
-            if fit.size is not None:
-                file.draft(None, (_MARGIN * fit.size, _MARGIN * fit.size))
-            moves = file.format not in ("TIFF", "MPO") and getattr(file, "n_frames", 1) > 1
-            # Zero is white in many X-rays. Pillow itself inverts such a TIFF of 8 bits or less.
-            negative = file.mode == "I;16" and getattr(file, "tag_v2", {}).get(_PHOTOMETRIC) == 0
-            return replace(fitted(file, fit), negative=negative), moves
-    except MemoryError:
-        return f"{path}: too large for this machine's memory; make it smaller"
-    except pillow().DecompressionBombError:
-        return too_large
-    except Exception as error:  # pillow's readers may raise any exception for a damaged file
-        return f"{path}: not a readable image ({_reason(path, error)}); repair or remove it"
-
-
-def _reason(path: str, error: Exception) -> str:
-    try:
-        with open(path, "rb") as file:
-            start = file.read(12)
-    except OSError as failed:
-        return failed.strerror or str(failed)
-    if not start:
-        return "an empty file"
-    if start[4:] in HEIC:
-        return "HEIC by its content; pip install pillow-heif"
-    return "unknown image format" if "cannot identify" in str(error) else str(error)
-
-
-@contextmanager
-def large_pictures() -> Iterator[None]:
-    """Sets pillow's process-wide pixel limit to `MOST_PIXELS` within the block.
-
-    By default pillow warns from 89 megapixels, and refuses photos of 200. Without any limit, an icon file
-    could hold an image of any size.
-    """
-    image = pillow()
-    with _loading:
-        kept, image.MAX_IMAGE_PIXELS = image.MAX_IMAGE_PIXELS, MOST_PIXELS
-        try:
-            yield
-        finally:
-            image.MAX_IMAGE_PIXELS = kept
+    module.init()
+    return module

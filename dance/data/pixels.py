@@ -1,4 +1,9 @@
-"""Collects all images of a dataset into one tensor, one by one or from arrays of any size."""
+"""Collects all images of a dataset into one tensor, one by one or from arrays of any size.
+
+A `Fit` says to which size, channels and value range (the values of black and white) images are converted, and
+a `FittedImage` is the result. "Deep" images have more than 8 bits, and arrive as float32. An `origin` is the
+file, array or dataset that error messages name.
+"""
 
 from __future__ import annotations
 
@@ -12,216 +17,282 @@ from typing import Any
 import numpy as np
 from numpy.typing import NDArray
 
-from dance.data.images import ImageData, classes_of, counted, size_to_try
-from dance.data.picture import NOT_FINITE, NOT_IMAGES, Fit, Fitted, as_array, fitted_array
+from dance.data.images import ImageData, counted, size_to_try
+from dance.data.labels import Classes, classes_of
+from dance.data.picture import NOT_FINITE, NOT_IMAGES, Fit, FittedImage, as_array, fit_array
 from dance.data.reading import check_memory
-from dance.data.value_range import BYTES, Values, range_of, scaled
+from dance.data.value_range import BYTES, PixelStats, infer_range, normalize
 from dance.errors import DanceError, PictureError
 
-# Numbers that are converted at once.
-_BLOCK = 1 << 22
-# Rows shorter than 8 x 8 values are not read as flattened images.
-_LEAST_SIDE = 8
+# This many elements of an array are converted at once.
+_BLOCK_NUMEL = 1 << 22
+# Where a shape is ambiguous, only sides of at least this length are taken for those of an image.
+MIN_SIDE = 8
 
 
 @dataclass(frozen=True, kw_only=True)
 class StoredArray:
     """An array of n images, or of n labels, that is read in blocks.
 
-    blocks: called with a number of items, it gives the array in pieces of that length. where: file and name,
-    for messages.
+    Attributes:
+        read_blocks: Takes a number of items, and yields the array in blocks of that length.
     """
 
-    where: str
+    origin: str
     shape: tuple[int, ...]
     dtype: np.dtype[Any]
-    blocks: Callable[[int], Iterator[NDArray[Any]]]
+    read_blocks: Callable[[int], Iterator[NDArray[Any]]]
 
-    def whole(self) -> NDArray[Any]:
-        """Returns all of it in memory."""
-        return next(self.blocks(max(self.shape[0], 1)), np.empty(self.shape, self.dtype))
+    def read_all(self) -> NDArray[Any]:
+        """Returns the whole array as one block."""
+        blocks = self.read_blocks(max(self.shape[0], 1))
+        return next(blocks, np.empty(self.shape, self.dtype))  # An empty array yields no block.
 
 
-def stored(where: str, value: Any) -> StoredArray:
+def wrap_array(origin: str, value: object) -> StoredArray:
     """Returns an array, a memory map or a tensor as a StoredArray."""
     array = as_array(value)
-    return StoredArray(
-        where=where,
-        shape=array.shape,
-        dtype=array.dtype,
-        blocks=lambda count: (array[k : k + count] for k in range(0, len(array), count)),
-    )
+
+    def read_blocks(block_length: int) -> Iterator[NDArray[Any]]:
+        for start in range(0, len(array), block_length):
+            yield array[start : start + block_length]
+
+    return StoredArray(origin=origin, shape=array.shape, dtype=array.dtype, read_blocks=read_blocks)
 
 
-class PictureSet:
-    """Collects the images of a train split and an optional test split: of one size, colour if any of them is.
+class ImageCollector:
+    """Collects the images of a train split and then those of an optional test split in one buffer.
 
-    pictures = PictureSet("photos", Fit(), [1000, 200])
-    for file, image in ...:  # 1,200 images
-        pictures.put(file, fitted(image, Fit()))
-    data = pictures.data("photos", [train_labels, test_labels])
+    All must have the same size. The buffer is in colour if any image is, and uint8 until a deep image comes.
+
+        collector = ImageCollector("photos", Fit(), [1000, 200])
+        for file, image in ...:  # 1,200 images
+            collector.add(file, fit_image(image, Fit()))
+        data = collector.build_dataset("photos", [train_labels, test_labels])
     """
 
-    def __init__(self, where: str, fit: Fit, counts: Sequence[int]) -> None:
-        self._where = where  # the place that errors name
+    def __init__(self, origin: str, fit: Fit, split_sizes: Sequence[int]) -> None:
+        self._origin = origin
         self._fit = fit
-        self._counts = list(counts)
-        self._first = ""
-        self._added = 0
-        self._pixels: NDArray[Any] = np.empty((0, fit.channels or 1, 0, 0), np.uint8)
-        self._bytes, self._deep = Values(), Values()  # of 8 bits, and of more
-        self._unscaled: list[slice] = []  # images whose value range is not known yet
-        self._negative: list[slice] = []
-        self._dropped: Counter[str] = Counter()
+        self._split_sizes = list(split_sizes)
+        self._first_origin = ""
+        self._num_images = 0
+        self._buffer: NDArray[Any] = np.empty((0, fit.channels or 1, 0, 0), np.uint8)  # (n, c, h, w)
+        self._byte_stats = PixelStats()
+        self._deep_stats = PixelStats()
+        self._unscaled_spans: list[slice] = []  # deep images whose value range is not known yet
+        self._inverted_spans: list[slice] = []  # images whose lowest value is white
+        self._left_out: Counter[str] = Counter()  # numbers of images by the channels that they lost
 
-    def put(self, where: str, picture: Fitted) -> None:
-        """Takes the next image, or block of them. Raises PictureError for another size than the first."""
-        pixels = picture.pixels.reshape(-1, *picture.pixels.shape[-3:])
+    def add(self, origin: str, image: FittedImage) -> None:
+        """Appends an image or a block of images. Raises PictureError if its size differs from the first."""
+        pixels = image.pixels.reshape(-1, *image.pixels.shape[-3:])
         count, height, width, channels = pixels.shape
-        if not self._added:
-            self._first = where
-            shape = (sum(self._counts), max(channels, self._pixels.shape[1]), height, width)
-            check_memory(shape, self._where)
-            self._pixels = np.zeros(shape, pixels.dtype)  # pages are allocated as they are filled
-        h, w = self._pixels.shape[2:]
-        if (h, w) != (height, width):
-            first = os.path.relpath(self._first, os.path.dirname(where))
-            size = size_to_try((h, w, height, width))
-            raise PictureError(
-                f"{where}: {width} x {height} pixels, but {first} has {w} x {h}; add --image-size {size} to "
-                "resize and centre-crop all images to one square size, or --image-fit pad with it to add "
-                "strips in place of cropping"
-            )
-        self._widen(channels, pixels.dtype)
-        place = slice(self._added, self._added + count)
-        pixels = pixels if pixels.dtype == self._pixels.dtype else scaled(pixels, BYTES)
-        self._pixels[place] = pixels.transpose(0, 3, 1, 2)  # grey is repeated for colour
-        is_deep = picture.pixels.dtype == np.float32
-        if picture.dropped:
-            self._dropped[picture.dropped] += count
-        if picture.negative:
-            self._negative.append(place)
-        if picture.values is not None:
-            (self._deep if is_deep else self._bytes).add(picture.values)
-            if is_deep:
-                self._unscaled.append(place)
-        self._added += count
+        if self._num_images == 0:
+            self._first_origin = origin
+            shape = (sum(self._split_sizes), max(channels, self._buffer.shape[1]), height, width)
+            check_memory(shape, self._origin)
+            self._buffer = np.zeros(shape, pixels.dtype)  # Memory pages are allocated as they are filled.
+        self._check_size(origin, height, width)
+        self._widen_buffer(channels, pixels.dtype)
+        if pixels.dtype != self._buffer.dtype:  # an 8-bit image among deep ones
+            pixels = normalize(pixels, BYTES)
+        span = slice(self._num_images, self._num_images + count)
+        self._buffer[span] = pixels.transpose(0, 3, 1, 2)  # Grey is broadcast to colour.
+        self._num_images += count
 
-    def _widen(self, channels: int, dtype: np.dtype[Any]) -> None:
-        """Converts the buffer to colour, or to more than 8 bits, if needed."""
-        old = self._pixels
-        channels, dtype = max(channels, old.shape[1]), np.promote_types(dtype, old.dtype)
-        if (channels, dtype) != (old.shape[1], old.dtype):
-            self._pixels = np.zeros((len(old), channels, *old.shape[2:]), dtype)
-            for index in range(self._added):
-                self._pixels[index] = old[index] if old.dtype == dtype else scaled(old[index], BYTES)
+        if image.left_out:
+            self._left_out[image.left_out] += count
+        if image.is_inverted:
+            self._inverted_spans.append(span)
+        if image.stats is not None:
+            if image.pixels.dtype == np.float32:
+                self._deep_stats.merge(image.stats)
+                self._unscaled_spans.append(span)
+            else:
+                self._byte_stats.merge(image.stats)
 
-    def data(
+    def _check_size(self, origin: str, height: int, width: int) -> None:
+        first_height, first_width = self._buffer.shape[2:]
+        if (height, width) == (first_height, first_width):
+            return
+        first_name = os.path.relpath(self._first_origin, os.path.dirname(origin))
+        size = size_to_try((first_height, first_width, height, width))
+        raise PictureError(
+            f"{origin}: {width} x {height} pixels, but {first_name} has {first_width} x {first_height}; add "
+            f"--image-size {size} to resize and centre-crop all images to one square size, or "
+            "--image-fit pad with it to add strips in place of cropping"
+        )
+
+    def _widen_buffer(self, channels: int, dtype: np.dtype[Any]) -> None:
+        """Converts the buffer to colour or to float32, if an image with these channels and dtype needs it."""
+        old_buffer = self._buffer
+        capacity, old_channels, height, width = old_buffer.shape
+        channels = max(channels, old_channels)
+        dtype = np.promote_types(dtype, old_buffer.dtype)
+        if channels == old_channels and dtype == old_buffer.dtype:
+            return
+        self._buffer = np.zeros((capacity, channels, height, width), dtype)
+        for index, image in enumerate(old_buffer[: self._num_images]):
+            self._buffer[index] = image if image.dtype == dtype else normalize(image, BYTES)
+
+    def build_dataset(
         self,
         name: str,
-        labels: Sequence[Any | None],
+        labels: Sequence[object],
         *,
         class_names: Sequence[str] = (),
         left_out: Sequence[str] = (),
     ) -> ImageData:
-        """Returns the dataset, with one numbering of classes for all splits.
+        """Returns the dataset, with pixels in [-1, 1] and one numbering of classes for all splits.
 
-        labels, class_names: as for `classes_of`; labels that are not classes are left out.
-        Raises DanceError if the value range is ambiguous, or a split does not have one label per image.
+        Args:
+            labels: Per split, its labels or None. Labels that are not classes, such as boxes, are left out.
+            class_names: The names of the labels 0, 1, ..., if they have any.
+            left_out: Descriptions of the data that the caller has skipped.
+
+        Raises:
+            DanceError: The value range is ambiguous, or a split does not have one label per image.
         """
         import torch
 
         classes = classes_of(labels, class_names)
-        for part, count, own in zip(("train", "test"), self._counts, classes.parts, strict=False):
-            if not count or not self._added:
-                raise DanceError(f"{self._where}: the {part} images are empty; get the files again")
-            if own is not None and count != len(own):
-                raise DanceError(
-                    f"{self._where}: {count} {part} images but {len(own)} labels; "
-                    "the files do not belong together"
-                )
-        range_of(self._bytes, self._where)
-        pixels, span = torch.from_numpy(self._pixels), None
-        if self._pixels.dtype == np.uint8:
-            pixels = pixels.float().div_(127.5).sub_(1.0)
+        self._check_split_sizes(classes)
+        infer_range(self._byte_stats, self._origin)  # raises if the 8-bit images are nearly black
+        if self._buffer.dtype == np.uint8:
+            value_range = None
+            pixels = torch.from_numpy(self._buffer).float().div_(127.5).sub_(1.0)
         else:
-            span = self._fit.value_range or range_of(self._deep, self._where)
-            for place in self._unscaled:
-                self._pixels[place] = scaled(self._pixels[place], span)
-            for place in self._negative:
-                np.negative(self._pixels[place], out=self._pixels[place])
-        images = torch.split(pixels, self._counts)
-        numbers = [None if part is None else torch.from_numpy(part) for part in classes.parts]
-        dropped = [f"in {counted(count, 'image')} {what}" for what, count in self._dropped.items()]
+            value_range = self._normalize_deep_images()
+            pixels = torch.from_numpy(self._buffer)
+        images_by_split = torch.split(pixels, self._split_sizes)
+        labels_by_split = [None if part is None else torch.from_numpy(part) for part in classes.parts]
+
+        notes = list(left_out)
+        notes += [f"in {counted(count, 'image')} {channels}" for channels, count in self._left_out.items()]
+        if classes.problem:
+            notes.append(f"labels ({classes.problem})")
         return ImageData(
             name=name,
-            images=images[0],
-            labels=numbers[0],
-            test_images=images[-1],  # without a test split the same tensors
-            test_labels=numbers[-1],
+            images=images_by_split[0],
+            labels=labels_by_split[0],
+            test_images=images_by_split[-1],  # Without a test split, these are the same tensors.
+            test_labels=labels_by_split[-1],
             num_classes=classes.count,
             class_names=classes.names,
-            left_out=(*left_out, *dropped, *([f"labels ({classes.why_not})"] if classes.why_not else ())),
-            value_range=span,
+            left_out=tuple(notes),
+            value_range=value_range,
         )
 
+    def _check_split_sizes(self, classes: Classes) -> None:
+        """Raises DanceError if a split is empty, or has labels but not one per image."""
+        for split, size, labels in zip(("train", "test"), self._split_sizes, classes.parts, strict=False):
+            if size == 0 or self._num_images == 0:
+                raise DanceError(f"{self._origin}: the {split} images are empty; get the files again")
+            if labels is not None and size != len(labels):
+                raise DanceError(
+                    f"{self._origin}: {size} {split} images but {len(labels)} labels; "
+                    "the files do not belong together"
+                )
 
-def pictures_in(arrays: Sequence[StoredArray], where: str, fit: Fit) -> PictureSet:
+    def _normalize_deep_images(self) -> tuple[float, float]:
+        """Brings the deep images to -1 (black) to 1 (white) in place, and returns their value range."""
+        value_range = self._fit.value_range or infer_range(self._deep_stats, self._origin)
+        for span in self._unscaled_spans:
+            self._buffer[span] = normalize(self._buffer[span], value_range)
+        for span in self._inverted_spans:
+            np.negative(self._buffer[span], out=self._buffer[span])
+        return value_range
+
+
+def collect_images(arrays: Sequence[StoredArray], origin: str, fit: Fit) -> ImageCollector:
     """Returns the images in the arrays of a train split and perhaps a test split.
 
     An array is (n, height, width), (n, height, width, channels), (n, channels, height, width), or a square
     grey image per row, of any dtype. Raises PictureError naming the array at fault and the remedy.
     """
-    arrays = [_channels_last(array) for array in arrays]
-    fit = replace(fit, channels=fit.channels or (3 if any(array.shape[3] > 2 for array in arrays) else 1))
-    sizes = [array.shape[1:3] if fit.size is None else (fit.size, fit.size) for array in arrays]
-    for array, size in zip(arrays, sizes, strict=True):  # before any of it is read
-        check_memory((array.shape[0], fit.channels or 1, *size), array.where)
-    pictures = PictureSet(where, fit, [array.shape[0] for array in arrays])
-    for array, size in zip(arrays, sizes, strict=True):
-        unchanged = array.shape[3] in (1, fit.channels) and array.shape[1:3] == size
-        start = 0
-        for block in filter(np.size, array.blocks(max(1, _BLOCK // max(1, math.prod(array.shape[1:]))))):
-            finite = np.isfinite(block).all((1, 2, 3))
-            if not finite.all():
-                item = start + int(finite.argmin())
-                raise PictureError(f"{array.where}, item {item}: {NOT_FINITE}")
-            for piece in [block] if unchanged else block:
-                pictures.put(array.where, fitted_array(piece, fit))
-            start += len(block)
-    return pictures
+    arrays = [_move_channels_last(array) for array in arrays]
+    channels = fit.channels
+    if not channels:
+        has_colour = any(array.shape[-1] >= 3 for array in arrays)
+        channels = 3 if has_colour else 1
+    fit = replace(fit, channels=channels)
+    for array in arrays:  # All are checked before any is read.
+        count, height, width, _ = array.shape
+        size = (height, width) if fit.size is None else (fit.size, fit.size)
+        check_memory((count, channels, *size), array.origin)
+    collector = ImageCollector(origin, fit, [array.shape[0] for array in arrays])
+    for array in arrays:
+        _add_array(collector, array, fit)
+    return collector
 
 
-def _channels_last(array: StoredArray) -> StoredArray:
+def _add_array(collector: ImageCollector, array: StoredArray, fit: Fit) -> None:
+    """Adds the images of an array: block by block if they keep their shape, otherwise one by one."""
+    _, height, width, channels = array.shape
+    keeps_size = fit.size is None or height == width == fit.size
+    keeps_channels = channels in (1, fit.channels)
+    image_numel = max(1, height * width * channels)
+    start = 0
+    for block in array.read_blocks(max(1, _BLOCK_NUMEL // image_numel)):
+        if block.size == 0:
+            continue
+        is_finite = np.isfinite(block).all((1, 2, 3))
+        if not is_finite.all():
+            index = start + int(is_finite.argmin())
+            raise PictureError(f"{array.origin}, item {index}: {NOT_FINITE}")
+        if keeps_size and keeps_channels:
+            collector.add(array.origin, fit_array(block, fit))
+        else:
+            for image in block:
+                collector.add(array.origin, fit_array(image, fit))
+        start += len(block)
+
+
+def _move_channels_last(array: StoredArray) -> StoredArray:
     """Returns the array as (n, height, width, channels). Raises PictureError if it holds no images."""
-    shape, where = array.shape, array.where
-
-    def turned(axes: tuple[int, int, int], turn: Callable[[NDArray[Any]], NDArray[Any]]) -> StoredArray:
-        return replace(array, shape=(shape[0], *axes), blocks=lambda count: map(turn, array.blocks(count)))
-
+    shape = array.shape
     if array.dtype.kind not in "biuf":
-        what = "Python objects (images of different sizes?)" if array.dtype.kind == "O" else str(array.dtype)
-        raise PictureError(f"{where} holds {what}; save one array of numbers, (n, height, width[, channels])")
+        content = "Python objects (images of different sizes?)" if array.dtype.kind == "O" else array.dtype
+        raise PictureError(
+            f"{array.origin} holds {content}; save one array of numbers, (n, height, width[, channels])"
+        )
     if len(shape) == 2:
-        side = math.isqrt(shape[1])
-        if side * side == shape[1] and side >= _LEAST_SIDE:
-            return turned((side, side, 1), lambda block: block.reshape(-1, side, side, 1))
+        count, numel = shape
+        side = math.isqrt(numel)
+        if side * side == numel and side >= MIN_SIDE:
+            return _map_blocks(array, (count, side, side, 1), lambda block: block.reshape(-1, side, side, 1))
     if len(shape) == 3:
-        if shape[2] in (3, 4) and min(shape[:2]) >= _LEAST_SIDE:
-            raise PictureError(f"{where} has shape {shape}, a single image; a dataset needs many")
-        if shape[0] == shape[1] != shape[2] and shape[0] >= _LEAST_SIDE:
-            raise PictureError(
-                f"{where} has shape {shape}; for {shape[2]} images along the last axis use "
-                f"numpy.moveaxis(array, -1, 0), for {shape[0]} along the first array[..., None]"
-            )
-        return turned((shape[1], shape[2], 1), lambda block: block[..., None])
+        _check_grey_stack(array)
+        return _map_blocks(array, (*shape, 1), lambda block: block[..., None])
     if len(shape) == 4:
-        for some in ((1, 3), (2, 4)):  # alpha channels are rarer
-            if shape[3] in some:
+        for channel_counts in ((1, 3), (2, 4)):  # Alpha channels are rarer, so they are tried second.
+            if shape[-1] in channel_counts:
                 return array
-            if shape[1] in some:
-                return turned((shape[2], shape[3], shape[1]), lambda block: block.transpose(0, 2, 3, 1))
+            if shape[1] in channel_counts:
+                count, channels, height, width = shape
+                new_shape = (count, height, width, channels)
+                return _map_blocks(array, new_shape, lambda block: block.transpose(0, 2, 3, 1))
     raise PictureError(
-        f"{where} has shape {shape}; expected (n, height, width), (n, height, width, 1 or 3) or "
+        f"{array.origin} has shape {shape}; expected (n, height, width), (n, height, width, 1 or 3) or "
         f"(n, 1 or 3, height, width); convert it with numpy.reshape or numpy.moveaxis; {NOT_IMAGES}"
     )
+
+
+def _check_grey_stack(array: StoredArray) -> None:
+    """Raises PictureError if an array of three dimensions is probably not (n, height, width)."""
+    count, height, width = array.shape
+    if width in (3, 4) and min(count, height) >= MIN_SIDE:
+        raise PictureError(f"{array.origin} has shape {array.shape}, a single image; a dataset needs many")
+    if count == height and height != width and count >= MIN_SIDE:
+        raise PictureError(
+            f"{array.origin} has shape {array.shape}; for {width} images along the last axis use "
+            f"numpy.moveaxis(array, -1, 0), for {count} along the first array[..., None]"
+        )
+
+
+def _map_blocks(
+    array: StoredArray, shape: tuple[int, ...], transform: Callable[[NDArray[Any]], NDArray[Any]]
+) -> StoredArray:
+    """Returns an array of `shape` whose blocks are those of `array`, transformed as they are read."""
+    return replace(array, shape=shape, read_blocks=lambda length: map(transform, array.read_blocks(length)))

@@ -18,21 +18,22 @@ from dance import errors
 from dance.base.threads import usable_cores
 from dance.errors import DanceError, PictureError, UnavailableError
 
-A = TypeVar("A")
-B = TypeVar("B")
+Item = TypeVar("Item")
+Result = TypeVar("Result")
 
 # An image of the largest size takes a GB while it is decoded.
-_MOST_THREADS = 4
+_MAX_THREADS = 4
+_PREFETCH_PER_THREAD = 4
 # Bytes per pixel and channel: a value is kept as float32, and as uint8 while it is read.
-_BYTES = 5
+_BYTES_PER_VALUE = 5
 
 
-def required(module: str, who: str) -> Any:
-    """Returns an optional module. Raises UnavailableError that says how to install it."""
+def import_optional(module: str, purpose: str) -> Any:
+    """Imports an optional module. Raises UnavailableError that names its purpose and how to install it."""
     try:
         return import_module(module)
     except ImportError as error:
-        raise UnavailableError(errors.remedy(who, ImportError(name=module))) from error
+        raise UnavailableError(errors.remedy(purpose, ImportError(name=module))) from error
 
 
 @contextmanager
@@ -53,26 +54,26 @@ def reading(path: Path | str, remedy: str = "save it again, or get it again") ->
         raise DanceError(f"{path}: damaged file ({str(error) or type(error).__name__}); {remedy}") from error
 
 
-def in_order(work: Callable[[A], B], items: Iterable[A]) -> Iterator[B]:
-    """Yields ``work(item)`` in order, computed by threads: pillow decodes and resizes without the GIL.
+def map_in_threads(function: Callable[[Item], Result], items: Iterable[Item]) -> Iterator[Result]:
+    """Yields ``function(item)`` in order, computed by threads: pillow decodes and resizes without the GIL.
 
     Ctrl-C ends it at once, because items that have not begun are dropped.
     """
-    threads = min(_MOST_THREADS, usable_cores())
+    threads = min(_MAX_THREADS, usable_cores())
     pool = ThreadPoolExecutor(threads, thread_name_prefix="dance-pictures")
-    ahead: deque[Future[B]] = deque()
+    futures: deque[Future[Result]] = deque()
     try:
         for item in items:
-            ahead.append(pool.submit(work, item))
-            if len(ahead) > 4 * threads:
-                yield ahead.popleft().result()
-        while ahead:
-            yield ahead.popleft().result()
+            futures.append(pool.submit(function, item))
+            if len(futures) > _PREFETCH_PER_THREAD * threads:
+                yield futures.popleft().result()
+        while futures:
+            yield futures.popleft().result()
     finally:
         pool.shutdown(wait=False, cancel_futures=True)
 
 
-def with_bar(items: Iterable[A], total: int, title: str) -> Iterable[A]:
+def with_bar(items: Iterable[Item], total: int, title: str) -> Iterable[Item]:
     """Returns the items; while they are used, a terminal shows a progress bar on its error stream.
 
     Of several processes on a machine, only the first shows it.
@@ -87,17 +88,18 @@ def with_bar(items: Iterable[A], total: int, title: str) -> Iterable[A]:
 
 def check_memory(shape: Sequence[int], name: str) -> None:
     """Raises PictureError where images (n, channels, height, width) need more memory than there is."""
-    need, have = _BYTES * math.prod(shape), memory()
-    if need > have:
+    nbytes = _BYTES_PER_VALUE * math.prod(shape)
+    limit = read_memory_limit()
+    if nbytes > limit:
         count, _, height, width = shape
         raise PictureError(
-            f"{name}: {count:,} images of {width} x {height} need {need / 1e9:,.1f} GB of memory, and this "
-            f"machine has {have / 1e9:,.1f}; make them smaller with --image-size, take fewer, or "
+            f"{name}: {count:,} images of {width} x {height} need {nbytes / 1e9:,.1f} GB of memory, and this "
+            f"machine has {limit / 1e9:,.1f}; make them smaller with --image-size, take fewer, or "
             "keep your DataLoader with dance.gan.attach (docs/own_gan.md)"
         )
 
 
-def memory() -> float:
+def read_memory_limit() -> float:
     """Returns the bytes that this process may use: the least of the machine's, container's and own limit."""
     limits = [float(resource.getrlimit(resource.RLIMIT_AS)[0])]
     with suppress(ValueError, OSError, AttributeError):

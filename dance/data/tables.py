@@ -1,203 +1,223 @@
-"""Tables that name images or folders: their rows, from delimited text or JSON, and the column of names."""
+"""Matches the rows of a table to image files or folders: finds its header, and the column that names them.
+
+That column is the "path column". Its cells are "aliases" of paths, such as cats/007.png, 007.png, 007 or 7.
+A "parsing" is the rows of a file under one guess of its format, such as one delimiter.
+"""
 
 from __future__ import annotations
 
-import csv
-import json
-import os
 import re
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
-from itertools import islice, zip_longest
-from pathlib import Path
-from typing import Any
+from itertools import chain, islice
+from typing import NamedTuple
 from unicodedata import normalize
 
-from dance.base.read_text import blocks_of_lines
-from dance.data.arrays import letters
+from dance.data.key_names import keep_letters
+from dance.data.table_files import LABEL_HEADINGS, NUM_SAMPLE_ROWS, Row, is_label_heading
 
-Rows = list[list[str]]
-
-# Names of the label column, the most reliable first, also as in ClassId; then any name that ends with one.
-LABELS = ("label", "labels", "class", "category", "target", "diagnosis", "dx", "breed", "species")
-# Names of row numbers: none in spreadsheets, "Unnamed: 0" in pandas, "X" in R.
-ROW_NUMBERS = ("", "index", "unnamed", "x", "row", "nr", "no")
-UNREAD = (".parquet", ".feather", ".rds", ".rdata", ".csv.gz", ".tsv.gz", ".csv.zip")
-_NAMES = re.compile(r".*(file|filename|path|image|img|imageid|imgid)|name|id")
-_IMAGE = re.compile(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", re.IGNORECASE)
-_DELIMITERS = ",;\t| "
-_SAMPLE = 2000  # rows that decide the delimiter and the column of names
-_TITLES = 20  # rows that are searched for the header
-_DEPTH = 4  # parts of a path that are compared
-_LARGEST_JSON = 100 * 10**6
+# The headings of row numbers: none in spreadsheets, "Unnamed: 0" in pandas, "X" in R.
+ROW_NUMBER_HEADINGS = ("", "index", "unnamed", "x", "row", "nr", "no")
+_PATH_HEADING = re.compile(r".*(file|filename|path|image|img|imageid|imgid)|name|id")
+_IMAGE_NAME = re.compile(r".*\.(jpe?g|png|tiff?|bmp|gif|webp|dcm)", re.IGNORECASE)
+_EXTENSION = re.compile(r"\.[a-z][a-z0-9]{1,4}$")
+_PADDED_INTEGER = re.compile(r"0*(\d+)(?:[.,]0+)?")  # 007, 7.0 or 7,0
+_NUMBER = re.compile(r"[\d.,]+")
+# Under the wrong delimiter, a whole line such as "cat,train/1.png" ends like a path.
+_CELLS_BEFORE_PATH = re.compile("[,;\t|].*/")
+_MAX_HEADER_ROWS = 20  # This many rows are searched for the header.
+_MAX_PATH_PARTS = 4  # This many of the last parts of a path are compared.
 
 
 class UnclearTableError(ValueError):
-    """A table that could be read in several ways; the message has the cause and the remedy."""
+    """A table could be read in several ways; the message has the cause and the remedy."""
 
 
-class Index:
-    """Looks up a path by any name that a table may use for it; ambiguous names find nothing.
+class PathIndex:
+    """Looks up a path by any of its aliases. An alias that several paths share finds nothing.
 
-    first: an index that is asked before this one.
+    Args:
+        primary_index: An index that is asked before this one.
     """
 
-    def __init__(self, paths: Iterable[str], first: Index | None = None) -> None:
-        self._paths: dict[str, str] = {}
-        self._first = first
+    def __init__(self, paths: Iterable[str], primary_index: PathIndex | None = None) -> None:
+        self._primary_index = primary_index
+        self._path_by_alias: dict[str, str | None] = {}
         for path in paths:
-            for name in _forms(path):
-                if self._paths.setdefault(name, path) != path:
-                    self._paths[name] = ""
+            for alias in _list_aliases(path):
+                if alias not in self._path_by_alias:
+                    self._path_by_alias[alias] = path
+                elif self._path_by_alias[alias] != path:
+                    self._path_by_alias[alias] = None
 
     def find(self, cell: str) -> str | None:
-        found = self._first.find(cell) if self._first else None
-        return found or next(filter(None, map(self._paths.get, _forms(cell))), None)
+        """Returns the path that shares the longest unambiguous alias with a cell, or None."""
+        if self._primary_index is not None:
+            path = self._primary_index.find(cell)
+            if path is not None:
+                return path
+        for alias in _list_aliases(cell):
+            path = self._path_by_alias.get(alias)
+            if path is not None:
+                return path
+        return None
 
 
-@lru_cache(maxsize=1 << 14)  # the cells of wide tables repeat
-def _forms(name: str) -> list[str]:
+@lru_cache(maxsize=1 << 14)  # The cells of wide tables repeat.
+def _list_aliases(path: str) -> list[str]:
     """Returns the ends of a path with and without extension, longest first, then its number without zeros."""
-    path = normalize("NFC", name.strip().replace("\\", "/").lower())
-    parts = path.split("/")[-_DEPTH:]
-    ends = ["/".join(parts[k:]) for k in range(len(parts))]
-    forms = [form for end in ends for form in (end, re.sub(r"\.[a-z][a-z0-9]{1,4}$", "", end))]
-    if number := re.fullmatch(r"0*(\d+)(?:[.,]0+)?", forms[-1]):
-        forms.append(number[1])
-    return [form for form in dict.fromkeys(forms) if form]
+    path = normalize("NFC", path.strip().replace("\\", "/").lower())
+    parts = path.split("/")[-_MAX_PATH_PARTS:]
+    aliases = []
+    for start in range(len(parts)):
+        tail = "/".join(parts[start:])
+        aliases += [tail, _EXTENSION.sub("", tail)]
+    stem = aliases[-1]
+    match = _PADDED_INTEGER.fullmatch(stem)
+    if match:
+        aliases.append(match[1])
+    return [alias for alias in dict.fromkeys(aliases) if alias]
 
 
 @dataclass(frozen=True, kw_only=True)
 class Table:
-    """``rows``, grouped by the path that ``column`` names; ``strays`` counts the rows that match no path."""
+    """The rows of a table, grouped by the path that each names. `header` is empty if there is none."""
 
-    column: int
-    header: list[str]
-    rows: dict[str, Rows]
-    strays: int
+    path_column: int
+    header: Row
+    rows_by_path: dict[str, list[Row]]
+    num_unmatched_rows: int
 
+    @property
+    def first_rows(self) -> list[Row]:
+        """The first row of each path."""
+        return [rows[0] for rows in self.rows_by_path.values()]
 
-def readings(path: str) -> list[Iterable[list[str]]]:
-    """Returns the rows of a file under each possible parsing. Raises ValueError if it is unreadable."""
-    if path.lower().endswith(UNREAD):
-        raise ValueError(f"{path}: tables of this format are not read; save it as plain CSV")
-    if not path.lower().endswith((".json", ".jsonl")):
-        lines = [f"{line}\n" for block in blocks_of_lines(path) for line in block]
-        return [_Delimited(lines, each) for each in _DELIMITERS]
-    try:
-        if os.path.getsize(path) > _LARGEST_JSON:
-            raise ValueError(f"over {_LARGEST_JSON // 10**6} MB")
-        body = Path(path).read_bytes()
-        text = body.decode(json.detect_encoding(body))
-        try:
-            value = json.loads(text)
-        except json.JSONDecodeError:  # perhaps an object in each line
-            value = [json.loads(line) for line in text.split("\n") if line.strip()]
-        inner = [*value.items()] if isinstance(value, dict) and len(value) < _SAMPLE else []
-        inner = [pair for pair in inner if letters(pair[0]) in LABELS] or inner
-        return [_json_rows(value), *(_json_rows(each, name) for name, each in inner)]
-    except (OSError, ValueError, RecursionError) as error:
-        raise ValueError(f"{path}: cannot be read as JSON ({error}); save the labels as CSV") from None
+    @property
+    def path_heading(self) -> str | None:
+        """The lower-case letters of the path column's heading; None if the header does not reach it."""
+        if self.path_column >= len(self.header):
+            return None
+        return keep_letters(self.header[self.path_column])
 
 
-@dataclass(frozen=True)
-class _Delimited:
-    lines: Sequence[str]
-    delimiter: str
+class _Evidence(NamedTuple):
+    """The signs that a column is the path column. Tuples compare in this order, strongest sign first."""
 
-    def __iter__(self) -> Any:
-        return csv.reader(self.lines, delimiter=self.delimiter, skipinitialspace=True)
-
-
-def _json_rows(value: Any, name: str = "") -> Rows:
-    """Returns a header and rows for each orientation of pandas, for pairs, and for labels by file."""
-    pair = ["file", name if letters(name) in LABELS else "value"]
-    rows: list[Any] = []
-    if isinstance(value, dict) and isinstance(value.get("data"), list) and {"columns", "index"} & {*value}:
-        header, index = value.get("columns", [value.get("name") or "value"]), value.get("index")
-        data = [each if "columns" in value else [each] for each in value["data"]]  # of a Series
-        names = zip_longest([None, *index] if isinstance(index, list) else (), [header, *data])
-        rows = [[name, *row] for name, row in names if isinstance(row, list)]
-    elif isinstance(value, dict) and any(letters(key) in LABELS for key in value):  # by column
-        columns = {key: each for key, each in value.items() if isinstance(each, (dict, list))}
-        keys = next((each for each in columns.values() if isinstance(each, dict)), {})
-        cells = [[*map(each.get, keys)] if isinstance(each, dict) else each for each in columns.values()]
-        rows = [["", *columns], *map(list, zip_longest(keys, *cells))]
-    elif isinstance(value, dict) and all(isinstance(each, dict) for each in value.values()):
-        return _json_rows([{"": key, **each} for key, each in value.items()])
-    elif isinstance(value, dict):
-        rows = [pair, *map(list, value.items())]
-    elif isinstance(value, list) and all(isinstance(each, dict) for each in value):
-        header = [*dict.fromkeys(key for each in value[:_SAMPLE] for key in each)]
-        rows = [header, *([*map(each.get, header)] for each in value)]
-    elif isinstance(value, list):
-        rows = [pair, *value] if all(isinstance(each, list) and len(each) == 2 for each in value) else value
-    return [[*map(_cell, row)] for row in rows if isinstance(row, list)]
+    has_names: bool  # not only numbers
+    is_not_row_numbers: bool
+    has_right_delimiter: bool
+    has_path_heading: bool
 
 
-def _cell(value: Any) -> str:
-    if isinstance(value, list):
-        return "|".join(map(_cell, value))
-    return "" if value is None or isinstance(value, dict) else str(value)
+class _Candidate(NamedTuple):
+    """A possible path column: `sample` has the first rows of `parsing`, grouped by that column."""
+
+    parsing: Iterable[Row]
+    sample: Table
+    evidence: _Evidence
+    num_paths: int
 
 
-def table_in(ways: Sequence[Iterable[list[str]]], index: Index) -> Table | None:
-    """Returns the table keyed by the column that names paths of ``index``; None without one.
+def match_table(parsings: Sequence[Iterable[Row]], index: PathIndex) -> Table | None:
+    """Returns the table under the parsing and column that best name the paths of `index`; None if none does.
 
     Names rank above bare numbers, which row numbers and measurements match by chance. Raises
     UnclearTableError if equally ranked columns name different paths.
     """
-    found = []
-    for rows in ways:
-        sample = [*islice(rows, _SAMPLE)]
-        for column in range(max(map(len, sample), default=0)):
-            table = _by_column(sample, column, index)
-            name = letters(table.header[column]) if column < len(table.header) else "?"
-            if table.rows and name not in LABELS:
-                found.append((rows, table, name))
-    most = max((len(table.rows) for _, table, _ in found), default=0)
-    ranked = [(_rank(table, name), rows, table) for rows, table, name in found if 2 * len(table.rows) >= most]
-    if not ranked:
+    candidates = _list_candidates(parsings, index)
+    if not candidates:
         return None
-    rank, rows, best = max(ranked, key=lambda each: each[0])
-    for other_rank, other_rows, other in ranked:
-        if other_rows is rows and other_rank[:-1] == rank[:-1] and other.rows != best.rows:
-            numbers = f"{best.column + 1} and {other.column + 1}"
+    max_paths = max(candidate.num_paths for candidate in candidates)
+    candidates = [candidate for candidate in candidates if candidate.num_paths >= max_paths / 2]
+    winner = max(candidates, key=lambda candidate: (candidate.evidence, candidate.num_paths))
+    _check_unambiguous(winner, candidates)
+    return _group_rows(winner.parsing, winner.sample.path_column, index)
+
+
+def _list_candidates(parsings: Sequence[Iterable[Row]], index: PathIndex) -> list[_Candidate]:
+    """Returns every column of every parsing that names a path and is not headed like labels."""
+    candidates = []
+    for parsing in parsings:
+        rows = list(islice(parsing, NUM_SAMPLE_ROWS))
+        num_columns = max(map(len, rows), default=0)
+        for column in range(num_columns):
+            sample = _group_rows(rows, column, index)
+            if sample.rows_by_path and sample.path_heading not in LABEL_HEADINGS:
+                candidates.append(
+                    _Candidate(parsing, sample, _assess_column(sample), len(sample.rows_by_path))
+                )
+    return candidates
+
+
+def _assess_column(table: Table) -> _Evidence:
+    """Returns the signs that the table's rows were grouped by the right column."""
+    cells = [row[table.path_column].strip() for row in table.first_rows]
+    heading = table.path_heading
+    has_names = not all(_NUMBER.fullmatch(cell) for cell in cells)
+    return _Evidence(
+        has_names=has_names,
+        is_not_row_numbers=has_names or heading not in ROW_NUMBER_HEADINGS,
+        has_right_delimiter=not any(_CELLS_BEFORE_PATH.search(cell) for cell in cells),
+        has_path_heading=heading is not None and _PATH_HEADING.fullmatch(heading) is not None,
+    )
+
+
+def _check_unambiguous(winner: _Candidate, candidates: Sequence[_Candidate]) -> None:
+    """Raises UnclearTableError if an equally good column disagrees, or row numbers may match by chance."""
+    for rival in candidates:
+        is_tied = rival.parsing is winner.parsing and rival.evidence == winner.evidence
+        if is_tied and rival.sample.rows_by_path != winner.sample.rows_by_path:
+            numbers = f"{winner.sample.path_column + 1} and {rival.sample.path_column + 1}"
             raise UnclearTableError(f"columns {numbers} name different images; call only the right one file")
-    cells = (cell.strip() for own in best.rows.values() for cell in own[0])
-    if not rank[0] and not rank[1] and (best.strays or any(map(_IMAGE.fullmatch, cells))):
+    if winner.evidence.is_not_row_numbers:
+        return
+    cells = chain.from_iterable(winner.sample.first_rows)
+    names_other_images = any(_IMAGE_NAME.fullmatch(cell.strip()) for cell in cells)
+    if winner.sample.num_unmatched_rows or names_other_images:
         raise UnclearTableError("only its row numbers match the images; add a column file with their names")
-    return _by_column(rows, best.column, index)
 
 
-def _rank(table: Table, name: str) -> tuple[bool, bool, bool, bool, int]:
-    cells = [rows[0][table.column].strip() for rows in table.rows.values()]
-    has_names = not all(re.fullmatch(r"[\d.,]+", cell) for cell in cells)
-    is_whole = not any(re.search("[,;\t|].*/", cell) for cell in cells)  # not several cells and a path
-    return has_names, has_names or name not in ROW_NUMBERS, is_whole, bool(_NAMES.fullmatch(name)), len(cells)
-
-
-def _by_column(rows: Iterable[list[str]], column: int, index: Index) -> Table:
-    named: dict[str, Rows] = {}
-    above: Rows = []
-    strays = 0
+def _group_rows(rows: Iterable[Row], column: int, index: PathIndex) -> Table:
+    """Groups the rows by the path that `column` names. The header is among the rows above the first match."""
+    rows_by_path: dict[str, list[Row]] = {}
+    leading_rows = []
+    num_unmatched_rows = 0
+    min_cells = max(column + 1, 2)  # A row needs a path and a label.
     for row in rows:
-        cell = row[column].strip() if len(row) > max(column, 1) else ""
-        if path := index.find(cell):
-            named.setdefault(path, []).append(row)
-        elif named or cell.isdecimal() or _IMAGE.fullmatch(cell):
-            strays += any(row)
+        cell = row[column].strip() if len(row) >= min_cells else ""
+        path = index.find(cell)
+        if path is not None:
+            rows_by_path.setdefault(path, []).append(row)
+        elif rows_by_path or cell.isdecimal() or _IMAGE_NAME.fullmatch(cell):  # a data row without an image
+            if any(row):
+                num_unmatched_rows += 1
         else:
-            above.append(row)
+            leading_rows.append(row)
 
-    def likely(row: list[str]) -> tuple[bool, int]:  # titles above a header have fewer cells
-        return not {*map(letters, row)}.isdisjoint(LABELS), sum(map(bool, row))
+    header = []
+    if rows_by_path and leading_rows:
+        header = max(leading_rows[:_MAX_HEADER_ROWS], key=_score_header)
+        first_rows = [path_rows[0] for path_rows in rows_by_path.values()]
+        if _lacks_first_heading(header, first_rows, column):
+            header = ["", *header]
+    return Table(
+        path_column=column, header=header, rows_by_path=rows_by_path, num_unmatched_rows=num_unmatched_rows
+    )
 
-    header = max(above[:_TITLES] if named else [], key=likely, default=[])
-    first = [own[0] for own in named.values()]
-    # R's write.table has no name for its column of row names, which are numbers or the files.
-    are_files = column == 0 and bool(header) and not _NAMES.fullmatch(letters(header[0]))
-    if header and all(len(row) == len(header) + 1 and (are_files or row[0].isdecimal()) for row in first):
-        header = ["", *header] if any(row[-1] for row in first) else header
-    return Table(column=column, header=header, rows=named, strays=strays)
+
+def _score_header(row: Row) -> tuple[bool, int]:
+    """Returns a sort key: a header has a heading of labels, and more cells than the titles above it."""
+    nonempty_cells = [cell for cell in row if cell]
+    return any(map(is_label_heading, row)), len(nonempty_cells)
+
+
+def _lacks_first_heading(header: Row, rows: Sequence[Row], path_column: int) -> bool:
+    """Detects R's `write.table`, which has no heading for its row names. These are numbers or the files."""
+    if not header or any(len(row) != len(header) + 1 for row in rows):
+        return False
+    if not any(row[-1] for row in rows):  # The extra cell only comes from a delimiter at the end of the line.
+        return False
+    row_names_are_files = path_column == 0 and not _PATH_HEADING.fullmatch(keep_letters(header[0]))
+    return row_names_are_files or all(row[0].isdecimal() for row in rows)

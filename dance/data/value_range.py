@@ -17,11 +17,11 @@ from dance.errors import PictureError
 
 BYTES = (0.0, 255.0)
 # Usual numbers of bits per pixel; an error suggests the range of the first that is enough.
-_DEPTHS = (8, 10, 12, 14, 16)
+_BIT_DEPTHS = (10, 12, 14, 16)
 # 8-bit images of which none has a value above this are labels (a mask), or 5 bits in 8, and look black.
-_DARK = 31
+_MAX_DARK_LEVEL = 31
 # Fewer values than this are too few to judge by.
-_FEW = 1024
+_MIN_VALUES_TO_JUDGE = 1024
 
 
 class UnclearRangeError(PictureError):
@@ -29,85 +29,100 @@ class UnclearRangeError(PictureError):
 
 
 @dataclass
-class Values:
-    """The minimum and maximum value of some images.
+class PixelStats:
+    """Statistics of the pixel values of some images.
 
-    varied: whether any image has more than one value. whole: whether all are integers by their dtype.
+    Attributes:
+        low, high, count: The minimum, the maximum and the number of the values.
+        has_contrast: Whether any image has more than one value.
+        is_integer: Whether all images have an integer dtype.
     """
 
     low: float = math.inf
     high: float = -math.inf
     count: int = 0
-    varied: bool = False
-    whole: bool = True
+    has_contrast: bool = False
+    is_integer: bool = True
 
-    @classmethod
-    def between(cls, low: Any, high: Any, count: int, *, whole: bool = True) -> Values:
-        """Returns the statistics of images whose minima and maxima are `low` and `high`."""
-        varied = bool(np.not_equal(low, high).any())
-        return cls(low=float(np.min(low)), high=float(np.max(high)), count=count, varied=varied, whole=whole)
-
-    def add(self, other: Values) -> None:
-        self.varied |= other.varied
-        self.low, self.high = min(self.low, other.low), max(self.high, other.high)
+    def merge(self, other: PixelStats) -> None:
+        """Includes the statistics of further images in these."""
+        self.low = min(self.low, other.low)
+        self.high = max(self.high, other.high)
         self.count += other.count
-        self.whole &= other.whole
+        self.has_contrast |= other.has_contrast
+        self.is_integer &= other.is_integer
 
 
-def scaled(values: NDArray[Any], span: tuple[float, float]) -> NDArray[np.float32]:
-    """Returns the values as float32 from -1, black, at `span[0]` to 1, white, at `span[1]`."""
-    low, high = span
+def normalize(values: NDArray[Any], value_range: tuple[float, float]) -> NDArray[np.float32]:
+    """Maps `value_range` linearly to float32 from -1 (black) to 1 (white), and clips values outside."""
+    low, high = value_range
     pixels: NDArray[np.float32] = values.astype(np.float32)
-    pixels -= np.float32((low + high) / 2)  # first, so that -1 to 1 keeps every bit
+    pixels -= np.float32((low + high) / 2)  # Centring first keeps every bit if the range is -1 to 1.
     pixels *= np.float32(2 / (high - low))
     return pixels.clip(-1, 1, out=pixels)
 
 
-def bytes_in(span: tuple[float, float]) -> NDArray[np.uint8]:
-    """Returns a lookup table for the 256 byte values, where black is `span[0]` and white `span[1]`."""
-    levels: NDArray[np.uint8] = np.rint((scaled(np.arange(256), span) + 1) * 127.5).astype(np.uint8)
-    return levels
+def make_byte_lookup(value_range: tuple[float, float]) -> NDArray[np.uint8]:
+    """Returns a lookup table for the 256 byte values that stretches `value_range` to 0 to 255."""
+    levels = normalize(np.arange(256), value_range)
+    lookup: NDArray[np.uint8] = np.rint((levels + 1) * 127.5).astype(np.uint8)
+    return lookup
 
 
-def check_inside(values: Values, span: tuple[float, float]) -> None:
+def check_inside(stats: PixelStats, value_range: tuple[float, float]) -> None:
     """Raises PictureError if values are outside the declared range."""
-    if not (span[0] <= values.low and values.high <= span[1]) and values.count:
+    low, high = value_range
+    is_inside = low <= stats.low and stats.high <= high
+    if stats.count and not is_inside:
         raise PictureError(
-            f"values from {values.low:g} to {values.high:g}, expected {span[0]:g} to {span[1]:g}; name their "
+            f"values from {stats.low:g} to {stats.high:g}, expected {low:g} to {high:g}; name their "
             "range with value_range=(low, high), or clip them with fit=Fit(value_range=(low, high))"
         )
 
 
-def range_of(values: Values, name: str) -> tuple[float, float]:
+def infer_range(stats: PixelStats, name: str) -> tuple[float, float]:
     """Returns the values of black and white. Raises UnclearRangeError with the range found and the flag.
 
     Integers up to 255 are 8-bit, and those that need 15 or 16 bits are 16-bit. Floats range from 0 to 1, or
     from -1 to 1 or 0 to 255 if they use at least half of that range. Nearly black data is ambiguous.
     """
-    low, high, whole = values.low, values.high, values.whole
-    if not values.count:
+    if not stats.count:
         return BYTES
-    # Labels, or too few bits: such images look black.
-    dark = values.count >= _FEW and values.varied and high <= _DARK / (1 if whole else 255)
-    if low < 0:
-        candidates = {(-1.0, 1.0): not whole and -1 <= low <= -0.5 and 0.5 <= high <= 1}
-    elif whole:
-        candidates = {BYTES: high <= 255 and not dark, (0.0, 65535.0): 1 << 14 <= high < 1 << 16}
+    if stats.low < 0:
+        if not stats.is_integer and -1 <= stats.low <= -0.5 and 0.5 <= stats.high <= 1:
+            return (-1.0, 1.0)
+    elif stats.is_integer:
+        if stats.high <= 255 and not _looks_black(stats):
+            return BYTES
+        if 2**14 <= stats.high < 2**16:
+            return (0.0, 65535.0)
     else:
-        candidates = {(0.0, 1.0): high <= 1 and not dark, BYTES: 127.5 < high <= 255}
-    for span, clear in candidates.items():
-        if clear:
-            return span
-    example: tuple[float, float]
-    bits = next((bits for bits in _DEPTHS if whole and low >= 0 and high < 1 << bits), 0)
-    if bits == 8:
-        example, why = (0, high), "labels"
-    elif bits:
-        example, why = (0, (1 << bits) - 1), f"{bits} bits"
-    else:
-        example, why = (low, high) if high > low else (min(low, 0.0), max(high, 1.0)), "as found"
+        if stats.high <= 1 and not _looks_black(stats):
+            return (0.0, 1.0)
+        if 127.5 < stats.high <= 255:
+            return BYTES
+    low, high, reason = _suggest_range(stats)
     raise UnclearRangeError(
-        f"{name}: values range from {low:g} to {high:g}, so black and white are ambiguous; "
-        f"add --image-range LOW HIGH, such as --image-range {example[0]:.9g} {example[1]:.9g} ({why}); in "
+        f"{name}: values range from {stats.low:g} to {stats.high:g}, so black and white are ambiguous; "
+        f"add --image-range LOW HIGH, such as --image-range {low:.9g} {high:.9g} ({reason}); in "
         "Python Fit(value_range=(low, high))"
     )
+
+
+def _looks_black(stats: PixelStats) -> bool:
+    """Returns whether the images have content, but would be nearly black in the usual range, as masks are."""
+    max_dark_value = _MAX_DARK_LEVEL if stats.is_integer else _MAX_DARK_LEVEL / 255
+    return stats.count >= _MIN_VALUES_TO_JUDGE and stats.has_contrast and stats.high <= max_dark_value
+
+
+def _suggest_range(stats: PixelStats) -> tuple[float, float, str]:
+    """Returns plausible values of black and white for an error message, and the reason for them."""
+    if stats.is_integer and stats.low >= 0:
+        if stats.high <= 255:
+            return 0, stats.high, "labels"
+        for bits in _BIT_DEPTHS:
+            if stats.high < 2**bits:
+                return 0, 2**bits - 1, f"{bits} bits"
+    if stats.high > stats.low:
+        return stats.low, stats.high, "as found"
+    return min(stats.low, 0.0), max(stats.high, 1.0), "as found"

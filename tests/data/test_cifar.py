@@ -36,7 +36,7 @@ COUNT = 7
 @pytest.fixture
 def batches(monkeypatch: pytest.MonkeyPatch) -> dict[str, np.ndarray]:
     """Six batches in the rows of the binary version, of a few images each."""
-    monkeypatch.setattr(cifar, "_BATCH", COUNT)
+    monkeypatch.setattr(cifar, "_IMAGES_PER_BATCH", COUNT)
     random = np.random.default_rng(0)
     names = [*(f"data_batch_{k}" for k in range(1, 6)), "test_batch"]
     made = {name: random.integers(0, 256, (COUNT, 3073), dtype=np.uint8) for name in names}
@@ -173,7 +173,7 @@ def test_several_sets_in_a_folder_are_named(tmp_path: Path, batches: dict[str, n
 
 
 def test_cifar_100(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cifar, "_BATCH", COUNT)
+    monkeypatch.setattr(cifar, "_IMAGES_PER_BATCH", COUNT)
     random = np.random.default_rng(0)
     parts = {"train": 5 * COUNT, "test": COUNT}
     made = {name: random.integers(0, 100, (count, 3074), dtype=np.uint8) for name, count in parts.items()}

@@ -15,7 +15,7 @@ import torch
 
 from dance import data
 from dance.data import pixels
-from dance.data.images import classes_of
+from dance.data.labels import classes_of
 from dance.data.reading import reading
 from dance.errors import DanceError
 
@@ -96,7 +96,7 @@ def test_shapes_and_dtypes(
     expected: np.ndarray,
     save: Callable[..., None],
 ) -> None:
-    monkeypatch.setattr(pixels, "_BLOCK", 1000)  # several blocks, the last one shorter
+    monkeypatch.setattr(pixels, "_BLOCK_NUMEL", 1000)  # several blocks, the last one shorter
     path = tmp_path / ("a.npy" if save is np.save else "a.npz")
     save(path, form())
     np.testing.assert_allclose(data.load(path).images.numpy(), in_range(expected), atol=1 / 255)

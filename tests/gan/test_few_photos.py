@@ -13,7 +13,7 @@ from tiny_gan import BASE, parts
 from torch import Tensor, nn
 
 from dance.data import load
-from dance.data.picture import Fit, fitted
+from dance.data.picture import Fit, fit_image
 from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan.config import RunConfig
@@ -141,7 +141,7 @@ def test_strips_have_the_colour_of_the_border(mode: str) -> None:
     picture = Image.fromarray(pixels).convert(mode)
 
     def grey(fit: Fit) -> np.ndarray:
-        levels = fitted(picture, fit).pixels[..., 0].astype(np.float64)
+        levels = fit_image(picture, fit).pixels[..., 0].astype(np.float64)
         return (levels + 1) * 127.5 if mode == "F" else levels
 
     padded = grey(Fit(size=40, pad=True, value_range=(0, 255)))

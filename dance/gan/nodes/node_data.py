@@ -18,7 +18,6 @@ from dance.base.write_text import visible
 from dance.data import Fit, ImageData, load, node_folder
 from dance.data.folder_layout import test_folder
 from dance.data.images import (
-    classes_of,
     counted,
     in_a_line,
     left_out_text,
@@ -27,6 +26,7 @@ from dance.data.images import (
     shape_text,
     size_to_try,
 )
+from dance.data.labels import classes_of
 from dance.data.load import load_path
 from dance.data.partitions import partition
 from dance.data.sources import names
