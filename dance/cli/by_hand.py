@@ -1,15 +1,19 @@
-"""The commands `dance by-hand ...`: offline runs, whose nodes exchange files."""
+"""The commands `dance by-hand ...`: offline runs, whose nodes exchange files.
+
+A node is a site that holds images. The hub receives the nodes' files, and merges their generators into one.
+`dance.gan.by_hand` does the work. It is imported after parsing, so that `--help` does not load torch.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from dataclasses import dataclass, field, fields
 from pathlib import Path
-from typing import Any, Literal
+from typing import Literal
 
 from dance.base.launch import INTERRUPTED
 from dance.base.write_text import file_name, in_shell, visible
-from dance.cli.parsing import joined, named_by, parse
+from dance.cli.dispatch import Command
+from dance.cli.parsing import find_explicit_settings, merge_repeats, parse
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import BY_HAND
 
@@ -39,17 +43,20 @@ class SummaryConfig(NodeConfig):
     needs --model painter."""
 
 
-def _summary(arguments: list[str]) -> int:
+def _write_summary(arguments: list[str]) -> int:
     description = """At a node: write a summary of its images, as a file for the hub. It holds
 the number of images, and cluster means as thumbnails, each of at least 100 images.
 
 example:
   dance by-hand summary --data photos --name clinic-a"""
     config = parse(SummaryConfig, "dance by-hand summary", description, arguments)
-    _needs(config, data="the folder of images", name="a name for this node, such as clinic-a")
+    _check_node_flags(config)
     from dance.gan import by_hand
 
-    return _to_send(by_hand.summary(config.data, config.name, *_out_and_settings(config, "summary")))
+    out = _choose_output(config, "summary")
+    path = by_hand.summary(config.data, config.name, out, _make_run_config(config))
+    _print_next_step(path)
+    return 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,18 +70,20 @@ class PlanConfig:
     unused = tuple({field.name for field in fields(RunConfig)} - {*BY_HAND, "out"})
 
 
-def _plan(arguments: list[str]) -> int:
+def _write_plans(arguments: list[str]) -> int:
     description = """At the hub: write a plan for each node into the folder --out, from the summaries
 of all. A plan holds the clusters that the node trains on, and all settings of the run.
 
 example:
   dance by-hand plan *.summary --out plans --rounds 5000"""
-    config = parse(PlanConfig, "dance by-hand plan", description, joined(arguments, ("--codecs",)))
+    config = parse(PlanConfig, "dance by-hand plan", description, merge_repeats(arguments, ("--codecs",)))
     from dance.gan import by_hand
 
-    plans = by_hand.plan(config.files, config.run.out or "plans", config.run, named=named_by(arguments))
+    plans = by_hand.plan(
+        config.files, config.run.out or "plans", config.run, named=find_explicit_settings(arguments)
+    )
     for name, path in plans.items():
-        print(f"{_written(path)}: send it to {visible(name)}")
+        print(f"{_describe_file(path)}: send it to {visible(name)}")
     return 0
 
 
@@ -100,17 +109,21 @@ hub. Ctrl-C stops and saves; the same command resumes.
 example:
   dance by-hand train --data photos --plan clinic-a.plan"""
     config = parse(TrainConfig, "dance by-hand train", description, arguments)
-    _needs(config, data="the folder of images", plan="the file that the hub has sent")
+    if not config.data:
+        raise ValueError("--data: give the folder of images")
+    if not config.plan:
+        raise ValueError("--plan: give the file that the hub has sent")
     from dance.gan import by_hand
     from dance.gan.output.progress import mute
 
     out = Path(config.out or Path(config.plan).with_suffix(".generator").name).expanduser()
     result = by_hand.train(config.plan, config.data, out, threads=config.threads, device=config.device)
-    mute()  # a terminal that was closed
+    mute()  # If the terminal was closed meanwhile, further output is discarded.
     if result.interrupted:
         print(visible(f"stopped after {result.rounds} rounds; the same command resumes"))
         return INTERRUPTED
-    return _to_send(out)
+    _print_next_step(out)
+    return 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -126,17 +139,20 @@ class PrivateConfig(NodeConfig):
     that occur, which the file then reveals."""
 
 
-def _private(arguments: list[str]) -> int:
+def _write_private_generator(arguments: list[str]) -> int:
     description = """At a node: write a differentially private generator of its labelled images, as a file
 for the hub. It needs no plan; `dance by-hand join` merges those of all nodes.
 
 example:
   dance by-hand private --data photos --name clinic-a --epsilon 1"""
     config = parse(PrivateConfig, "dance by-hand private", description, arguments)
-    _needs(config, data="the folder of images", name="a name for this node, such as clinic-a")
+    _check_node_flags(config)
     from dance.gan import by_hand
 
-    return _to_send(by_hand.private(config.data, config.name, *_out_and_settings(config, "private")))
+    out = _choose_output(config, "private")
+    path = by_hand.private(config.data, config.name, out, _make_run_config(config))
+    _print_next_step(path)
+    return 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -151,17 +167,20 @@ class GaussiansConfig(NodeConfig):
     """Largest size of the clusters in the file; None: 0.248."""
 
 
-def _gaussians(arguments: list[str]) -> int:
+def _write_gaussians(arguments: list[str]) -> int:
     description = """At a node: write a mixture of Gaussians of its images, as a file for the hub, in
 seconds. It needs no plan; `dance by-hand join` merges those of all nodes.
 
 example:
   dance by-hand gaussians --data photos --name clinic-a"""
     config = parse(GaussiansConfig, "dance by-hand gaussians", description, arguments)
-    _needs(config, data="the folder of images", name="a name for this node, such as clinic-a")
+    _check_node_flags(config)
     from dance.gan import by_hand
 
-    return _to_send(by_hand.gaussians(config.data, config.name, *_out_and_settings(config, "gaussians")))
+    out = _choose_output(config, "gaussians")
+    path = by_hand.gaussians(config.data, config.name, out, _make_run_config(config))
+    _print_next_step(path)
+    return 0
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -185,18 +204,18 @@ example:
     config = parse(JoinConfig, "dance by-hand join", description, arguments)
     from dance.gan import by_hand
 
-    found = by_hand.join(config.files, config.out, data=config.data)
-    print(visible(f"joined: {', '.join(found.names)}"))
-    if found.missing:
+    result = by_hand.join(config.files, config.out, data=config.data)
+    print(visible(f"joined: {', '.join(result.names)}"))
+    if result.missing:
         print(
             visible(
-                f"missing: {', '.join(found.missing)}, for {found.share:.1%} of all images; once here, add "
+                f"missing: {', '.join(result.missing)}, for {result.share:.1%} of all images; once here, add "
                 f"with `dance by-hand join FILE --out {in_shell(config.out)}`"
             )
         )
-    if found.evaluation is not None:
-        score = "" if found.evaluation.score is None else f", score {found.evaluation.score:.2f}"
-        print(f"FID {found.evaluation.fid:.3g}{score}")
+    if result.evaluation is not None:
+        score = "" if result.evaluation.score is None else f", score {result.evaluation.score:.2f}"
+        print(f"FID {result.evaluation.fid:.3g}{score}")
     print(visible(f"draw images with `dance sample {in_shell(config.out)} -n 1000`"))
     return 0
 
@@ -222,33 +241,41 @@ example:
     return 0
 
 
-def _needs(config: Any, **wanted: str) -> None:
-    for name, what in wanted.items():
-        if not getattr(config, name):
-            raise ValueError(f"--{name}: give {what}")
+def _check_node_flags(config: NodeConfig) -> None:
+    if not config.data:
+        raise ValueError("--data: give the folder of images")
+    if not config.name:
+        raise ValueError("--name: give a name for this node, such as clinic-a")
 
 
-def _out_and_settings(config: NodeConfig, suffix: str) -> tuple[str, RunConfig]:
+def _choose_output(config: NodeConfig, suffix: str) -> str:
+    """Returns --out, or by default the node's name, made safe for a file, with `suffix`."""
+    if config.out:
+        return config.out
+    return f"{file_name(config.name, fallback='node')}.{suffix}"
+
+
+def _make_run_config(config: NodeConfig) -> RunConfig:
+    """Returns the flags other than --data, --name and --out as the settings of a run, which share names."""
     settings = {name: value for name, value in vars(config).items() if name not in ("data", "name", "out")}
-    return config.out or f"{file_name(config.name, fallback='node')}.{suffix}", RunConfig(**settings)
+    return RunConfig(**settings)
 
 
-def _to_send(out: Path) -> int:
-    print(f"{_written(out)}: look at it with `dance by-hand show {in_shell(out)}`, then send it to the hub")
-    return 0
+def _print_next_step(path: Path) -> None:
+    show_command = f"dance by-hand show {in_shell(path)}"
+    print(f"{_describe_file(path)}: look at it with `{show_command}`, then send it to the hub")
 
 
-def _written(path: Path) -> str:
+def _describe_file(path: Path) -> str:
     return visible(f"{path} ({path.stat().st_size / 1e3:.1f} kB)")
 
 
-# For each subcommand: its summary in the help, its function and the dataclass of its arguments.
-COMMANDS: dict[str, tuple[str, Callable[[list[str]], int], type[Any]]] = {
-    "summary": ("at a node: summarise its images for the hub", _summary, SummaryConfig),
-    "plan": ("at the hub: assign clusters of images to the nodes", _plan, PlanConfig),
-    "train": ("at a node: train its generator by that plan", _train, TrainConfig),
-    "gaussians": ("at a node: write Gaussians of its images, without a plan", _gaussians, GaussiansConfig),
-    "private": ("at a node: write a private generator of its images", _private, PrivateConfig),
-    "join": ("at the hub: merge the nodes' generators", _join, JoinConfig),
-    "show": ("describe and draw one of these files", _show, ShowConfig),
+COMMANDS = {
+    "summary": Command("at a node: summarise its images for the hub", _write_summary),
+    "plan": Command("at the hub: assign clusters of images to the nodes", _write_plans),
+    "train": Command("at a node: train its generator by that plan", _train),
+    "gaussians": Command("at a node: write Gaussians of its images, without a plan", _write_gaussians),
+    "private": Command("at a node: write a private generator of its images", _write_private_generator),
+    "join": Command("at the hub: merge the nodes' generators", _join),
+    "show": Command("describe and draw one of these files", _show),
 }

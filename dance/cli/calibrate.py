@@ -2,18 +2,21 @@
 
 For every size, mean rate and deviation, calls are simulated over a seeded synthetic trace
 (dance.bandwidth.cellular) once with each codec, as Oboe does for video (Akhtar et al., SIGCOMM 2018). The
-time of a call is the one that `dance.policy.Auto` predicts from the measured codec speeds.
+time of a call is the one that `dance.policy.Auto` predicts from the measured codec speeds. A trace is a
+link's rate over time, and its deviation is the standard deviation of that rate, relative to the mean.
 """
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import date
 from functools import partial
-from typing import Any, Literal
+from typing import Literal
 
 import numpy as np
+from numpy.typing import NDArray
 
 import dance
 from dance.bandwidth import Trace, cellular
@@ -26,8 +29,8 @@ from dance.plan import plan
 from dance.policy import Calibration, Send
 from dance.policy.candidates import CandidateCodecs, call_cost
 
-_CALLS = 40  # simulated over each trace, starting at evenly spaced times
-_LARGEST = 1 << 22  # most elements in a speed measurement; larger arrays are memory-bound and as fast
+_CALLS_PER_TRACE = 40  # They start at evenly spaced times.
+_MAX_MEASURED_NUMEL = 1 << 22  # Larger arrays are memory-bound too, and equally fast.
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -64,44 +67,73 @@ class CalibrateConfig:
 def calibrate(
     config: CalibrateConfig, on_step: Callable[[str, int, int], None] = lambda text, done, total: None
 ) -> Calibration:
-    """Measures and computes; ``on_step`` gets the current step, the number of steps done and their total.
+    """Returns the time of a call for every size, rate, deviation and codec.
 
+    ``on_step`` gets the description of the current step, the number of steps done and their total.
     After Ctrl-C it returns the finished sizes, if there are any, and `about` says so. Raises ValueError for
     invalid settings, and UnavailableError for device cuda without a GPU.
     """
-    codecs = tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec))
-    send = Send(kind=config.collective, round=1, numel=1, world=2, feedback=config.feedback)
-    codecs = codecs or CandidateCodecs(None, None).of(send)
+    codecs = _choose_codecs(config)
     numels = tuple(sorted({elements(text, "calibrate") for text in config.numel}))
-    rates, deviations = checked_links(config.mbps, config.deviation, config.latency_ms)
+    rates, deviations = validate_links(config.mbps, config.deviation, config.latency_ms)
     if config.world < 2:
         raise ValueError(f"calibrate: --world: expected at least 2 ranks, got {config.world}")
     if config.device == "cuda":
-        torch_with_gpu("calibrate")
+        torch_with_gpu("calibrate")  # raises without a GPU
+
     measure = partial(measure_speed, feedback=config.feedback, device=config.device)
-    each = len(codecs) + len(rates)
-    wanted, total = numels, len(numels) * each
+    num_steps = len(numels) * (len(codecs) + len(rates))
+    step_counter = itertools.count()
     seconds = np.empty((len(numels), len(rates), len(deviations), len(codecs)))
+    num_sizes_done = 0
     try:
-        for i, numel in enumerate(numels):  # size by size, so that a partial result is usable
-            speeds: list[Speed] = []
-            for c, codec in enumerate(codecs):
-                on_step(f"measuring {codec}, {sized(numel)} elements", i * each + c, total)
-                speeds.append(measure(codec, numel=min(numel, _LARGEST)))
-            for j, rate in enumerate(rates):
-                text = f"simulating {sized(numel)} elements over {rate:g} Mbit/s"
-                on_step(text, i * each + len(codecs) + j, total)
-                for k, deviation in enumerate(deviations):
-                    trace = trace_of(rate, deviation, config.seed)
-                    for c, codec in enumerate(codecs):
-                        seconds[i, j, k, c] = _call_s(config, codec, numel, speeds[c], trace)
+        for size_index, numel in enumerate(numels):  # size by size, so that a partial result is usable
+            size_text = f"{sized(numel)} elements"
+            speeds = []
+            for codec in codecs:
+                on_step(f"measuring {codec}, {size_text}", next(step_counter), num_steps)
+                speeds.append(measure(codec, numel=min(numel, _MAX_MEASURED_NUMEL)))
+            for rate_index, rate in enumerate(rates):
+                on_step(f"simulating {size_text} over {rate:g} Mbit/s", next(step_counter), num_steps)
+                for deviation_index, deviation in enumerate(deviations):
+                    trace = make_trace(rate, deviation, config.seed)
+                    seconds[size_index, rate_index, deviation_index] = [
+                        _simulate_call(config, codec, numel, speed, trace)
+                        for codec, speed in zip(codecs, speeds, strict=True)
+                    ]
+            num_sizes_done += 1
     except KeyboardInterrupt:
-        if not i:
+        if num_sizes_done == 0:
             raise
-        numels, seconds = numels[:i], seconds[:i]
-    on_step("done", total, total)
+    on_step("done", num_steps, num_steps)
+
+    metadata = _describe_conditions(config)
+    if num_sizes_done < len(numels):
+        metadata["stopped"] = f"after {num_sizes_done} of {len(numels)} sizes"
+    return Calibration(
+        collective=config.collective,
+        world=config.world,
+        numels=numels[:num_sizes_done],
+        mbps=rates,
+        deviations=deviations,
+        codecs=codecs,
+        seconds=seconds[:num_sizes_done],
+        about=metadata,
+    )
+
+
+def _choose_codecs(config: CalibrateConfig) -> tuple[Codec, ...]:
+    """Returns the distinct codecs of --codec, or by default the candidates of the policy `auto`."""
+    if config.codec:
+        return tuple(dict.fromkeys(codec_of(text, "calibrate") for text in config.codec))
+    send = Send(kind=config.collective, round=1, numel=1, world=2, feedback=config.feedback)
+    return CandidateCodecs(None, None).of(send)
+
+
+def _describe_conditions(config: CalibrateConfig) -> dict[str, object]:
+    """Returns the date, build and settings of a calibration, for readers of its file."""
     info = dance.info()
-    about = {
+    return {
         "made_on": date.today().isoformat(),
         "dance": info["version"],
         "cpu_target": info["cpu_target"],
@@ -111,34 +143,22 @@ def calibrate(
         "latency_ms": config.latency_ms,
         "seed": config.seed,
     }
-    if numels != wanted:
-        about["stopped"] = f"after {len(numels)} of {len(wanted)} sizes"
-    return Calibration(
-        collective=config.collective,
-        world=config.world,
-        numels=numels,
-        mbps=rates,
-        deviations=deviations,
-        codecs=codecs,
-        seconds=seconds,
-        about=about,
-    )
 
 
-def checked_links(
+def validate_links(
     mbps: Sequence[float], deviation: Sequence[float], latency_ms: float
 ) -> tuple[tuple[float, ...], tuple[float, ...]]:
     """Returns the rates and deviations, sorted; raises ValueError for a value that is out of range."""
     if not mbps or not all(0.0 < rate < float("inf") for rate in mbps):
         raise ValueError(f"calibrate: --mbps: expected rates above 0, got {list(mbps)}")
-    if not deviation or not all(0.0 <= each <= 3.0 for each in deviation):
+    if not deviation or not all(0.0 <= share <= 3.0 for share in deviation):
         raise ValueError(f"calibrate: --deviation: expected shares in [0, 3], got {list(deviation)}")
     if not 0.0 <= latency_ms < float("inf"):
         raise ValueError(f"calibrate: --latency-ms: expected at least 0, got {latency_ms}")
     return tuple(sorted(set(mbps))), tuple(sorted(set(deviation)))
 
 
-def trace_of(mbps: float, deviation: float, seed: int) -> Trace:
+def make_trace(mbps: float, deviation: float, seed: int) -> Trace:
     """Returns a link trace with mean rate `mbps` and relative standard deviation `deviation`."""
     if deviation == 0.0:
         return Trace(times_s=np.zeros(1), mbps=np.array([mbps]))
@@ -147,21 +167,22 @@ def trace_of(mbps: float, deviation: float, seed: int) -> Trace:
     return Trace(times_s=trace.times_s[:-1], mbps=trace.mbps * (mbps / trace.mbps.mean()))
 
 
-def _call_s(config: CalibrateConfig, codec: Codec, numel: int, speed: Speed, trace: Trace) -> float:
-    parts = plan(config.collective, codec, numel, config.world)
-    phases = max(1, parts.phases)
+def _simulate_call(config: CalibrateConfig, codec: Codec, numel: int, speed: Speed, trace: Trace) -> float:
+    """Returns the mean seconds of a call of the collective over `trace`, encoding and decoding included."""
+    call_plan = plan(config.collective, codec, numel, config.world)
+    latency_s = max(1, call_plan.phases) * config.latency_ms * 1e-3
     total_s = 0.0
-    for start_s in np.linspace(0.0, trace.period_s, _CALLS, endpoint=False).tolist():
-        wire_s = trace.finish_s(start_s, parts.bytes_sent) - start_s + phases * config.latency_ms * 1e-3
-        total_s += call_cost(parts, speed, wire_s).total_s
-    return total_s / _CALLS
+    for start_s in np.linspace(0.0, trace.period_s, _CALLS_PER_TRACE, endpoint=False).tolist():
+        wire_s = trace.finish_s(start_s, call_plan.bytes_sent) - start_s + latency_s
+        total_s += call_cost(call_plan, speed, wire_s).total_s
+    return total_s / _CALLS_PER_TRACE
 
 
 def print_best(calibration: Calibration) -> None:
-    """Prints the best codec of every link in a table for each size; none where not compressing is best."""
-    for i, numel in enumerate(calibration.numels):
+    """Prints one table per size with the fastest codec for every link; "none" means no compression."""
+    for numel, seconds in zip(calibration.numels, calibration.seconds, strict=True):
         call = f"{calibration.collective}, {sized(numel)} elements, {calibration.world} ranks"
-        cells = [[_cell(calibration, seconds) for seconds in row] for row in calibration.seconds[i]]
+        cells = [_format_row(calibration.codecs, rate_seconds) for rate_seconds in seconds]
         print_links(f"{call}: fastest codec, speed-up", calibration.mbps, calibration.deviations, cells)
 
 
@@ -174,10 +195,19 @@ def print_links(
     print_rows(columns, [[f"{rate:g}", *row] for rate, row in zip(mbps, cells, strict=True)])
 
 
-def _cell(calibration: Calibration, seconds: Any) -> str:
-    best = int(seconds.argmin())
-    none = next((c for c, each in enumerate(calibration.codecs) if isinstance(each, Uncompressed)), None)
-    codec = calibration.codecs[best]
-    alone = sum(each.name == codec.name for each in calibration.codecs) == 1
-    text = codec.name if alone else str(codec)
-    return text if none in (None, best) else f"{text}  {seconds[none] / seconds[best]:.1f}x"
+def _format_row(codecs: Sequence[Codec], seconds: NDArray[np.float64]) -> list[str]:
+    """Returns the fastest codec per deviation and its speed-up, from `seconds`, (deviations, codecs)."""
+    names = [codec.name for codec in codecs]
+    baseline_index = next(
+        (index for index, codec in enumerate(codecs) if isinstance(codec, Uncompressed)), None
+    )
+    cells = []
+    for seconds_by_codec in seconds:
+        best_index = int(seconds_by_codec.argmin())
+        codec = codecs[best_index]
+        # Its parameters are shown only if the name alone is ambiguous.
+        cell = codec.name if names.count(codec.name) == 1 else str(codec)
+        if baseline_index is not None and baseline_index != best_index:
+            cell += f"  {seconds_by_codec[baseline_index] / seconds_by_codec[best_index]:.1f}x"
+        cells.append(cell)
+    return cells

@@ -5,6 +5,12 @@
 for each recipe of dance.gan.algorithms.acgan.recipes, mean rate and deviation: rounds through a hub are
 simulated over a seeded synthetic trace, as in dance.cli.calibrate. Computing and codecs are timed here. All
 links have the rate of the row, unless that of the hub is given: it carries the messages of all D-Nodes.
+
+The hub, or G-Node, has the generator, and each D-Node has images and a discriminator. In a round the hub
+sends generated images ("image") and receives their gradients ("feedback"). Once per period of rounds, the
+discriminators' weights go to the hub and back ("gossip"). A recipe is that period and a codec per kind of
+message. `ROUNDS` has the rounds that each recipe needs to reach the target quality, relative to the first
+recipe, which does not compress. A trace is a link's rate over time.
 """
 
 from __future__ import annotations
@@ -14,13 +20,15 @@ import time
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from datetime import date
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 import numpy as np
+from numpy.typing import NDArray
 
 import dance
 from dance.bandwidth import Trace
-from dance.cli.calibrate import checked_links, print_links, trace_of
+from dance.base.threads import torch_threads
+from dance.cli.calibrate import make_trace, print_links, validate_links
 from dance.codecs.speed import measure_speed
 from dance.data import load
 from dance.gan.config import RunConfig
@@ -29,8 +37,8 @@ from dance.gan.config.validation import validate
 if TYPE_CHECKING:  # they import torch, which --help does not need
     from dance.gan.algorithms.acgan.recipes import Recipe, RecipeTable
 
-_STARTS = 20  # evenly spaced times on a trace at which simulated rounds start
-_TIMED = 8  # timed rounds; their median is the compute time
+_NUM_START_TIMES = 20  # evenly spaced times on a trace at which simulated rounds start
+_NUM_TIMED_ROUNDS = 8  # timed rounds; their median is the compute time
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -63,13 +71,14 @@ class Load(NamedTuple):
 def calibrate_gan(
     config: CalibrateGanConfig, on_step: Callable[[str, int, int], None] = lambda text, done, total: None
 ) -> RecipeTable:
-    """Measures and computes; ``on_step`` gets the current step, the number of steps done and their total.
+    """Returns the time to the target for every rate, deviation and recipe.
 
+    ``on_step`` gets the description of the current step, the number of steps done and their total.
     Raises ValueError for invalid settings.
     """
     from dance.gan.algorithms.acgan.recipes import ROUNDS, RecipeTable
 
-    rates, deviations = checked_links(config.mbps, config.deviation, config.latency_ms)
+    rates, deviations = validate_links(config.mbps, config.deviation, config.latency_ms)
     if config.hub_mbps is not None and not 0.0 < config.hub_mbps < float("inf"):
         raise ValueError(f"calibrate: --hub-mbps: expected a rate above 0, got {config.hub_mbps}")
     if config.compute_ms is not None and not 0.0 <= config.compute_ms < float("inf"):
@@ -77,45 +86,50 @@ def calibrate_gan(
     run = config.run
     validate(run)
     recipes = tuple(ROUNDS)
-    total = 1 + len(recipes) + len(rates)
+    num_steps = 1 + len(recipes) + len(rates)
     shape = tuple(load(run.data).images.shape[1:])
-    on_step("timing a round", 0, total)
-    compute_s, theta_numel = _round_s(run, shape)
+
+    on_step("timing a round", 0, num_steps)
+    compute_s, discriminator_numel = _time_round(run, shape)
     if config.compute_ms is not None:
         compute_s = config.compute_ms / 1e3
-    loads = []
-    for done, recipe in enumerate(recipes, 1):
-        on_step(f"measuring {recipe}", done, total)
-        loads.append(_loads(recipe, run, shape, theta_numel))
+
+    loads_by_recipe = {}
+    for step, recipe in enumerate(recipes, 1):
+        on_step(f"measuring {recipe}", step, num_steps)
+        loads_by_recipe[recipe] = _measure_loads(recipe, run, shape, discriminator_numel)
+
     seconds = np.empty((len(rates), len(deviations), len(recipes)))
-    for i, rate in enumerate(rates):
-        on_step(f"simulating {rate:g} Mbit/s", 1 + len(recipes) + i, total)
-        for j, deviation in enumerate(deviations):
-            trace = trace_of(rate, deviation, run.seed)
-            for r, recipe in enumerate(recipes):
-                seconds[i, j, r] = ROUNDS[recipe] * mean_round_s(
+    for rate_index, rate in enumerate(rates):
+        on_step(f"simulating {rate:g} Mbit/s", 1 + len(recipes) + rate_index, num_steps)
+        for deviation_index, deviation in enumerate(deviations):
+            trace = make_trace(rate, deviation, run.seed)
+            for recipe_index, recipe in enumerate(recipes):
+                round_s = mean_round_s(
                     recipe.period,
-                    loads[r],
+                    loads_by_recipe[recipe],
                     trace,
                     compute_s=compute_s,
                     latency_s=config.latency_ms / 1e3,
                     d_nodes=run.d_nodes,
                     hub_mbps=config.hub_mbps,
                 )
-    on_step("done", total, total)
-    about = {
+                seconds[rate_index, deviation_index, recipe_index] = ROUNDS[recipe] * round_s
+    on_step("done", num_steps, num_steps)
+
+    metadata = {
         "made_on": date.today().isoformat(),
         "dance": dance.info()["version"],
         "data": run.data,
         "d_nodes": run.d_nodes,
         "batch_size": run.batch_size,
-        "discriminator": theta_numel,
+        "discriminator": discriminator_numel,
         "hub_mbps": config.hub_mbps,
         "latency_ms": config.latency_ms,
         "compute_ms": round(1e3 * compute_s, 3),
         "seconds": "to the target, in units of rounds of uncompressed messages",
     }
-    return RecipeTable(mbps=rates, deviations=deviations, recipes=recipes, seconds=seconds, about=about)
+    return RecipeTable(mbps=rates, deviations=deviations, recipes=recipes, seconds=seconds, about=metadata)
 
 
 def mean_round_s(
@@ -128,25 +142,36 @@ def mean_round_s(
     d_nodes: int,
     hub_mbps: float | None = None,
 ) -> float:
-    """Returns the mean seconds of a round over ``trace``, the hub's link too unless ``hub_mbps`` is given."""
-    starts = np.linspace(0.0, trace.period_s, _STARTS, endpoint=False) if len(trace.mbps) > 1 else np.zeros(1)
+    """Simulates periods of rounds from several start times, and returns the mean seconds per round.
+
+    Every D-Node's link follows ``trace``, and so does the hub's unless ``hub_mbps`` is given.
+    """
+    start_times = [0.0]  # One is enough for a constant rate.
+    if len(trace.mbps) > 1:
+        start_times = np.linspace(0.0, trace.period_s, _NUM_START_TIMES, endpoint=False).tolist()
     total_s = 0.0
-    for start_s in starts.tolist():
-        at_s = start_s
-        for r in range(period):
-            at_s += compute_s
-            gossips = ("gossip", "gossip") if r == period - 1 else ()
-            for num_bytes, code_s in (loads[kind] for kind in ("image", *gossips, "feedback")):
+    for start_s in start_times:
+        now_s = start_s
+        for round_index in range(period):
+            now_s += compute_s
+            is_gossip_round = round_index == period - 1
+            kinds = ["image", "gossip", "gossip", "feedback"] if is_gossip_round else ["image", "feedback"]
+            for kind in kinds:
+                num_bytes = loads[kind].num_bytes
                 if hub_mbps is None:
-                    at_s = trace.finish_s(at_s, d_nodes * num_bytes)
+                    now_s = trace.finish_s(now_s, d_nodes * num_bytes)
                 else:
-                    at_s = max(trace.finish_s(at_s, num_bytes), at_s + d_nodes * num_bytes * 8e-6 / hub_mbps)
-                at_s += latency_s + code_s
-        total_s += (at_s - start_s) / period
-    return total_s / len(starts)
+                    hub_megabits = d_nodes * num_bytes * 8e-6
+                    now_s = max(trace.finish_s(now_s, num_bytes), now_s + hub_megabits / hub_mbps)
+                now_s += latency_s + loads[kind].code_s
+        total_s += (now_s - start_s) / period
+    return total_s / len(start_times)
 
 
-def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: int) -> dict[str, Load]:
+def _measure_loads(
+    recipe: Recipe, run: RunConfig, shape: tuple[int, ...], discriminator_numel: int
+) -> dict[str, Load]:
+    """Returns the size and the measured coding time of each kind of message, for images of `shape`."""
     from dance.gan.algorithms.acgan.controller import recipe_codec
     from dance.gan.algorithms.acgan.recipes import KINDS
 
@@ -154,7 +179,7 @@ def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: 
     loads = {}
     for kind in KINDS:
         codec = recipe_codec(recipe, kind, image_numel)
-        numel = theta_numel if kind == "gossip" else run.batch_size * image_numel
+        numel = discriminator_numel if kind == "gossip" else run.batch_size * image_numel
         speed = measure_speed(codec, feedback=kind == "gossip", numel=numel)
         # The hub encodes or decodes the messages of all D-Nodes, and each D-Node only its own.
         code_s = numel * (speed.encode_s + speed.decode_s) * (run.d_nodes + 1) / 2
@@ -162,32 +187,31 @@ def _loads(recipe: Recipe, run: RunConfig, shape: tuple[int, ...], theta_numel: 
     return loads
 
 
-def _round_s(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
+def _time_round(run: RunConfig, shape: tuple[int, ...]) -> tuple[float, int]:
     """Returns the median compute time of a round, and the number of the discriminator's parameters.
 
     It times the G-Node's forward and backward pass for all D-Nodes, and one D-Node's steps and feedback.
     """
     import torch
 
-    from dance.base.threads import torch_threads
     from dance.gan.nodes.node import Batches, build_discriminator, build_generator
 
     with torch_threads(run.threads):
         images = torch.zeros((run.batch_size, *shape))
-        g = build_generator(run, shape, 0)
+        generator = build_generator(run, shape, 0)
         batches = Batches(images=images, size=run.batch_size, seed=run.seed, node=1)
-        d = build_discriminator(run, run.d_optimizer or "block-adam", batches)
-        d_ids = range(1, 1 + run.d_nodes)
+        discriminator = build_discriminator(run, run.d_optimizer or "block-adam", batches)
+        d_node_ids = range(1, 1 + run.d_nodes)
         times = []
-        for r in range(_TIMED):
-            began = time.perf_counter()
-            fakes = g.generate(r, d_ids)
-            d.local_update(r, fakes[1])
-            d.optimizer.end_round()
-            feedback = d.feedback(fakes[1])
-            g.step_from_feedback(dict.fromkeys(d_ids, feedback), run.d_nodes * run.batch_size)
-            times.append(time.perf_counter() - began)
-        return float(np.median(times)), d.net.theta.numel()
+        for round_index in range(_NUM_TIMED_ROUNDS):
+            start_s = time.perf_counter()
+            fakes = generator.generate(round_index, d_node_ids)
+            discriminator.local_update(round_index, fakes[1])
+            discriminator.optimizer.end_round()
+            feedback = discriminator.feedback(fakes[1])
+            generator.step_from_feedback(dict.fromkeys(d_node_ids, feedback), run.d_nodes * run.batch_size)
+            times.append(time.perf_counter() - start_s)
+        return float(np.median(times)), discriminator.net.theta.numel()
 
 
 def print_recipes(table: RecipeTable) -> None:
@@ -196,15 +220,20 @@ def print_recipes(table: RecipeTable) -> None:
         f"{table.about['data']}, {table.about['d_nodes']} D-Nodes: the recipe that reaches the target first "
         "(gossip, its period, images, feedback), speed-up over no compression"
     )
-    print_links(
-        title, table.mbps, table.deviations, [[_cell(table, s) for s in row] for row in table.seconds]
-    )
+    cells = [_format_row(table, rate_seconds) for rate_seconds in table.seconds]
+    print_links(title, table.mbps, table.deviations, cells)
 
 
-def _cell(table: RecipeTable, seconds: Any) -> str:
-    best = int(seconds.argmin())
-    recipe = table.recipes[best]
-    gossip, image, feedback = (
-        text.partition(":")[0] for text in (recipe.gossip, recipe.image, recipe.feedback)
-    )
-    return f"{gossip}/{recipe.period} {image} {feedback}  {seconds[0] / seconds[best]:.1f}x"
+def _format_row(table: RecipeTable, seconds: NDArray[np.float64]) -> list[str]:
+    """Returns the fastest recipe per deviation and its speed-up, from `seconds`, (deviations, recipes)."""
+    cells = []
+    for seconds_by_recipe in seconds:
+        best_index = int(seconds_by_recipe.argmin())
+        recipe = table.recipes[best_index]
+        gossip, _, _ = recipe.gossip.partition(":")  # the codec's name, without its parameters
+        image, _, _ = recipe.image.partition(":")
+        feedback, _, _ = recipe.feedback.partition(":")
+        uncompressed_s = seconds_by_recipe[0]
+        speedup = uncompressed_s / seconds_by_recipe[best_index]
+        cells.append(f"{gossip}/{recipe.period} {image} {feedback}  {speedup:.1f}x")
+    return cells

@@ -1,33 +1,28 @@
-"""The command line: `dance info|bench|codecs|train|compare|data|...`; a command imports what it needs."""
+"""The entry point of the `dance` command: the table of its subcommands, and the reporting of errors.
+
+Subcommands import what they need only when they run, so that `--help` is fast and works without torch.
+"""
 
 from __future__ import annotations
 
 import os
 import sys
 import time
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import redirect_stdout, suppress
+from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import partial
 from typing import Any, Literal
 
-from dance.base.launch import INTERRUPTED as _INTERRUPTED
-from dance.base.launch import interruptible
+from dance.base.launch import INTERRUPTED, interruptible
 from dance.base.site_names import named
 from dance.base.write_text import print_anything, visible
 from dance.cli import evaluate, gans, measuring, patches, run, sites
-from dance.cli.flags import did_you_mean
-from dance.cli.parsing import joined, parse
+from dance.cli.dispatch import EXIT_BAD_ARGUMENTS, EXIT_FAILURE, Command, NoConfig, dispatch
+from dance.cli.parsing import merge_repeats, parse
 from dance.errors import DanceError, remedy
 
-_FIRST_PRINTS_S = 5.0
-_ALIASES = {"offline": "by-hand"}  # they work, but no help lists them
+_WAIT_FOR_FIRST_RANK_S = 5.0
 _LAUNCHER_FLAGS = ("--local_rank=", "--local-rank=")  # deepspeed and torch.distributed.launch put them first
-_EXAMPLES = """
-examples:
-  dance info
-  dance bench --codec int8 sign --numel 1Mi
-  dance train --rounds 200 --d-nodes 4 --out runs/first"""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
@@ -36,36 +31,38 @@ def main(arguments: Sequence[str] | None = None) -> int:
     Errors are one line on stderr; DANCE_TRACEBACK=1 shows where they were raised.
     """
     words = list(sys.argv[1:] if arguments is None else arguments)
-    print_anything()
+    print_anything()  # escapes characters that the terminal cannot encode, instead of raising
     try:
         with interruptible():
             return _run_command(words)
     except KeyboardInterrupt:
-        return _fail("stopped by Ctrl-C", _INTERRUPTED)
-    except BrokenPipeError:  # `dance info | head -1`
+        return _fail("stopped by Ctrl-C", INTERRUPTED)
+    except BrokenPipeError:  # as in `dance info | head -1`; the flush at exit must not fail again
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        return 1
+        return EXIT_FAILURE
     except DanceError as error:
-        return _fail(str(error), 1)
+        return _fail(str(error), EXIT_FAILURE)
     except ValueError as error:
         # Under torchrun all processes of a machine find the same error in the same arguments. The first
         # prints it and torchrun stops the others; one that is still running then has a different error.
-        if os.environ.get("LOCAL_RANK", _rank()) not in (None, "0") and not _shows_traceback():
-            time.sleep(_FIRST_PRINTS_S)
-        return _fail(str(error), 2)
+        local_rank = os.environ.get("LOCAL_RANK", os.environ.get("RANK", "0"))
+        if local_rank != "0" and not _shows_traceback():
+            time.sleep(_WAIT_FOR_FIRST_RANK_S)
+        return _fail(str(error), EXIT_BAD_ARGUMENTS)
     except ImportError as error:
-        return _fail(remedy("this command", error) or str(error), 1)
+        return _fail(remedy("this command", error) or str(error), EXIT_FAILURE)
     except OSError as error:
-        place = f"{error.filename}: " if error.filename else ""
-        return _fail(f"{place}{error.strerror or error}", 1)
+        prefix = f"{error.filename}: " if error.filename else ""
+        return _fail(f"{prefix}{error.strerror or error}", EXIT_FAILURE)
 
 
 def _run_command(words: list[str]) -> int:
-    if words[1:2] == ["run"] and words[0].startswith(_LAUNCHER_FLAGS):
-        run.run(words[2:], launcher_flags=words[:1])
-    if words[:1] not in (["run"], ["join"]):  # a user's program gets its arguments as they are
-        words = [_expand_home(word) for word in words]
-    return _dispatch("dance", COMMANDS, words)
+    match words:
+        case [launcher_flag, "run", *arguments] if launcher_flag.startswith(_LAUNCHER_FLAGS):
+            run.run(arguments, launcher_flags=[launcher_flag])  # replaces this process
+        case ["run" | "join", *_]:  # A user's program gets its arguments as they are.
+            return dispatch("dance", COMMANDS, words)
+    return dispatch("dance", COMMANDS, [_expand_home(word) for word in words])
 
 
 def _expand_home(word: str) -> str:
@@ -78,127 +75,44 @@ def _expand_home(word: str) -> str:
     return word
 
 
-def _fail(text: str, code: int) -> int:
+def _fail(message: str, exit_code: int) -> int:
+    """Prints the error that is being handled and returns `exit_code`; with DANCE_TRACEBACK it re-raises."""
     if _shows_traceback():
-        raise  # only called while an exception is handled
-    node = "" if _rank() is None else f" node {_rank()}:"
-    with suppress(OSError):  # the terminal may have been closed
-        print(visible(named(f"dance:{node} {text}"), lines=True), file=sys.stderr)
-    return code
+        raise
+    rank = os.environ.get("RANK")
+    if rank is not None:
+        message = f"node {rank}: {message}"
+    message = named(f"dance: {message}")  # adds the names of sites to the numbers of nodes
+    with suppress(OSError):  # The terminal may have been closed.
+        print(visible(message, lines=True), file=sys.stderr)
+    return exit_code
 
 
 def _shows_traceback() -> bool:
     return os.environ.get("DANCE_TRACEBACK", "") not in ("", "0")
 
 
-def _rank() -> str | None:
-    return os.environ.get("RANK")
-
-
-@dataclass(frozen=True, kw_only=True)
-class Command:
-    """A subcommand: its summary and heading in the help, and the function that takes its arguments."""
-
-    summary: str
-    run: Callable[[list[str]], int]
-    purpose: str = "commands"
-
-
-def _dispatch(program: str, commands: Mapping[str, Command], arguments: list[str]) -> int:
-    if not arguments:
-        with redirect_stdout(sys.stderr):
-            _print_commands(program, commands)
-        return 2
-    word, *rest = arguments
-    if word == "help" and rest:  # `dance help train`
-        word, rest = rest[0], [*rest[1:], "--help"]
-    if word in ("-h", "--help", "help"):
-        _print_commands(program, commands)
-        return 0
-    if word in ("-V", "--version") and program == "dance":
-        import dance
-
-        print(f"dance {dance.__version__}")
-        return 0
-    command = commands.get(word) or commands.get(_ALIASES.get(word, ""))
-    if command is None:
-        kind, known = "command", [*commands]
-        if word.startswith("-"):
-            kind, known = "option", ["--help", "--version"] if program == "dance" else ["--help"]
-        hint = did_you_mean(word, known)
-        raise ValueError(f"unknown {kind} {word!r}; {hint}{program} knows: {', '.join(known)}")
-    return command.run(rest)
-
-
-def _print_commands(program: str, commands: Mapping[str, Command]) -> None:
-    print(f"usage: {program} COMMAND [OPTIONS]\n")
-    if program == "dance":
-        print("Compressed communication for PyTorch training, and GANs trained across sites.\n")
-    for purpose in dict.fromkeys(command.purpose for command in commands.values()):
-        print(f"{purpose}:")
-        for name, command in commands.items():
-            if command.purpose == purpose:
-                print(f"  {name:<12}{command.summary}")
-        print()
-    print(f"`{program} COMMAND --help` lists the options of a command.")
-    if program == "dance":
-        print(_EXAMPLES)
-
-
-def _race(arguments: list[str]) -> int:
+def _run_race(arguments: list[str]) -> int:
     from dance.cli import race
 
-    arguments = joined(arguments, ("--only", "--add"))
+    arguments = merge_repeats(arguments, ("--only", "--add"))
     config = parse(race.RaceConfig, "dance race", race.DESCRIPTION, arguments)
-    for settings in race.races(config):
-        race.print_table(settings, race.race(settings))
+    for race_config in race.plan_races(config):
+        results = race.run_race(race_config)
+        race.print_table(race_config, results)
     return 0
 
 
-def _by_hand(arguments: list[str]) -> int:
+def _run_by_hand(arguments: list[str]) -> int:
     from dance.cli import by_hand
 
-    commands = {word: Command(summary=text, run=run) for word, (text, run, _) in by_hand.COMMANDS.items()}
-    return _dispatch("dance by-hand", commands, arguments)
+    return dispatch("dance by-hand", by_hand.COMMANDS, arguments)
 
 
-@dataclass(frozen=True, kw_only=True)
-class NoConfig:
-    """Flags of a command that has none."""
+def _run_data(arguments: list[str]) -> int:
+    from dance.cli import data
 
-
-def _data_list(arguments: list[str]) -> int:
-    parse(NoConfig, "dance data list", "List the built-in data sets and their folders.", arguments)
-    from dance.data import available
-
-    for entry in available():
-        print(f"{entry.name:<15}{entry.title}")
-        place = (
-            entry.folder if entry.folder is not None else f"not downloaded; `dance data fetch {entry.name}`"
-        )
-        print(f"{'':<15}{place}")
-    print("\nYour own data: --data PATH of a folder of images (sub-folders are classes) or a file of arrays")
-    print("(.npz, .npy, .pt ...); docs/data.md has all forms. --partition folders: one folder per node.")
-    return 0
-
-
-@dataclass(frozen=True, kw_only=True)
-class FetchConfig:
-    name: str
-    """mnist, fashion-mnist or cifar10"""
-
-
-def _data_fetch(arguments: list[str]) -> int:
-    description = """Download a data set into $DANCE_DATA/NAME or the cache folder, and verify its SHA-256.
-An interrupted download is resumed.
-
-example:
-  dance data fetch fashion-mnist"""
-    config = parse(FetchConfig, "dance data fetch", description, arguments)
-    from dance.data import fetch
-
-    print(f"{config.name} is in {fetch(config.name)}")
-    return 0
+    return dispatch("dance data", data.COMMANDS, arguments)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -207,7 +121,7 @@ class CompletionConfig:
     """Shell to print the script for."""
 
 
-def _completion(arguments: list[str]) -> int:
+def _print_completion(arguments: list[str]) -> int:
     description = """Print a shell completion script for commands, flags and their values.
 
 examples:
@@ -216,12 +130,23 @@ examples:
   dance completion zsh > "${fpath[1]}/_dance"
   dance completion fish > ~/.config/fish/completions/dance.fish"""
     config = parse(CompletionConfig, "dance completion", description, arguments)
-    from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, spent
-    from dance.cli.completion import completion
+    from dance.cli import by_hand, data
+    from dance.cli.completion import build_script
+
+    summaries = {name: command.summary for name, command in COMMANDS.items()}
+    summaries |= {f"data {name}": command.summary for name, command in data.COMMANDS.items()}
+    summaries |= {f"by-hand {name}": command.summary for name, command in by_hand.COMMANDS.items()}
+    print(build_script(config.shell, _collect_config_classes(), summaries))
+    return 0
+
+
+def _collect_config_classes() -> dict[str, type[Any]]:
+    """Returns the dataclass that defines the flags of each command, for shell completion."""
+    from dance.cli import bench, by_hand, calibrate, calibrate_gan, codecs, data
     from dance.cli.race import RaceConfig
     from dance.gan.compare import command
 
-    kinds: dict[str, type[Any]] = {
+    return {
         "info": measuring.InfoConfig,
         "bench": bench.BenchConfig,
         "codecs": codecs.CodecsConfig,
@@ -240,66 +165,47 @@ examples:
         "race": RaceConfig,
         "data": NoConfig,
         "data list": NoConfig,
-        "data fetch": FetchConfig,
-        "data spent": spent.SpentConfig,
+        "data fetch": data.FetchConfig,
+        "data spent": data.SpentConfig,
         "completion": CompletionConfig,
+        "by-hand summary": by_hand.SummaryConfig,
+        "by-hand plan": by_hand.PlanConfig,
+        "by-hand train": by_hand.TrainConfig,
+        "by-hand gaussians": by_hand.GaussiansConfig,
+        "by-hand private": by_hand.PrivateConfig,
+        "by-hand join": by_hand.JoinConfig,
+        "by-hand show": by_hand.ShowConfig,
     }
-    summaries = {word: entry.summary for word, entry in COMMANDS.items()}
-    summaries |= {f"data {word}": entry.summary for word, entry in _DATA_COMMANDS.items()}
-    for word, (text, _, kind) in by_hand.COMMANDS.items():
-        summaries[f"by-hand {word}"], kinds[f"by-hand {word}"] = text, kind
-    print(completion(config.shell, kinds, summaries))
-    return 0
 
 
-def _data_spent(arguments: list[str]) -> int:
-    from dance.cli.spent import spent
+# The headings of `dance --help`.
+_GANS = "train image generators where the images are"
+_PROGRAMS = "compress any torch.distributed program"
+_CODECS = "choose a codec or a training method"
+_SITES = "connect sites behind NAT"
+_CHECKPOINTS = "send checkpoints"
+_SETUP = "set up"
 
-    return spent(arguments)
-
-
-_DATA_COMMANDS = {
-    "list": Command(summary="list the built-in data sets and their folders", run=_data_list),
-    "fetch": Command(summary="download mnist, fashion-mnist or cifar10", run=_data_fetch),
-    "spent": Command(summary="show or limit the privacy budget of images", run=_data_spent),
-}
-
-_BY_PURPOSE: dict[str, dict[str, tuple[str, Callable[[list[str]], int]]]] = {
-    "train image generators where the images are": {
-        "train": ("train an image generator across nodes or sites", gans.train),
-        "by-hand": ("train offline, by exchanging files", _by_hand),
-        "sample": ("generate images with a trained generator", gans.sample),
-        "evaluate": ("score generators by DINOv2, and test for copies", evaluate.evaluate),
-        "compare": ("train several algorithms and compare their results", gans.compare),
-        "data": (
-            "list or download data sets; show privacy budgets",
-            partial(_dispatch, "dance data", _DATA_COMMANDS),
-        ),
-    },
-    "compress any torch.distributed program": {
-        "run": ("run any command with compressed collectives", run.run),
-    },
-    "choose a codec or a training method": {
-        "codecs": ("compare the size and error of codecs, also on your tensors", measuring.codecs),
-        "bench": ("benchmark the codecs on this machine", measuring.bench),
-        "calibrate": ("find the best codec for each bandwidth on this machine", measuring.calibrate),
-        "race": ("simulate training strategies over a slow link", _race),
-    },
-    "connect sites behind NAT": {
-        "invite": ("write invitations for a hub and its sites", sites.invite),
-        "join": ("run a torch.distributed program with an invitation", sites.join),
-    },
-    "send checkpoints": {
-        "diff": ("write a lossless patch between two checkpoints", patches.diff),
-        "patch": ("restore a checkpoint from an older one and a patch", patches.patch),
-    },
-    "set up": {
-        "info": ("show the version, CPU features and GPU support", measuring.info),
-        "completion": ("complete commands and flags in your shell", _completion),
-    },
-}
 COMMANDS = {
-    word: Command(summary=summary, run=run, purpose=purpose)
-    for purpose, commands in _BY_PURPOSE.items()
-    for word, (summary, run) in commands.items()
+    "train": Command("train an image generator across nodes or sites", gans.train, _GANS),
+    "by-hand": Command("train offline, by exchanging files", _run_by_hand, _GANS),
+    "sample": Command("generate images with a trained generator", gans.sample, _GANS),
+    "evaluate": Command("score generators by DINOv2, and test for copies", evaluate.evaluate, _GANS),
+    "compare": Command("train several algorithms and compare their results", gans.compare, _GANS),
+    "data": Command("list or download data sets; show privacy budgets", _run_data, _GANS),
+    "run": Command("run any command with compressed collectives", run.run, _PROGRAMS),
+    "codecs": Command(
+        "compare the size and error of codecs, also on your tensors", measuring.compare_codecs, _CODECS
+    ),
+    "bench": Command("benchmark the codecs on this machine", measuring.run_bench, _CODECS),
+    "calibrate": Command(
+        "find the best codec for each bandwidth on this machine", measuring.run_calibration, _CODECS
+    ),
+    "race": Command("simulate training strategies over a slow link", _run_race, _CODECS),
+    "invite": Command("write invitations for a hub and its sites", sites.invite, _SITES),
+    "join": Command("run a torch.distributed program with an invitation", sites.join, _SITES),
+    "diff": Command("write a lossless patch between two checkpoints", patches.diff, _CHECKPOINTS),
+    "patch": Command("restore a checkpoint from an older one and a patch", patches.patch, _CHECKPOINTS),
+    "info": Command("show the version, CPU features and GPU support", measuring.show_info, _SETUP),
+    "completion": Command("complete commands and flags in your shell", _print_completion, _SETUP),
 }

@@ -9,14 +9,14 @@ from typing import Any, get_args
 import shtab
 
 from dance.cli.flags import Flag, add_flag
-from dance.cli.help import UNEXPLAINED, by_heading, explained
+from dance.cli.help import UNEXPLAINED, describe_flag, group_by_heading
 from dance.codecs import CODECS
 from dance.data.sources import SOURCES, names
 from dance.gan.config.specs import CODEC_KINDS, Algorithm
 
 # The values of flags whose type does not list them.
 _CODECS = ["auto", *(codec.name for codec in CODECS)]
-_VALUES = {
+_CHOICES_BY_FIELD = {
     "codec": _CODECS,
     "codecs": [f"{kind}={codec}" for kind in CODEC_KINDS for codec in _CODECS],
     "methods": list(get_args(Algorithm)),
@@ -35,34 +35,40 @@ _NAMES_OR_FILES = {
 }
 
 
-def completion(shell: str, kinds: Mapping[str, type[Any]], summaries: Mapping[str, str]) -> str:
-    """Returns the completion script for bash, fish, tcsh or zsh: commands, flags and their values.
+def build_script(shell: str, config_classes: Mapping[str, type[Any]], summaries: Mapping[str, str]) -> str:
+    """Returns the completion script for bash, fish, tcsh or zsh, which shtab writes from argparse parsers.
 
-    kinds: for each command, for example "data fetch", the dataclass that its arguments fill.
+    `config_classes` has the dataclass of each command's flags; "data" must come before "data fetch".
     """
     root = ArgumentParser("dance")
     root.add_argument("--version", action="store_true")
-    groups = {"": root.add_subparsers()}
-    for name, kind in kinds.items():
-        group, _, word = name.rpartition(" ")
-        parser = groups[group].add_parser(word, help=summaries.get(name, word))
-        for heading, flags in by_heading(kind).items():
-            for flag in () if heading in UNEXPLAINED else flags:
-                _add(parser, flag)
-        if any(other.startswith(f"{name} ") for other in kinds):
-            groups[name] = parser.add_subparsers()
-    # Without other candidates (`dance compare runs/<Tab>`) bash completes file names.
+    subparsers = {"": root.add_subparsers()}
+    for command, config_class in config_classes.items():
+        parent, _, word = command.rpartition(" ")
+        parser = subparsers[parent].add_parser(word, help=summaries.get(command, word))
+        for heading, flags in group_by_heading(config_class).items():
+            if heading in UNEXPLAINED:  # flags of earlier versions, or without effect
+                continue
+            for flag in flags:
+                _add_completion(parser, flag)
+        has_subcommands = any(name.startswith(f"{command} ") for name in config_classes)
+        if has_subcommands:
+            subparsers[command] = parser.add_subparsers()
     script: str = shtab.complete(root, shell)
+    # With -o default, bash completes file names if there is no other candidate (`dance compare runs/<Tab>`).
     return script.replace("\ncomplete ", "\ncomplete -o default ")
 
 
-def _add(parser: ArgumentParser, flag: Flag) -> None:
-    """Adds `flag` with the first sentence of its text, and the values that shtab offers for it."""
-    action = add_flag(parser, flag, explained(flag).partition(". ")[0].removesuffix("."))
+def _add_completion(parser: ArgumentParser, flag: Flag) -> None:
+    """Adds `flag` with the first sentence of its help, and the values that shtab offers for it."""
+    first_sentence, _, _ = describe_flag(flag).partition(". ")
+    action = add_flag(parser, flag, first_sentence.removesuffix("."))
     if flag.hint is bool:
         return
-    action.choices = _VALUES.get(flag.field.name, flag.choices or None)
+    choices = _CHOICES_BY_FIELD.get(flag.field.name, flag.choices)
+    if choices:
+        action.choices = choices
     if flag.field.name == "data":
         action.complete = _NAMES_OR_FILES  # type: ignore[attr-defined]
-    elif flag.element is str and not action.choices:
-        action.complete = shtab.FILE  # type: ignore[attr-defined]  # most strings are paths
+    elif flag.element_type is str and not choices:
+        action.complete = shtab.FILE  # type: ignore[attr-defined]  # Most strings are paths.

@@ -1,4 +1,7 @@
-"""The command `dance evaluate`, and the same evaluation at the end of `dance train --judge`."""
+"""The command `dance evaluate`, and the same evaluation at the end of `dance train --judge`.
+
+`dance.gan.output.judging` computes the scores. It is imported late, so that `--help` does not load torch.
+"""
 
 from __future__ import annotations
 
@@ -60,43 +63,45 @@ examples:
     from dance.gan.output import judging
     from dance.gan.output.report import write_file
 
-    options = (
-        "count",
-        "side",
-        "seed",
-        "image_size",
-        "image_fit",
-        "image_range",
-        "data_range",
-        "network",
-        "device",
+    evaluation = judging.evaluate(
+        config.runs,
+        config.data,
+        count=config.count,
+        side=config.side,
+        seed=config.seed,
+        image_size=config.image_size,
+        image_fit=config.image_fit,
+        image_range=config.image_range,
+        data_range=config.data_range,
+        network=config.network,
+        device=config.device,
     )
-    judged = judging.evaluate(config.runs, config.data, **{name: getattr(config, name) for name in options})
     if config.json:
-        print(json.dumps(judged.to_json(), indent=2))
+        print(json.dumps(evaluation.to_json(), indent=2))
     else:
-        _print_table(judged)
+        _print_table(evaluation)
     if config.sheet is not None:
-        write_file(Path(config.sheet), judged.sheet())
+        write_file(Path(config.sheet), evaluation.sheet())
     return 0
 
 
-def after_training(folder: Path, device: str) -> None:
+def evaluate_finished_run(folder: Path, device: str) -> None:
     """Prints the evaluation of a finished run, and keeps it in the run's folder unless the run is private."""
     from dance.gan.output import judging
     from dance.gan.output.report import EVALUATION, write_file
 
     print()
-    judged = judging.evaluate(folder, device=device)
-    _print_table(judged)
-    if not judged.private:
-        write_file(folder / EVALUATION, (json.dumps(judged.to_json(), indent=2) + "\n").encode())
+    evaluation = judging.evaluate(folder, device=device)
+    _print_table(evaluation)
+    if not evaluation.private:
+        write_file(folder / EVALUATION, (json.dumps(evaluation.to_json(), indent=2) + "\n").encode())
 
 
-def _print_table(judged: Judged) -> None:
+def _print_table(evaluation: Judged) -> None:
+    """Prints the scores of the real images and of each generator, one per row, and then any notes."""
     title = "{network} at {side} pixels, against {count:,} real images of {data}"
-    print(visible(title.format(**judged.settings)))
-    rows = [("real images", judged.real), *judged.rows.items()]
-    print_rows(("", *judged.real.COLUMNS), ([name, *row.cells()] for name, row in rows))
-    for note in judged.notes:
+    print(visible(title.format(**evaluation.settings)))
+    rows = [("real images", evaluation.real), *evaluation.rows.items()]
+    print_rows(("", *evaluation.real.COLUMNS), ([name, *row.cells()] for name, row in rows))
+    for note in evaluation.notes:
         print(visible(f"note: {note}"))

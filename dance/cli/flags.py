@@ -1,4 +1,8 @@
-"""The flags of a command, read from its dataclass, and how they are added to an argparse parser."""
+"""Reads the flags of a command from its dataclass, and adds them to an argparse parser.
+
+Every field is a flag: `d_nodes: int = 4` becomes --d-nodes, a field without a default is positional, and the
+string below a field is its help. argparse only collects the words of a flag; `Flag.parse` converts them.
+"""
 
 from __future__ import annotations
 
@@ -8,14 +12,14 @@ import inspect
 from argparse import SUPPRESS, Action, ArgumentTypeError, _ActionsContainer
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import MISSING, Field, dataclass, fields, is_dataclass
-from functools import cache
+from functools import cache, partial
 from itertools import pairwise
 from typing import Any, Literal, get_args, get_origin, get_type_hints
 
 _ALIASES = {"methods": ["--algorithms"], "number": ["-n"]}
 _METAVARS = {"codec": "CODEC", "codecs": "KIND=CODEC", "methods": "METHOD"}
 _METAVARS |= dict.fromkeys(("sums", "pairs", "copies"), "CODEC")
-_NUMBERS = {int: "a whole number", float: "a number"}
+_TYPE_DESCRIPTIONS = {int: "a whole number", float: "a number"}
 
 
 @dataclass(frozen=True)
@@ -23,13 +27,13 @@ class Flag:
     """A field of the dataclass `owner` that the command line can set.
 
     Attributes:
-        path: Its name, after those of the fields that contain it: acgan.period. A RunConfig adds none.
-        hint: Its type, without None.
-        optional: Whether it may be None, which is written as None.
+        path: Its name, after those of the fields that contain it, as in acgan.period. `run` is omitted.
+        hint: Its type annotation, without None.
+        optional: Whether it accepts the word None.
     """
 
     path: str
-    owner: Any
+    owner: type
     field: Field[Any]
     hint: Any
     optional: bool
@@ -45,120 +49,159 @@ class Flag:
     @property
     def negation(self) -> str:
         """The form that switches a boolean off: --no-mirror, --flgan.no-deltas."""
-        section, dot, word = self.name[2:].rpartition(".")
+        section, dot, word = self.name.removeprefix("--").rpartition(".")
         return f"--{section}{dot}no-{word}"
 
     @property
     def default(self) -> Any:
-        return default_of(self.field)
+        return get_default(self.field)
 
     @property
-    def text(self) -> str:
+    def docstring(self) -> str:
         """The docstring of the field."""
-        return _docstrings(self.owner).get(self.field.name, "")
+        return _read_docstrings(self.owner).get(self.field.name, "")
 
     @property
     def takes_several(self) -> bool:
         return get_origin(self.hint) in (tuple, Mapping)
 
     @property
-    def element(self) -> Any:
+    def element_type(self) -> Any:
         """The type of each word: that of a tuple's elements, or else `hint`."""
         return get_args(self.hint)[0] if self.takes_several else self.hint
 
     @property
     def choices(self) -> tuple[str, ...]:
-        return get_args(self.element) if get_origin(self.element) is Literal else ()
+        return get_args(self.element_type) if get_origin(self.element_type) is Literal else ()
 
-    def value(self, words: Sequence[str]) -> Any:
+    def parse(self, words: Sequence[str]) -> object:
         """Returns the value that `words` give; raises ArgumentTypeError if they do not fit the type."""
-        if self.optional and [*words] == ["None"]:
+        if self.optional and list(words) == ["None"]:
             return None
         if get_origin(self.hint) is Mapping:
-            pairs = [word.partition("=") for word in words]
-            if wrong := [word for word, pair in zip(words, pairs, strict=True) if not all(pair)]:
-                raise ArgumentTypeError(f"expected KIND=CODEC such as image=int4, got {wrong[0]!r}")
-            return {name: value for name, _, value in pairs}
-        values = tuple(map(self._element, words))
+            return _parse_pairs(words)
+        values = tuple(self._parse_word(word) for word in words)
         if not self.takes_several:
             return values[0]
-        if ... not in (kinds := get_args(self.hint)) and len(values) != len(kinds):
-            raise ArgumentTypeError(f"expected {len(kinds)} values, got {len(values)}")
+        element_types = get_args(self.hint)
+        has_fixed_length = Ellipsis not in element_types
+        if has_fixed_length and len(values) != len(element_types):
+            raise ArgumentTypeError(f"expected {len(element_types)} values, got {len(values)}")
         return values
 
-    def _element(self, word: str) -> Any:
+    def _parse_word(self, word: str) -> object:
         if self.choices:
             if word not in self.choices:
-                hint = did_you_mean(word, self.choices)
-                raise ArgumentTypeError(f"unknown {word!r}; {hint}choose from {', '.join(self.choices)}")
+                suggestion = suggest_closest(word, self.choices)
+                raise ArgumentTypeError(
+                    f"unknown {word!r}; {suggestion}choose from {', '.join(self.choices)}"
+                )
             return word
         try:
-            return self.element(word)
+            return self.element_type(word)
         except ValueError:
-            raise ArgumentTypeError(f"expected {_NUMBERS[self.element]}, got {word!r}") from None
+            raise ArgumentTypeError(
+                f"expected {_TYPE_DESCRIPTIONS[self.element_type]}, got {word!r}"
+            ) from None
 
 
-def flags_of(kind: type[Any], prefix: str = "") -> Iterator[Flag]:
+def _parse_pairs(words: Sequence[str]) -> dict[str, str]:
+    """Parses the words of --codecs, the only flag whose value is a mapping."""
+    codec_by_kind = {}
+    for word in words:
+        kind, _, codec = word.partition("=")
+        if not kind or not codec:
+            raise ArgumentTypeError(f"expected KIND=CODEC such as image=int4, got {word!r}")
+        codec_by_kind[kind] = codec
+    return codec_by_kind
+
+
+def iterate_flags(config_class: type[Any], prefix: str = "") -> Iterator[Flag]:
     """Yields the flags of a dataclass, those of nested ones included."""
-    hints = get_type_hints(kind)
-    for field in fields(kind):
-        hint, path = hints[field.name], prefix + field.name
+    hints = get_type_hints(config_class)
+    for field in fields(config_class):
+        hint = hints[field.name]
+        path = prefix + field.name
         if is_dataclass(hint):
-            yield from flags_of(hint, prefix_within(path))  # type: ignore[arg-type]
-        else:
-            optional = type(None) in get_args(hint)
-            yield Flag(path, kind, field, get_args(hint)[0] if optional else hint, optional)
+            yield from iterate_flags(hint, get_nested_prefix(path))  # type: ignore[arg-type]
+            continue
+        is_optional = type(None) in get_args(hint)
+        if is_optional:
+            hint = get_args(hint)[0]  # the X of `X | None`
+        yield Flag(path=path, owner=config_class, field=field, hint=hint, optional=is_optional)
 
 
-def prefix_within(path: str) -> str:
+def get_nested_prefix(path: str) -> str:
     """Returns the prefix of the flags of a nested dataclass; a run has --rounds, not --run.rounds."""
     return "" if path == "run" else f"{path}."
 
 
-def default_of(field: Field[Any]) -> Any:
+def get_default(field: Field[Any]) -> Any:
     return field.default if field.default_factory is MISSING else field.default_factory()
 
 
-def add_flag(parser: _ActionsContainer, flag: Flag, text: str | None = None) -> Action:
+def add_flag(parser: _ActionsContainer, flag: Flag, help_text: str | None = None) -> Action:
     """Adds `flag`, which stores its words or, if it is a boolean, its value; nothing if it is not given.
 
-    A boolean has both forms, and the help lists the one that changes the default.
+    A parser with help texts is only displayed, and does not list aliases.
     """
-    text = None if text is None else text.replace("%", "%%")
+    if help_text is not None:
+        help_text = help_text.replace("%", "%%")  # argparse formats it with the % operator.
     if flag.hint is bool:
-        forms = [(flag.name, "store_true"), (flag.negation, "store_false")]
-        (listed, action), (other, opposite) = forms[::-1] if flag.default is True else forms
-        parser.add_argument(other, dest=flag.path, action=opposite, default=SUPPRESS, help=SUPPRESS)
-        return parser.add_argument(listed, dest=flag.path, action=action, default=SUPPRESS, help=text)
-    if flag.choices:
-        metavar = f"{{{','.join(flag.choices)}}}"
-    else:
-        metavar = flag.name if flag.is_positional else flag.element.__name__.upper()
-    options: dict[str, Any] = {"metavar": _METAVARS.get(flag.field.name, metavar), "help": text}
-    options["nargs"] = "*" if flag.takes_several else None
+        return _add_switch(parser, flag, help_text)
+    metavar = _choose_metavar(flag)
+    nargs = "*" if flag.takes_several else None
     if flag.is_positional:
-        return parser.add_argument(flag.path, default=(), **options)
-    names = [flag.name, *_ALIASES.get(flag.path, ())] if text is None else [flag.name]
-    return parser.add_argument(*names, dest=flag.path, default=SUPPRESS, **options)
+        return parser.add_argument(flag.path, default=(), nargs=nargs, metavar=metavar, help=help_text)
+    names = [flag.name]
+    if help_text is None:
+        names += _ALIASES.get(flag.path, [])
+    return parser.add_argument(
+        *names, dest=flag.path, default=SUPPRESS, nargs=nargs, metavar=metavar, help=help_text
+    )
 
 
-def did_you_mean(word: str, known: Sequence[str]) -> str:
-    """Returns a question that names the closest of `known`, if one is close, followed by a space."""
-    plain = {each.lstrip("-"): each for each in known}
-    close = difflib.get_close_matches(word.lstrip("-").lower(), plain, n=1)
-    return f"did you mean {plain[close[0]]!r}? " if close else ""
+def _add_switch(parser: _ActionsContainer, flag: Flag, help_text: str | None) -> Action:
+    """Adds --name and --no-name. Returns the one that changes the default, which alone is in the help."""
+    add_argument = partial(parser.add_argument, dest=flag.path, default=SUPPRESS)
+    if flag.default is True:
+        add_argument(flag.name, action="store_true", help=SUPPRESS)
+        return add_argument(flag.negation, action="store_false", help=help_text)
+    add_argument(flag.negation, action="store_false", help=SUPPRESS)
+    return add_argument(flag.name, action="store_true", help=help_text)
+
+
+def _choose_metavar(flag: Flag) -> str:
+    """Returns the placeholder for a flag's value in the help, such as CODEC, {crop,pad} or INT."""
+    if flag.field.name in _METAVARS:
+        return _METAVARS[flag.field.name]
+    if flag.choices:
+        return "{" + ",".join(flag.choices) + "}"
+    if flag.is_positional:
+        return flag.name
+    return str(flag.element_type.__name__).upper()
+
+
+def suggest_closest(word: str, candidates: Sequence[str]) -> str:
+    """Returns "did you mean 'x'? " for the candidate closest to a mistyped word; "" if none is close."""
+    candidate_by_stem = {candidate.lstrip("-"): candidate for candidate in candidates}
+    matches = difflib.get_close_matches(word.lstrip("-").lower(), candidate_by_stem, n=1)
+    return f"did you mean {candidate_by_stem[matches[0]]!r}? " if matches else ""
 
 
 @cache
-def _docstrings(kind: type[Any]) -> dict[str, str]:
-    """Returns the docstring of each field that has one, inherited fields included."""
-    inherited = _docstrings(base) if is_dataclass(base := kind.__mro__[1]) else {}
-    (source,) = ast.parse(inspect.getsource(kind)).body
-    assert isinstance(source, ast.ClassDef)
-    return inherited | {
-        field.target.id: " ".join(str(ast.literal_eval(text.value)).split())
-        for field, text in pairwise(source.body)
-        if isinstance(field, ast.AnnAssign)
-        and isinstance(field.target, ast.Name)
-        and isinstance(text, ast.Expr)
-    }
+def _read_docstrings(config_class: type[Any]) -> dict[str, str]:
+    """Returns the string below each field, inherited ones included. Only the source code has these."""
+    docstrings: dict[str, str] = {}
+    base_class = config_class.__bases__[0]
+    if is_dataclass(base_class):
+        docstrings.update(_read_docstrings(base_class))
+    (definition,) = ast.parse(inspect.getsource(config_class)).body
+    assert isinstance(definition, ast.ClassDef)
+    for statement, next_statement in pairwise(definition.body):
+        if not isinstance(statement, ast.AnnAssign) or not isinstance(statement.target, ast.Name):
+            continue
+        if isinstance(next_statement, ast.Expr):
+            text = str(ast.literal_eval(next_statement.value))
+            docstrings[statement.target.id] = " ".join(text.split())
+    return docstrings

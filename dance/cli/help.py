@@ -1,4 +1,9 @@
-"""The `--help` of a command. Of the settings of a run it explains the most used, and names the rest."""
+"""Formats the `--help` of a command from the fields of its dataclass, each of which is a `Flag`.
+
+Flags are grouped into sections, by heading. Commands that train a GAN have the many settings of `RunConfig`:
+their overview explains the most used ones, and only names the others in an index. `HEADINGS` maps the first
+field of each section of `RunConfig` to its heading.
+"""
 
 from __future__ import annotations
 
@@ -9,17 +14,20 @@ from collections.abc import Mapping
 from dataclasses import fields
 from typing import Any
 
-from dance.cli.flags import Flag, add_flag, flags_of
+from dance.cli.flags import Flag, add_flag, iterate_flags
 from dance.gan.config import EXPERIMENTAL, HEADINGS, MOST_USED, RunConfig
 from dance.gan.config.defaults import default_text
 
-_OWN, _FIRST, _LAST = "options", "most used", "experiments"
+_OPTIONS_HEADING = "options"
+_MOST_USED_HEADING = "most used"
+_EXPERIMENTS_HEADING = "experiments"
+_MIN_WIDTH = 40
 # Flags that the help names, but never explains.
 UNEXPLAINED = {
     "earlier": "Flags of earlier versions, which still work; prefer --codecs and --d-optimizer",
     "unused": "Flags of dance train that have no effect here",
 }
-_MORE = (
+_INDEX_TITLE = (
     "more options, which `--help privacy`, `--help seed` or `--help all` explains (a switch such as --mirror "
     "has the opposite --no-mirror):"
 )
@@ -45,99 +53,151 @@ class _Formatter(HelpFormatter):
         return textwrap.wrap(text, width, break_on_hyphens=False)
 
     def _fill_text(self, text: str, width: int, indent: str) -> str:
-        parts = (
-            part if "\n  " in part else "\n".join(self._split_lines(part, width - len(indent)))
-            for part in text.split("\n\n")
-        )
-        return textwrap.indent("\n\n".join(parts), indent)
+        paragraphs = []
+        for paragraph in text.split("\n\n"):
+            if "\n  " in paragraph:
+                paragraphs.append(paragraph)
+            else:
+                paragraphs.append("\n".join(self._split_lines(paragraph, width - len(indent))))
+        return textwrap.indent("\n\n".join(paragraphs), indent)
 
 
-def help_text(kind: type[Any], program: str, description: str, topic: str = "") -> str:
-    """Returns the help of a command whose arguments fill the dataclass `kind`.
+def format_help(config_class: type[Any], program: str, description: str, topic: str = "") -> str:
+    """Returns the help of a command whose arguments fill the dataclass `config_class`.
 
-    topic: "all", a heading or the name of a flag, which is then explained; anything else gives the overview.
+    `topic` is "all", a heading or the name of a flag to explain; anything else gives the overview.
     """
-    sections = by_heading(kind)
-    places = "".join(f" {flag.name}" for flag in sections.get(_OWN, ()) if flag.is_positional)
-    places, script, _ = places.partition(" PROGRAM")  # what follows a script is the script's
+    sections = group_by_heading(config_class)
     parser = ArgumentParser(
-        usage=f"{program}{places} [--help] [OPTIONS]{script and f'{script} [ARGUMENTS]'}",
+        usage=_format_usage(program, sections.get(_OPTIONS_HEADING, [])),
         formatter_class=lambda prog: _Formatter(prog, max_help_position=22),
         add_help=False,
     )
-    shown = _about(topic, sections)
-    if shown:
-        named = {}
-    else:
-        parser.description = description
-        left_out = UNEXPLAINED if topic == "all" else sections.keys() - {_OWN, _FIRST}
-        shown = {heading: some for heading, some in sections.items() if heading not in left_out}
-        named = {heading: some for heading, some in sections.items() if heading in left_out}
-    for heading, some in shown.items():
-        group = parser.add_argument_group(heading, _LAYOUTS if "--layout" in _names(some) else None)
-        for flag in some:
-            add_flag(group, flag, explained(flag) + _default(flag))
-    if topic == "all":
-        lines = (f"{UNEXPLAINED[heading]}: {' '.join(_names(some))}" for heading, some in named.items())
-        parser.epilog = "\n\n".join(lines)
+    topic_sections = _select_topic(topic, sections)
+    if topic_sections:
+        for heading, flags in topic_sections.items():
+            _add_section(parser, heading, flags)
         return parser.format_help()
-    return parser.format_help() + _index(named)
+
+    parser.description = description
+    if topic == "all":
+        footnotes = []
+        for heading, flags in sections.items():
+            if heading in UNEXPLAINED:
+                footnotes.append(f"{UNEXPLAINED[heading]}: {_join_names(flags)}")
+            else:
+                _add_section(parser, heading, flags)
+        parser.epilog = "\n\n".join(footnotes)
+        return parser.format_help()
+
+    for heading in (_OPTIONS_HEADING, _MOST_USED_HEADING):
+        if heading in sections:
+            _add_section(parser, heading, sections.pop(heading))
+    return parser.format_help() + _format_index(sections)
 
 
-def _about(topic: str, sections: Mapping[str, list[Flag]]) -> dict[str, list[Flag]]:
-    """Returns the section or the flag that `topic` names, if it names one."""
+def _format_usage(program: str, flags: list[Flag]) -> str:
+    """Returns the usage line. A user's PROGRAM comes last, because all that follows it is passed to it."""
+    positional_names = [flag.name for flag in flags if flag.is_positional]
+    words = [program, *positional_names, "[--help]", "[OPTIONS]"]
+    if "PROGRAM" in positional_names:
+        words.remove("PROGRAM")
+        words += ["PROGRAM", "[ARGUMENTS]"]
+    return " ".join(words)
+
+
+def _add_section(parser: ArgumentParser, heading: str, flags: list[Flag]) -> None:
+    has_layout = any(flag.name == "--layout" for flag in flags)
+    group = parser.add_argument_group(heading, description=_LAYOUTS if has_layout else None)
+    for flag in flags:
+        add_flag(group, flag, describe_flag(flag) + _format_default(flag))
+
+
+def _select_topic(topic: str, sections: Mapping[str, list[Flag]]) -> dict[str, list[Flag]]:
+    """Returns the section or the single flag that `topic` names, under its heading; otherwise nothing."""
     if topic in sections:
         return {topic: sections[topic]}
+    if _MOST_USED_HEADING not in sections:  # The overview of a small command explains all of its flags.
+        return {}
     name = f"--{topic.lstrip('-').replace('_', '-')}"
-    found = {heading: [each for each in some if each.name == name] for heading, some in sections.items()}
-    return {heading: some for heading, some in found.items() if some and _FIRST in sections}
+    for heading, flags in sections.items():
+        for flag in flags:
+            if flag.name == name:
+                return {heading: [flag]}
+    return {}
 
 
-def _index(sections: Mapping[str, list[Flag]]) -> str:
+def _format_index(sections: Mapping[str, list[Flag]]) -> str:
     """Returns the names of the flags of `sections`, by heading."""
     if not sections:
         return ""
-    width = max(40, shutil.get_terminal_size().columns - 2)
+    width = max(_MIN_WIDTH, shutil.get_terminal_size().columns - 2)
     wrapper = textwrap.TextWrapper(
         width, initial_indent="  ", subsequent_indent="    ", break_on_hyphens=False
     )
-    lines = [wrapper.fill(f"{heading}: {' '.join(_names(some))}") for heading, some in sections.items()]
-    return "\n".join(["", textwrap.fill(_MORE, width, break_on_hyphens=False), *lines, ""])
+    lines = [wrapper.fill(f"{heading}: {_join_names(flags)}") for heading, flags in sections.items()]
+    return "\n".join(["", textwrap.fill(_INDEX_TITLE, width, break_on_hyphens=False), *lines, ""])
 
 
-def _names(flags: list[Flag]) -> list[str]:
-    return [flag.negation if flag.default is True else flag.name for flag in flags]
+def _join_names(flags: list[Flag]) -> str:
+    """Returns the flags' names; a switch that is on by default appears as --no-name."""
+    return " ".join(flag.negation if flag.default is True else flag.name for flag in flags)
 
 
-def by_heading(kind: type[Any]) -> dict[str, list[Flag]]:
+def group_by_heading(config_class: type[Any]) -> dict[str, list[Flag]]:
     """Returns the flags of a command under their headings, in the order of the help."""
-    sections: dict[str, list[Flag]] = {k: [] for k in (_OWN, _FIRST, *HEADINGS.values(), _LAST, *UNEXPLAINED)}
-    current, own = _OWN, {field.name for field in fields(kind)}
-    for flag in flags_of(kind):
-        if flag.owner is kind is not RunConfig:
-            heading = _OWN
-            if "config" in own:  # the few flags that `dance train` adds to those of a run
-                heading = _FIRST if flag.path == "invitation" else HEADINGS["out"]
+    headings = (_OPTIONS_HEADING, _MOST_USED_HEADING, *HEADINGS.values(), _EXPERIMENTS_HEADING, *UNEXPLAINED)
+    sections: dict[str, list[Flag]] = {heading: [] for heading in headings}
+    section_heading = _OPTIONS_HEADING
+    for flag in iterate_flags(config_class):
+        if flag.owner is config_class and config_class is not RunConfig:
+            heading = _choose_command_heading(flag)
         else:
-            current = HEADINGS.get(flag.path.partition(".")[0], current)
-            heading = _FIRST if flag.path in MOST_USED else _LAST if flag.path in EXPERIMENTAL else current
-            heading = "unused" if flag.field.name in getattr(kind, "unused", ()) else heading
-        if heading != "unused" and flag.text.startswith("Earlier name of "):
+            top_field, _, _ = flag.path.partition(".")
+            section_heading = HEADINGS.get(top_field, section_heading)
+            heading = _choose_setting_heading(flag, config_class, section_heading)
+        if heading != "unused" and flag.docstring.startswith("Earlier name of "):
             heading = "earlier"
         sections[heading].append(flag)
-    return {heading: some for heading, some in sections.items() if some}
+    return {heading: flags for heading, flags in sections.items() if flags}
 
 
-def explained(flag: Flag) -> str:
-    """Returns the text of a flag; for one that is on by default, that of its negation."""
-    text = flag.text
-    return f"Do not {text[0].lower()}{text[1:]} (default: {flag.name})" if flag.default is True else text
+def _choose_command_heading(flag: Flag) -> str:
+    """Returns the heading of a flag that the command defines itself.
+
+    `dance train`, the only command with --config, sorts its few flags among the settings of the run.
+    """
+    is_train_command = any(field.name == "config" for field in fields(flag.owner))
+    if not is_train_command:
+        return _OPTIONS_HEADING
+    return _MOST_USED_HEADING if flag.path == "invitation" else HEADINGS["out"]
 
 
-def _default(flag: Flag) -> str:
+def _choose_setting_heading(flag: Flag, config_class: type[Any], section_heading: str) -> str:
+    """Returns the heading of a setting of `RunConfig`: that of its section, unless it is listed elsewhere."""
+    if flag.field.name in getattr(config_class, "unused", ()):
+        return "unused"
+    if flag.path in MOST_USED:
+        return _MOST_USED_HEADING
+    if flag.path in EXPERIMENTAL:
+        return _EXPERIMENTS_HEADING
+    return section_heading
+
+
+def describe_flag(flag: Flag) -> str:
+    """Returns the help of a flag; for a switch that is on by default, that of its negation."""
+    text = flag.docstring
+    if flag.default is True:
+        return f"Do not {text[0].lower()}{text[1:]} (default: {flag.name})"
+    return text
+
+
+def _format_default(flag: Flag) -> str:
     """Returns the "(default: ...)" suffix of a help text; empty for booleans, and None or empty values."""
-    if flag.is_positional or flag.field.name == "algorithm":  # whose text says how it is chosen
+    if flag.is_positional or flag.field.name == "algorithm":  # The latter's help says how it is chosen.
         return ""
     value = flag.default
-    words = " ".join(map(str, value)) if isinstance(value, (tuple, Mapping)) else str(value)
-    return "" if words in ("", "None", "False", "True") else f" ({default_text(flag.field, words)})"
+    text = " ".join(map(str, value)) if isinstance(value, (tuple, Mapping)) else str(value)
+    if text in ("", "None", "False", "True"):
+        return ""
+    return f" ({default_text(flag.field, text)})"

@@ -1,17 +1,22 @@
-"""The commands that measure: `dance info`, `bench`, `codecs` and `calibrate`."""
+"""The commands that measure: `dance info`, `bench`, `codecs` and `calibrate`.
+
+Each parses its flags and prints the results. The module that measures is imported only when its command runs,
+so that the other commands start fast.
+"""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any
 
+import dance
 from dance.base.files import write_atomic
 from dance.base.launch import INTERRUPTED
 from dance.base.write_text import in_shell, visible
-from dance.cli.parsing import joined, parse
+from dance.cli.parsing import merge_repeats, parse
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -20,31 +25,30 @@ class InfoConfig:
     """Print JSON instead of a table."""
 
 
-def info(arguments: list[str]) -> int:
+def show_info(arguments: list[str]) -> int:
     description = "Show the version, the CPU targets, threads, and whether a CUDA kernel runs."
     config = parse(InfoConfig, "dance info", description, arguments)
-    import dance
-
-    values = dance.info(launch=True)
+    info = dance.info(launch=True)
     if config.json:
-        print(json.dumps(values))
+        print(json.dumps(info))
         return 0
-    words = {
-        "version": values["version"],
-        "CPU targets built": ", ".join(values["cpu_targets"]),
-        "CPU target in use": f"{values['cpu_target']} (DANCE_CPU forces one)",
-        "threads": values["threads"],
-        "CUDA built": f"yes, with {values['cuda_version']}" if values["cuda_built"] else "no",
-        "CUDA driver needed": f"{least} or newer" if (least := values["cuda_least_driver"]) else "-",
-        "CUDA available": "yes" if values["cuda_available"] else f"no: {values['cuda_problem']}",
-        "CUDA architectures": ", ".join(str(a) for a in values["cuda_architectures"]) or "none",
+    min_driver = info["cuda_least_driver"]
+    rows = {
+        "version": info["version"],
+        "CPU targets built": ", ".join(info["cpu_targets"]),
+        "CPU target in use": f"{info['cpu_target']} (DANCE_CPU forces one)",
+        "threads": info["threads"],
+        "CUDA built": f"yes, with {info['cuda_version']}" if info["cuda_built"] else "no",
+        "CUDA driver needed": f"{min_driver} or newer" if min_driver else "-",
+        "CUDA available": "yes" if info["cuda_available"] else f"no: {info['cuda_problem']}",
+        "CUDA architectures": ", ".join(map(str, info["cuda_architectures"])) or "none",
     }
-    for name, text in words.items():
+    for name, text in rows.items():
         print(f"{name:<21}{text}")
     return 0
 
 
-def bench(arguments: list[str]) -> int:
+def run_bench(arguments: list[str]) -> int:
     from dance.cli import bench
 
     description = """Measure the speed of the codecs on this machine. The baseline is a bare pass: plain loops
@@ -68,21 +72,24 @@ examples:
   dance bench --codec int8 topk:ratio=0.01 --operation encode encode_feedback --numel 64Ki 16Mi
   dance bench --peers --codec int8    # with torch, fbgemm, piquant, bitsandbytes ... if installed
   dance bench --device cuda --numel 64Mi --json > bench.json"""
-    arguments = joined(arguments, ("--codec", "--operation", "--numel"))
+    arguments = merge_repeats(arguments, ("--codec", "--operation", "--numel"))
     config = parse(bench.BenchConfig, "dance bench", description, arguments)
 
     if config.json:
-        print(json.dumps(bench.report(config, bench.measure(config)), indent=1))
+        measurements = bench.measure(config)
+        print(json.dumps(bench.report(config, measurements), indent=1))
         return 0
     from rich.console import Console
 
     with Console(stderr=True).status("measuring") as status:
-        run = bench.measure(config, lambda case: status.update(f"measuring {case.codec} {case.operation}"))
-    bench.print_table(config, run)
+        measurements = bench.measure(
+            config, lambda case: status.update(f"measuring {case.codec} {case.operation}")
+        )
+    bench.print_table(config, measurements)
     return 0
 
 
-def codecs(arguments: list[str]) -> int:
+def compare_codecs(arguments: list[str]) -> int:
     from dance.cli import codecs
 
     description = """Compare the size, error and speed of the codecs, to choose one.
@@ -101,18 +108,18 @@ examples:
   dance codecs
   dance codecs --data gradients.pt
   dance codecs --codec int8 eden:bits=2 topk:ratio=0.001 --data step1.npy step2.npy --no-speed"""
-    arguments = joined(arguments, ("--codec", "--data"))
+    arguments = merge_repeats(arguments, ("--codec", "--data"))
     config = parse(codecs.CodecsConfig, "dance codecs", description, arguments)
     notes = ["", "Bits are per element, and the columns of data are relative errors."]
-    table = codecs.table(codecs.compare(config, notes.append))
-    print(table, *notes, sep="\n")
+    rows = codecs.compare(config, notes.append)
+    print(codecs.table(rows), *notes, sep="\n")
     if config.speed:
         print(f"Speeds are in GB/s. A copy of an array here: {codecs.copy_gb_s():.1f} GB/s.")
     return 0
 
 
-def calibrate(arguments: list[str]) -> int:
-    if arguments[:1] == ["gan"]:
+def run_calibration(arguments: list[str]) -> int:
+    if arguments and arguments[0] == "gan":
         return _calibrate_gan(arguments[1:])
     from dance.cli import calibrate
 
@@ -129,19 +136,20 @@ examples:
 
 then, at all ranks with the same file:
   dance.distributed.all_reduce(t, codec=dance.policy.Table("calibration.json"))"""
-    arguments = joined(arguments, ("--codec", "--numel", "--mbps", "--deviation"))
+    arguments = merge_repeats(arguments, ("--codec", "--numel", "--mbps", "--deviation"))
     config = parse(calibrate.CalibrateConfig, "dance calibrate", description, arguments)
-    out = _file("--out", config.out)
-    found = _with_progress(calibrate.calibrate, config)
-    stopped = "stopped" in found.about
-    if stopped and out.exists():  # which has all sizes
+    out = _parse_output_path("--out", config.out)
+    with _show_progress() as on_step:
+        calibration = calibrate.calibrate(config, on_step)
+    is_partial = "stopped" in calibration.about
+    if is_partial and out.exists():  # A partial result must not replace a file that has all sizes.
         raise KeyboardInterrupt
-    write_atomic(out, (found.to_json() + "\n").encode())
-    calibrate.print_best(found)
-    if stopped:
-        print(f"stopped {found.about['stopped']}")
+    write_atomic(out, (calibration.to_json() + "\n").encode())
+    calibrate.print_best(calibration)
+    if is_partial:
+        print(f"stopped {calibration.about['stopped']}")
     print(f"{out} is written; use it: dance.policy.Table({str(out)!r})")
-    return INTERRUPTED if stopped else 0
+    return INTERRUPTED if is_partial else 0
 
 
 def _calibrate_gan(arguments: list[str]) -> int:
@@ -156,31 +164,35 @@ train`: data, networks, number of D-Nodes.
 examples:
   dance calibrate gan --d-nodes 4
   dance calibrate gan --data fashion-mnist --d-nodes 8 --mbps 1 10 100 --to here.json"""
-    arguments = joined(arguments, ("--mbps", "--deviation"))
+    arguments = merge_repeats(arguments, ("--mbps", "--deviation"))
     config = parse(calibrate_gan.CalibrateGanConfig, "dance calibrate gan", description, arguments)
-    out = _file("--to", config.to)
-    found = _with_progress(calibrate_gan.calibrate_gan, config)
-    write_atomic(out, (found.to_json() + "\n").encode())
-    calibrate_gan.print_recipes(found)
-    use = f"dance train --layout model-parallel --codec auto --table {in_shell(out)}"
-    print(visible(f"{out} is written; use it: {use}"))
+    out = _parse_output_path("--to", config.to)
+    with _show_progress() as on_step:
+        table = calibrate_gan.calibrate_gan(config, on_step)
+    write_atomic(out, (table.to_json() + "\n").encode())
+    calibrate_gan.print_recipes(table)
+    command = f"dance train --layout model-parallel --codec auto --table {in_shell(out)}"
+    print(visible(f"{out} is written; use it: {command}"))
     return 0
 
 
-def _file(flag: str, text: str) -> Path:
+def _parse_output_path(flag: str, text: str) -> Path:
     path = Path(text)
     if path.is_dir() or not path.parent.is_dir():
         raise ValueError(f"calibrate: {flag}: expected a file in an existing folder, got {path}")
     return path
 
 
-def _with_progress(work: Callable[..., Any], config: Any) -> Any:
+@contextmanager
+def _show_progress() -> Iterator[Callable[[str, int, int], None]]:
+    """Shows a progress bar on stderr, and yields the function that updates it."""
     from rich.console import Console
     from rich.progress import Progress
 
     with Progress(console=Console(stderr=True), transient=True) as progress:
         task = progress.add_task("measuring", total=None)
-        return work(
-            config,
-            lambda text, done, total: progress.update(task, description=text, completed=done, total=total),
-        )
+
+        def on_step(description: str, steps_done: int, num_steps: int) -> None:
+            progress.update(task, description=description, completed=steps_done, total=num_steps)
+
+        yield on_step

@@ -1,4 +1,7 @@
-"""Parses the arguments of a command into its dataclass."""
+"""Parses the arguments of a command into its dataclass.
+
+Each field of the dataclass is a `Flag`. Its path is its dotted name in nested dataclasses, as acgan.period.
+"""
 
 from __future__ import annotations
 
@@ -6,11 +9,16 @@ import re
 from argparse import ArgumentParser, ArgumentTypeError
 from collections.abc import Mapping, Sequence
 from dataclasses import fields, is_dataclass, replace
-from typing import Any, NoReturn
+from itertools import pairwise
+from typing import Any, NoReturn, TypeVar
 
 from dance.base.write_text import visible
-from dance.cli.flags import add_flag, default_of, did_you_mean, flags_of, prefix_within
-from dance.cli.help import help_text
+from dance.cli.flags import Flag, add_flag, get_default, get_nested_prefix, iterate_flags, suggest_closest
+from dance.cli.help import format_help
+
+Config = TypeVar("Config")
+
+_FLAG_START = re.compile("-[-a-z]")  # unlike the start of a negative number
 
 
 class _Parser(ArgumentParser):
@@ -24,93 +32,131 @@ class _Parser(ArgumentParser):
         self.exit(2, visible(f"{self.prog}: {message.removeprefix('argument ')}") + "\n")
 
 
-def parse(kind: Any, program: str, description: str, arguments: list[str], default: Any | None = None) -> Any:
-    """Returns an instance of the dataclass `kind` from the arguments. Exits after `--help` and after errors.
+def parse(
+    config_class: type[Config],
+    program: str,
+    description: str,
+    arguments: list[str],
+    default: Config | None = None,
+) -> Config:
+    """Returns an instance of a dataclass from the arguments. Exits after `--help` and after errors.
 
-    default: an instance with the values of the fields that the arguments omit.
+    Fields that the arguments omit keep their values in `default`, if it is given.
     """
-    exit_with_help(kind, program, description, arguments)
-    parser, flags = _Parser(program), {flag.path: flag for flag in flags_of(kind)}
-    for flag in flags.values():
+    exit_with_help(config_class, program, description, arguments)
+    flags = list(iterate_flags(config_class))
+    parser = _Parser(program)
+    for flag in flags:
         add_flag(parser, flag)
-    several = {flag.name for flag in flags.values() if flag.takes_several}
-    read = parser.parse_known_args if "--" in arguments else parser.parse_known_intermixed_args  # it drops --
-    given, unknown = read(_normalized(arguments, several))
-    if unknown:
-        word, hint = unknown[0], ""
-        if is_flag := word.startswith("-"):
-            names = [each.name for each in flags.values() if not each.is_positional]
-            names += [each.negation for each in flags.values() if each.default is True]
-            word = word.partition("=")[0]
-            hint = did_you_mean(word, names)
-        what = "unknown option" if is_flag else "unexpected argument"
-        parser.error(f"{what} {word!r}; {hint}`{program} --help` lists the options")
-    values = {}
-    for path, words in vars(given).items():
-        flag = flags[path]
+    words = _normalize_spelling(arguments, flags)
+    if "--" in arguments:  # Intermixed parsing would drop it.
+        namespace, unknown_words = parser.parse_known_args(words)
+    else:
+        namespace, unknown_words = parser.parse_known_intermixed_args(words)
+    if unknown_words:
+        parser.error(_describe_unknown_word(unknown_words[0], flags, program))
+
+    flag_by_path = {flag.path: flag for flag in flags}
+    value_by_path = {}
+    for path, raw_value in vars(namespace).items():
+        flag = flag_by_path[path]
         try:
-            values[path] = (
-                words if flag.hint is bool else flag.value(words if flag.takes_several else [words])
-            )
+            if flag.hint is bool:
+                value_by_path[path] = raw_value
+            elif flag.takes_several:
+                value_by_path[path] = flag.parse(raw_value)
+            else:
+                value_by_path[path] = flag.parse([raw_value])
         except ArgumentTypeError as error:
             parser.error(f"{flag.name}: {error}")
-    return _filled(kind, values, "", default)
+    config: Config = _build_config(config_class, value_by_path, "", default)
+    return config
 
 
-def exit_with_help(kind: Any, program: str, description: str, arguments: Sequence[str]) -> None:
+def _describe_unknown_word(word: str, flags: Sequence[Flag], program: str) -> str:
+    """Returns the error message for a word that the parser left over, with the closest flag if any."""
+    remedy = f"`{program} --help` lists the options"
+    if not word.startswith("-"):
+        return f"unexpected argument {word!r}; {remedy}"
+    known_names = [flag.name for flag in flags if not flag.is_positional]
+    known_names += [flag.negation for flag in flags if flag.default is True]
+    name, _, _ = word.partition("=")
+    return f"unknown option {name!r}; {suggest_closest(name, known_names)}{remedy}"
+
+
+def exit_with_help(config_class: type[Any], program: str, description: str, arguments: Sequence[str]) -> None:
     """Prints the help of a command and exits, if the arguments ask for it; a topic may follow the flag."""
-    for word, after in zip(arguments, [*arguments[1:], ""], strict=False):
-        flag, _, topic = word.partition("=")
-        if flag in ("-h", "--help"):
-            print(help_text(kind, program, description, topic or after), end="")
+    for word, next_word in pairwise([*arguments, ""]):
+        name, _, topic = word.partition("=")
+        if name in ("-h", "--help"):
+            print(format_help(config_class, program, description, topic or next_word), end="")
             raise SystemExit(0)
 
 
-def _normalized(arguments: Sequence[str], several: set[str]) -> list[str]:
-    """Writes --d_nodes as --d-nodes, and `--flag=a b` as `--flag a b` for the flags in `several`."""
+def _normalize_spelling(arguments: Sequence[str], flags: Sequence[Flag]) -> list[str]:
+    """Writes --d_nodes as --d-nodes, and `--flag=a b` as `--flag a b` for flags that take several values."""
+    multi_value_names = {flag.name for flag in flags if flag.takes_several}
     words = []
     for word in arguments:
-        flag, equals, value = word.partition("=")
-        flag = flag.replace("_", "-") if flag.startswith("--") else flag
-        words += [flag, value] if equals and flag in several else [flag + equals + value]
+        name, equals, value = word.partition("=")
+        if name.startswith("--"):
+            name = name.replace("_", "-")
+        if equals and name in multi_value_names:
+            words += [name, value]
+        else:
+            words.append(name + equals + value)
     return words
 
 
-def _filled(kind: Any, values: Mapping[str, Any], prefix: str, default: Any | None) -> Any:
-    """Returns `default`, or else a new `kind`, with the `values` of those paths that begin with `prefix`."""
-    own = {}
-    for field in fields(kind):
-        path, inner = (
-            prefix + field.name,
-            default_of(field) if default is None else getattr(default, field.name),
-        )
-        if is_dataclass(inner):
-            own[field.name] = _filled(type(inner), values, prefix_within(path), inner)
-        elif path in values:
-            own[field.name] = values[path]
-    return kind(**own) if default is None else replace(default, **own)
+def _build_config(
+    config_class: type[Any], value_by_path: Mapping[str, object], prefix: str, default: Any
+) -> Any:
+    """Returns a copy of `default`, or a new instance if it is None, with the parsed values in its fields.
+
+    Nested dataclasses are built recursively; `prefix` is the start of the paths of this one's fields.
+    """
+    field_values = {}
+    for field in fields(config_class):
+        path = prefix + field.name
+        field_default = get_default(field) if default is None else getattr(default, field.name)
+        if is_dataclass(field_default):
+            field_values[field.name] = _build_config(
+                type(field_default), value_by_path, get_nested_prefix(path), field_default
+            )
+        elif path in value_by_path:
+            field_values[field.name] = value_by_path[path]
+    if default is None:
+        return config_class(**field_values)
+    return replace(default, **field_values)
 
 
-def named_by(arguments: Sequence[str]) -> set[str]:
-    """Returns the settings whose flags are among the arguments."""
-    flags = [word.partition("=")[0] for word in arguments if word.startswith("--")]
-    return {re.sub(r"\bno_", "", flag[2:].replace("-", "_")) for flag in flags}
+def find_explicit_settings(arguments: Sequence[str]) -> set[str]:
+    """Returns the paths of the fields that the arguments set: --flgan.no-deltas gives flgan.deltas."""
+    paths = set()
+    for word in arguments:
+        if word.startswith("--"):
+            name, _, _ = word.removeprefix("--").partition("=")
+            paths.add(re.sub(r"\bno_", "", name.replace("-", "_")))
+    return paths
 
 
-def joined(arguments: list[str], flags: Sequence[str]) -> list[str]:
+def merge_repeats(arguments: list[str], flags: Sequence[str]) -> list[str]:
     """Merges repetitions of `flags` and moves them to the end: `--a 1 --b --a 2` becomes `--b --a 1 2`."""
-    values: dict[str, list[str]] = {}
-    rest: list[str] = []
-    into = rest
+    values_by_flag: dict[str, list[str]] = {}
+    words = []
+    current_flag = None  # the one of `flags` to which the next values belong
     for argument in arguments:
-        flag, equals, value = argument.partition("=")
-        if flag in flags:
-            into = values.setdefault(flag, [])
+        name, equals, value = argument.partition("=")
+        if name in flags:
+            current_flag = name
+            values_by_flag.setdefault(name, [])
             if equals:
-                into.append(value)
-        elif re.match("-[-a-z]", argument):
-            into = rest
-            rest.append(argument)
+                values_by_flag[name].append(value)
+        elif current_flag is None or _FLAG_START.match(argument):
+            current_flag = None
+            words.append(argument)
         else:
-            into.append(argument)
-    return rest + [word for flag, given in values.items() for word in (flag, *given)]
+            values_by_flag[current_flag].append(argument)
+    for flag, values in values_by_flag.items():
+        words += [flag, *values]
+    return words

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from dance.base.write_text import visible
@@ -41,12 +42,13 @@ shards and renames; the other files of a folder are included, except .git. Memor
 examples:
   dance diff step-100.safetensors step-101.safetensors -o 101.patch
   dance diff base-model/ fine-tuned/ -o fine-tuned.patch"""
-    config = parse(DiffConfig, "dance diff", description, _long(arguments))
+    config = parse(DiffConfig, "dance diff", description, _expand_short_flags(arguments))
     from dance.patches.files import diff_files
 
-    total = _run(diff_files, "comparing", config.old, config.new, config.out, force=config.force)
-    size = os.path.getsize(config.out)
-    print(visible(f"{config.out}: {size:,} bytes, {size / total:.2%} of {config.new}"))
+    with _show_progress("comparing") as on_progress:
+        new_nbytes = diff_files(config.old, config.new, config.out, force=config.force, progress=on_progress)
+    patch_nbytes = os.path.getsize(config.out)
+    print(visible(f"{config.out}: {patch_nbytes:,} bytes, {patch_nbytes / new_nbytes:.2%} of {config.new}"))
     return 0
 
 
@@ -57,27 +59,28 @@ output appears only when it is complete and checked.
 examples:
   dance patch step-100.safetensors 101.patch -o step-101.safetensors
   dance patch base-model/ fine-tuned.patch -o fine-tuned/"""
-    config = parse(PatchConfig, "dance patch", description, _long(arguments))
+    config = parse(PatchConfig, "dance patch", description, _expand_short_flags(arguments))
     if not config.out:
         raise ValueError("patch: name the file or folder to write with -o NEW")
     from dance.patches.files import patch_files
 
-    total = _run(patch_files, "patching", config.old, config.patch, config.out, force=config.force)
-    print(visible(f"{config.out}: {total:,} bytes, checked"))
+    with _show_progress("patching") as on_progress:
+        nbytes = patch_files(config.old, config.patch, config.out, force=config.force, progress=on_progress)
+    print(visible(f"{config.out}: {nbytes:,} bytes, checked"))
     return 0
 
 
-def _long(arguments: list[str]) -> list[str]:
+def _expand_short_flags(arguments: list[str]) -> list[str]:
     return ["--out" if word == "-o" else word for word in arguments]
 
 
-def _run(work: Callable[..., int], label: str, *paths: str, force: bool) -> int:
+@contextmanager
+def _show_progress(label: str) -> Iterator[Callable[[int, int], None]]:
+    """Shows a progress bar on stderr, and yields a function that takes the bytes done and their total."""
     from rich.console import Console
     from rich.progress import DownloadColumn, Progress
 
     console = Console(stderr=True)
     with Progress(*Progress.get_default_columns(), DownloadColumn(), console=console, transient=True) as bar:
         task = bar.add_task(label, total=None)
-        return work(
-            *paths, force=force, progress=lambda done, total: bar.update(task, completed=done, total=total)
-        )
+        yield lambda nbytes, total: bar.update(task, completed=nbytes, total=total)

@@ -1,4 +1,9 @@
-"""`dance race`: the strategies train the same small model over one modelled link."""
+"""`dance race`: communication strategies train the same small model over one modelled link.
+
+A `Strategy` is a short copy of a method, such as DDP or DiLoCo. A curve is the `Point`s (simulated seconds
+and accuracy) of one training; `curves` has one per seed under each strategy's title. An `Outcome` is a
+strategy's row in the final table. `dance.race` is imported late, so that `--help` does not load torch.
+"""
 
 from __future__ import annotations
 
@@ -10,14 +15,16 @@ from contextlib import contextmanager
 from dataclasses import asdict, dataclass, replace
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Literal
+from typing import TYPE_CHECKING, Literal
 
 from dance.base.files import plain, write_atomic
 from dance.base.threads import torch_threads
 from dance.base.write_text import in_terminal, print_rows, visible
 
 if TYPE_CHECKING:
-    from dance.race import Point, Strategy
+    from rich.table import Table
+
+    from dance.race import Point, Strategy, Task
     from dance.race.outcome import Outcome
 
 DESCRIPTION = """Simulate training over a slow link with each communication strategy, and see which one is as
@@ -32,14 +39,15 @@ examples:
   dance race --task fashion-mnist --by-class --only DDP DiLoCo dance
   dance race --add mine.py    # a file with a class like those in dance/race/strategies.py"""
 
-_WIDTH = 40
-_MOST_WORKERS = 64
-_EVERY_S = 0.2  # between refreshes of the live table
+_SPARKLINE_WIDTH = 40
+_MAX_WORKERS = 64
+_REFRESH_INTERVAL_S = 0.2  # between refreshes of the live table
 
 TaskName = Literal["digits", "fashion-mnist", "text"]
 # The strategies of the by-class race of --full; all would take too long.
-_BY_CLASS = ("alone", "DDP", "averaging", "SparseLoCo", "dance", "averaging, fitted", "dance, fitted")
-_FULL: tuple[tuple[TaskName, bool], ...] = (
+_BY_CLASS_TITLES = ("alone", "DDP", "averaging", "SparseLoCo", "dance", "averaging, fitted", "dance, fitted")
+# The task and the value of --by-class in each race of --full.
+_FULL_RACES: tuple[tuple[TaskName, bool], ...] = (
     ("digits", False),
     ("fashion-mnist", False),
     ("fashion-mnist", True),
@@ -81,131 +89,171 @@ class RaceConfig:
     """SVG file for the curves; the numbers go into a .json file beside it."""
 
 
-def races(config: RaceConfig) -> list[RaceConfig]:
+def plan_races(config: RaceConfig) -> list[RaceConfig]:
     """Returns the races to run, each with its own file: one, or those of --full."""
     if not config.full:
         return [config]
     if config.task != "digits" or config.by_class:
         raise ValueError("race: --full runs all tasks; leave --task and --by-class out")
-    found = []
-    for task, by_class in _FULL:
-        suffix = f"{'-by-class' if by_class else ''}{config.out.suffix}"
-        out = config.out if task == "digits" else config.out.with_name(f"{config.out.stem}-{task}{suffix}")
-        only = config.only or (_BY_CLASS if by_class and not config.add else ())
-        found.append(replace(config, full=False, task=task, by_class=by_class, only=only, out=out))
-    return found
+    races = []
+    for task, by_class in _FULL_RACES:
+        out = config.out
+        if task != "digits":
+            label = f"{task}-by-class" if by_class else task
+            out = out.with_name(f"{out.stem}-{label}{out.suffix}")
+        titles = config.only
+        if by_class and not config.only and not config.add:
+            titles = _BY_CLASS_TITLES
+        races.append(replace(config, full=False, task=task, by_class=by_class, only=titles, out=out))
+    return races
 
 
-def race(config: RaceConfig) -> list[Outcome]:
-    """Runs the race with a live table, writes its files, and returns the table."""
-    from dance.race import TASKS, Network
+def run_race(config: RaceConfig) -> list[Outcome]:
+    """Runs the race with a live table, writes its SVG and JSON files, and returns the results."""
+    from dance.race import TASKS
     from dance.race.outcome import outcomes, svg_of
-    from dance.race.running import train_all
-    from dance.race.sweep import tuned
 
-    _check(config)
-    strategies = _chosen(config)
-    network = Network(
-        workers=config.workers, mbps=config.mbps, latency_ms=config.latency_ms, step_ms=config.step_ms
-    )
+    _check_flags(config)
+    strategies = _choose_strategies(config)
     task = TASKS[config.task]()
-    curves: dict[str, list[list[Point]]] = {kind.title(): [] for kind in strategies}
-    together = max(1, _MOST_WORKERS // config.workers)  # strategies that fit into one process
+    curves = _train_strategies(config, strategies, task)
+    results = outcomes(curves)
 
-    with torch_threads(1), _live(curves) as show:  # operations are too small for more threads
-        for seed, first in product(range(config.seeds), range(0, len(strategies), together)):
-            some = strategies[first : first + together]
-            for kind in some:
-                curves[kind.title()].append([])
-            made = [tuned(kind, config.task, config.optimizer) for kind in some]
-            steps = config.steps or task.steps
-            for each, point in train_all(
-                made, task, network, steps, seed, by_class=config.by_class, guard=_named
-            ):
-                curves[each.title()][-1].append(point)
-                show()
-    found = outcomes(curves)
-    data = f"{task.name}{', by class' if config.by_class else ''}"
+    data = f"{task.name}, by class" if config.by_class else task.name
     setting = f"{config.workers} workers, {config.optimizer}, {config.mbps:g} Mbit/s"
     title = f"Simulated test error in %: {data}, {setting}"
     write_atomic(config.out, svg_of(curves, title).encode())
-    figures = plain({"simulated": True, "config": asdict(config), "results": [*map(asdict, found)]})
-    write_atomic(config.out.with_suffix(".json"), (json.dumps(figures, indent=1) + "\n").encode())
-    return found
+    report = plain({"simulated": True, "config": asdict(config), "results": list(map(asdict, results))})
+    write_atomic(config.out.with_suffix(".json"), (json.dumps(report, indent=1) + "\n").encode())
+    return results
 
 
-def print_table(config: RaceConfig, found: Sequence[Outcome]) -> None:
-    """Prints the table at the end, and the result in one sentence."""
+def _train_strategies(
+    config: RaceConfig, strategies: Sequence[type[Strategy]], task: Task
+) -> dict[str, list[list[Point]]]:
+    """Trains every strategy once per seed, as many at a time as fit into the process; returns the curves."""
+    from dance.race import Network
+    from dance.race.running import train_all
+    from dance.race.sweep import tuned
+
+    network = Network(
+        workers=config.workers, mbps=config.mbps, latency_ms=config.latency_ms, step_ms=config.step_ms
+    )
+    steps = config.steps or task.steps
+    group_size = max(1, _MAX_WORKERS // config.workers)
+    groups = [strategies[start : start + group_size] for start in range(0, len(strategies), group_size)]
+    curves: dict[str, list[list[Point]]] = {strategy.title(): [] for strategy in strategies}
+    with (
+        torch_threads(1),
+        _show_live_curves(curves) as redraw,
+    ):  # The operations are too small for more threads.
+        for seed, group in product(range(config.seeds), groups):
+            for strategy_class in group:
+                curves[strategy_class.title()].append([])
+            instances = [tuned(strategy_class, config.task, config.optimizer) for strategy_class in group]
+            points = train_all(
+                instances, task, network, steps, seed, by_class=config.by_class, guard=_report_user_errors
+            )
+            for strategy, point in points:
+                curves[strategy.title()][seed].append(point)
+                redraw()
+    return curves
+
+
+def print_table(config: RaceConfig, results: Sequence[Outcome]) -> None:
+    """Prints the table at the end, and the result in one sentence. The target is the accuracy of DDP."""
     from dance.race.outcome import COLUMNS, cells, last_line
 
-    has_target = any(each.name == "DDP" for each in found)
-    print_rows(
-        COLUMNS, [[name, when if has_target else "-", *rest] for name, when, *rest in map(cells, found)]
-    )
-    note = f"simulated, with --optimizer {config.optimizer}: copies of the methods, not LocalSGD itself"
-    note += "\nas accurate as DDP: within one point of its final accuracy, at some time" * has_target
-    print(visible(f"{note}\n{config.out} shows the curves\n{last_line(found)}", lines=True))
+    has_target = any(result.name == "DDP" for result in results)
+    rows = []
+    for result in results:
+        name, time_to_target, *other_cells = cells(result)
+        rows.append([name, time_to_target if has_target else "-", *other_cells])
+    print_rows(COLUMNS, rows)
+    notes = [f"simulated, with --optimizer {config.optimizer}: copies of the methods, not LocalSGD itself"]
+    if has_target:
+        notes.append("as accurate as DDP: within one point of its final accuracy, at some time")
+    notes += [f"{config.out} shows the curves", last_line(results)]
+    print(visible("\n".join(notes), lines=True))
 
 
-def _check(config: RaceConfig) -> None:
-    least = {"workers": 1, "steps": 0, "seeds": 1, "latency_ms": 0.0, "step_ms": 0.0}
-    for name, bound in least.items():
+def _check_flags(config: RaceConfig) -> None:
+    lower_bounds = {"workers": 1, "steps": 0, "seeds": 1, "latency_ms": 0.0, "step_ms": 0.0}
+    for name, bound in lower_bounds.items():
         value = getattr(config, name)
         if not bound <= value < math.inf:
             raise ValueError(f"race: --{name.replace('_', '-')}: expected at least {bound:g}, got {value}")
     if not 0.0 < config.mbps < math.inf:
         raise ValueError(f"race: --mbps: expected a rate above 0, got {config.mbps}")
-    if config.workers > _MOST_WORKERS:
+    if config.workers > _MAX_WORKERS:
         raise ValueError(
-            f"race: --workers: at most {_MOST_WORKERS} fit into one process, got {config.workers}"
+            f"race: --workers: at most {_MAX_WORKERS} fit into one process, got {config.workers}"
         )
     if config.out.suffix != ".svg" or not config.out.parent.is_dir():
         raise ValueError(f"race: --out: expected a file name.svg in an existing folder, got {config.out}")
 
 
 @contextmanager
-def _named(strategy: Strategy) -> Iterator[None]:
+def _report_user_errors(strategy: Strategy) -> Iterator[None]:
     """Names the strategy in an error of a class that a user has added."""
     try:
         yield
     except Exception as error:
-        if not _is_strategy(type(strategy)):
+        if not _is_user_strategy(type(strategy)):
             raise
         text = f"race: {strategy.title()}: {type(error).__name__}: {error}; DANCE_TRACEBACK=1 shows the line"
         raise ValueError(text) from error
 
 
-def _chosen(config: RaceConfig) -> list[type[Strategy]]:
+def _choose_strategies(config: RaceConfig) -> list[type[Strategy]]:
     """Returns the strategies that take part. Raises ValueError for a bad --only or --add."""
-    from dance.race.strategies import OWN_OPTIMIZER, STRATEGIES
+    from dance.race.strategies import STRATEGIES
 
-    known = {each.title(): each for each in STRATEGIES}
+    strategies = list(STRATEGIES)
     for path in config.add:
-        if not path.is_file():
-            raise ValueError(f"race: --add {path}: no such file")
-        here = [each for each in runpy.run_path(str(path)).values() if _is_strategy(each)]
-        if not here:
-            raise ValueError(f"race: --add {path}: no class of dance.race.Strategy in it")
-        known |= {each.title(): each for each in here}
-    for name in config.only:
-        if name not in known:
-            raise ValueError(f"race: --only {name!r}: choose from {', '.join(map(repr, known))}")
-    if config.only:
-        return [known[name] for name in known if name in config.only]
-    quick = [each for each in known.values() if config.task != "digits" or not each.slow]
-    return [each for each in quick if each not in OWN_OPTIMIZER and (config.by_class or not each.skewed)]
+        strategies += _load_user_strategies(path)
+    strategy_by_title = {strategy.title(): strategy for strategy in strategies}
+    if not config.only:
+        return [strategy for strategy in strategy_by_title.values() if _runs_by_default(strategy, config)]
+    for title in config.only:
+        if title not in strategy_by_title:
+            raise ValueError(f"race: --only {title!r}: choose from {', '.join(map(repr, strategy_by_title))}")
+    return [strategy for title, strategy in strategy_by_title.items() if title in config.only]
 
 
-def _is_strategy(value: Any) -> bool:
+def _runs_by_default(strategy: type[Strategy], config: RaceConfig) -> bool:
+    """Returns whether a strategy takes part without being named by --only."""
+    from dance.race.strategies import OWN_OPTIMIZER
+
+    if strategy.slow and config.task == "digits":  # The default race must be quick.
+        return False
+    if strategy.skewed and not config.by_class:  # It is meant for non-IID data.
+        return False
+    return strategy not in OWN_OPTIMIZER  # These ignore --optimizer.
+
+
+def _load_user_strategies(path: Path) -> list[type[Strategy]]:
+    """Runs a Python file of --add, and returns the strategies in it."""
+    if not path.is_file():
+        raise ValueError(f"race: --add {path}: no such file")
+    namespace = runpy.run_path(str(path))
+    strategies = [value for value in namespace.values() if _is_user_strategy(value)]
+    if not strategies:
+        raise ValueError(f"race: --add {path}: no class of dance.race.Strategy in it")
+    return strategies
+
+
+def _is_user_strategy(value: object) -> bool:
+    """Returns whether this is a subclass of Strategy that is not built in."""
     from dance.race import Strategy
     from dance.race.strategies import STRATEGIES
 
-    own = isinstance(value, type) and issubclass(value, Strategy) and value is not Strategy
-    return own and value not in STRATEGIES
+    is_subclass = isinstance(value, type) and issubclass(value, Strategy) and value is not Strategy
+    return is_subclass and value not in STRATEGIES
 
 
 @contextmanager
-def _live(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterator[Callable[[], None]]:
+def _show_live_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterator[Callable[[], None]]:
     """Shows the curves while they grow, if output is a terminal; yields a function that redraws them."""
     from rich.console import Console
     from rich.live import Live
@@ -214,26 +262,34 @@ def _live(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Iterator[Callable[
     if not console.is_terminal:
         yield lambda: None
         return
-    with Live(console=console, refresh_per_second=1 / _EVERY_S, transient=True) as live:
-        yield lambda: live.update(_strips(curves))
+    with Live(console=console, refresh_per_second=1 / _REFRESH_INTERVAL_S, transient=True) as live:
+        yield lambda: live.update(_draw_curves(curves))
 
 
-def _strips(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Any:
+def _draw_curves(curves: Mapping[str, Sequence[Sequence[Point]]]) -> Table:
+    """Returns a table with the newest curve of each strategy as a sparkline, all on the same axes."""
     from rich.table import Table
 
     from dance.race.outcome import strip
 
-    newest = {name: own[-1] for name, own in curves.items() if own and own[-1]}
-    everything = [point for points in newest.values() for point in points]
+    newest_curves = {}
+    all_points: list[Point] = []
+    for title, curves_by_seed in curves.items():
+        if curves_by_seed and curves_by_seed[-1]:
+            newest_curves[title] = curves_by_seed[-1]
+            all_points.extend(curves_by_seed[-1])
     table = Table(box=None, padding=(0, 2, 0, 0))
-    if not everything:
+    if not all_points:
         return table
-    seconds = min(each.seconds for each in everything), max(each.seconds for each in everything) * 1.01
-    accuracy = min(each.accuracy for each in everything), max(each.accuracy for each in everything) + 1e-3
+    # The margins keep both axes from being empty.
+    start_s = min(point.seconds for point in all_points)
+    end_s = max(point.seconds for point in all_points) * 1.01
+    min_accuracy = min(point.accuracy for point in all_points)
+    max_accuracy = max(point.accuracy for point in all_points) + 1e-3
     table.add_column("")
-    table.add_column(f"accuracy from {seconds[0]:.2g} to {seconds[1]:.0f} s")
+    table.add_column(f"accuracy from {start_s:.2g} to {end_s:.0f} s")
     table.add_column("now", justify="right")
-    for name, points in newest.items():
-        drawn = strip(points, seconds, accuracy, _WIDTH)
-        table.add_row(in_terminal(name), drawn, f"{points[-1].accuracy:.1%}")
+    for title, points in newest_curves.items():
+        sparkline = strip(points, (start_s, end_s), (min_accuracy, max_accuracy), _SPARKLINE_WIDTH)
+        table.add_row(in_terminal(title), sparkline, f"{points[-1].accuracy:.1%}")
     return table

@@ -24,8 +24,8 @@ from dance.codecs import DTYPES
 from dance.errors import UnavailableError
 
 REDUCED = 4  # packets in one `reduce`
-_LINE_NBYTES = 64
-_PARTS = 5
+_CACHE_LINE_NBYTES = 64
+_NUM_SAMPLES = 5
 _THREAD_NBYTES = 1 << 20  # the minimum work per thread, as in the codecs
 _FILLER = 0x3C003C00  # a normal number in every dtype
 _WARM_UP_S = 0.5  # an idle GPU runs at a fraction of its clock
@@ -49,10 +49,10 @@ class TimedCall:
         """Returns one call of all ``works``. All their `before` steps come first, so none warms a cache."""
         if len(works) == 1:
             return works[0]
-        befores = [each.before for each in works if each.before is not None]
+        before_steps = [work.before for work in works if work.before is not None]
         return TimedCall(
-            call=partial(_call_all, [each.call for each in works]),
-            before=partial(_call_all, befores) if befores else None,
+            call=partial(_call_all, [work.call for work in works]),
+            before=partial(_call_all, before_steps) if before_steps else None,
             turns=len(works),
         )
 
@@ -82,10 +82,11 @@ class CpuMachine:
                     "pip install 'dance-gan[torch]' or use --dtype float16"
                 ) from error
             return torch.from_numpy(values).to(torch.bfloat16)
-        # At the start of a cache line, as torch's tensors are.
-        raw = np.empty(values.size * element_nbytes(dtype) + _LINE_NBYTES, np.uint8)
-        start = -raw.ctypes.data % _LINE_NBYTES
-        array = raw[start : raw.size - _LINE_NBYTES + start].view(dtype)
+        # The array starts at a cache line, as torch's tensors do.
+        nbytes = values.size * element_nbytes(dtype)
+        buffer = np.empty(nbytes + _CACHE_LINE_NBYTES, np.uint8)
+        start = -buffer.ctypes.data % _CACHE_LINE_NBYTES
+        array = buffer[start : start + nbytes].view(dtype)
         array[:] = values
         return array
 
@@ -101,36 +102,40 @@ class CpuMachine:
 
     def copy(self, source: Any, target: Any) -> Callable[[], object]:
         """Returns a call that copies the bytes of source to target, as libc or the driver does it."""
-        to, of, num_bytes = _address(target), _address(source), int(source.nbytes)
-        return lambda: ctypes.memmove(to, of, num_bytes)
+        target_address = _get_address(target)
+        source_address = _get_address(source)
+        nbytes = int(source.nbytes)
+        return lambda: ctypes.memmove(target_address, source_address, nbytes)
 
     def seconds(self, work: TimedCall, calls: int) -> float:
         """Returns the seconds per call over about `calls` calls; before several, one more runs untimed."""
-        call, before = work.call, work.before
+        call = work.call
         if calls > 1:
             call()
-        # The median of parts: this discards parts that the operating system interrupted. Work with
-        # a `before` step is timed call by call.
-        parts = calls if before is not None else min(calls, _PARTS)
-        each = calls // parts
-        found = []
-        for _ in range(parts):
-            if before is not None:
-                before()
+        # The median over several samples discards those that the operating system interrupted. Work with a
+        # `before` step is timed call by call.
+        num_samples = calls if work.before is not None else min(calls, _NUM_SAMPLES)
+        calls_per_sample = calls // num_samples
+        samples_s = []
+        for _ in range(num_samples):
+            if work.before is not None:
+                work.before()
             start = time.perf_counter()
-            for _ in range(each):
+            for _ in range(calls_per_sample):
                 call()
-            found.append((time.perf_counter() - start) / each)
-        return statistics.median(found) / work.turns
+            samples_s.append((time.perf_counter() - start) / calls_per_sample)
+        return statistics.median(samples_s) / work.turns
 
-    def bare_pass(self, read: Sequence[Any], written: Any, *, update: bool) -> Callable[[], object]:
-        """Returns a call that reads the arrays ``read`` once, and overwrites or updates ``written`` once."""
-        arrays = [_words(array) for array in (written, *read)]
-        threads = max(1, min(self._threads, max(array.nbytes for array in arrays) // _THREAD_NBYTES))
-        parts = list(zip(*(np.array_split(array, threads) for array in arrays), strict=True))
-        if threads == 1:
+    def bare_pass(self, inputs: Sequence[Any], output: Any, *, update: bool) -> Callable[[], object]:
+        """Returns a call that reads ``inputs`` once, and overwrites or updates ``output`` once."""
+        arrays = [_view_as_int32(array) for array in (output, *inputs)]
+        max_nbytes = max(array.nbytes for array in arrays)
+        threads = min(self._threads, max_nbytes // _THREAD_NBYTES)
+        if threads <= 1:
             return lambda: _touch(np, arrays, update)
-        return lambda: list(self._pool.map(lambda part: _touch(np, part, update), parts))
+        chunks_by_array = [np.array_split(array, threads) for array in arrays]
+        chunks_by_thread = list(zip(*chunks_by_array, strict=True))
+        return lambda: list(self._pool.map(lambda chunks: _touch(np, chunks, update), chunks_by_thread))
 
     def close(self) -> None:
         """Ends the threads of the bare pass."""
@@ -146,11 +151,14 @@ class CudaMachine:
 
     def __init__(self) -> None:
         self.torch = torch_with_gpu("bench")
-        self._side = self.torch.cuda.Stream()
+        self._side_stream = self.torch.cuda.Stream()
         self._warm_up_s = _WARM_UP_S
         device = self.torch.cuda.get_device_properties(self.torch.cuda.current_device())
-        clock_khz, bits = (getattr(device, name, 0) for name in ("memory_clock_rate", "memory_bus_width"))
-        self.peak_gb_s = 2e-6 * clock_khz * bits / 8 or None  # of its memory: two transfers a cycle
+        clock_khz = getattr(device, "memory_clock_rate", 0)
+        bus_bits = getattr(device, "memory_bus_width", 0)
+        self.peak_gb_s: float | None = None  # the memory's bandwidth, if torch reports its clock and width
+        if clock_khz and bus_bits:
+            self.peak_gb_s = 2e-6 * clock_khz * bus_bits / 8  # two transfers per cycle
         self.l2_nbytes: int = device.L2_cache_size
 
     def array(self, values: Any, dtype: str = "float32") -> Any:
@@ -166,27 +174,31 @@ class CudaMachine:
         return lambda: target.copy_(source)
 
     def seconds(self, work: TimedCall, calls: int) -> float:
+        """Returns the mean seconds per operation, by CUDA events; before several calls, one runs untimed."""
         event = self.torch.cuda.Event
         if calls > 1:
             if work.before is not None:
                 work.before()
             work.call()
         # With an untimed `before` step, every call needs its own pair of events.
-        timed = calls if work.before is not None else 1
-        pairs = [(event(enable_timing=True), event(enable_timing=True)) for _ in range(timed)]
-        for start, end in pairs:
+        num_samples = calls if work.before is not None else 1
+        event_pairs = [(event(enable_timing=True), event(enable_timing=True)) for _ in range(num_samples)]
+        for start, end in event_pairs:
             if work.before is not None:
                 work.before()
             start.record()
-            for _ in range(calls // timed):
+            for _ in range(calls // num_samples):
                 work.call()
             end.record()
-        pairs[-1][1].synchronize()
-        return float(sum(start.elapsed_time(end) for start, end in pairs)) / 1e3 / (calls * work.turns)
+        _, last_event = event_pairs[-1]
+        last_event.synchronize()
+        total_ms = float(sum(start.elapsed_time(end) for start, end in event_pairs))
+        return total_ms / 1e3 / (calls * work.turns)
 
     def warm_up(self) -> None:
         """Keeps the GPU busy until its clock is up; after the first time that takes less long."""
-        x, end_s = self.torch.ones(1 << 22, device="cuda"), time.monotonic() + self._warm_up_s
+        x = self.torch.ones(1 << 22, device="cuda")
+        end_s = time.monotonic() + self._warm_up_s
         self._warm_up_s = _REWARM_S
         while time.monotonic() < end_s:
             x.neg_()
@@ -202,18 +214,20 @@ class CudaMachine:
         steps = [work.call] if work.before is None else [work.before, work.call]
         try:
             self._run_without_waiting(steps)
-            graphs = [self._record(steps * calls)]
-            if work.before is not None:
-                graphs.append(self._record([work.before] * calls))
-        except Exception:  # each library raises its own
+            graph = self._capture_graph(steps * calls)
+            before_graph = None if work.before is None else self._capture_graph([work.before] * calls)
+        except Exception:  # Each library raises its own errors.
             return None
 
-        def seconds() -> float:
-            whole, *before = map(self._replay_s, graphs)
-            rest = whole - sum(before)  # if noise makes it negative, `whole` is an upper bound
-            return (rest if rest > 0.0 else whole) / (calls * work.turns)
+        def measure_seconds() -> float:
+            total_s = self._time_replay(graph)
+            if before_graph is not None:
+                before_s = self._time_replay(before_graph)
+                if before_s < total_s:  # Otherwise noise dominates, and the total is an upper bound.
+                    total_s -= before_s
+            return total_s / (calls * work.turns)
 
-        return seconds
+        return measure_seconds
 
     def _run_without_waiting(self, steps: Sequence[Callable[[], object]]) -> None:
         """Raises if torch waits for the GPU in ``steps``; a capture that fails can damage its allocator."""
@@ -226,30 +240,36 @@ class CudaMachine:
             finally:
                 self.torch.cuda.set_sync_debug_mode(mode)
 
-    def _record(self, steps: Sequence[Callable[[], object]]) -> Any:
+    def _capture_graph(self, steps: Sequence[Callable[[], object]]) -> Any:
+        """Captures the steps in a CUDA graph on a side stream, also those of CuPy, and replays it once."""
         graph = self.torch.cuda.CUDAGraph()
         cupy = sys.modules.get("cupy")
-        on_side = nullcontext() if cupy is None else cupy.cuda.ExternalStream(self._side.cuda_stream)
-        self._side.wait_stream(self.torch.cuda.current_stream())
-        with on_side, self.torch.cuda.stream(self._side):  # a failed capture would not restore the stream
+        cupy_stream = (
+            nullcontext() if cupy is None else cupy.cuda.ExternalStream(self._side_stream.cuda_stream)
+        )
+        self._side_stream.wait_stream(self.torch.cuda.current_stream())
+        # The stream is set here as well, because a failed capture would not restore it.
+        with cupy_stream, self.torch.cuda.stream(self._side_stream):
             for step in dict.fromkeys(steps):  # warm-up: libraries initialise on a stream's first call
                 step()
-            with self.torch.cuda.graph(graph, stream=self._side):
+            with self.torch.cuda.graph(graph, stream=self._side_stream):
                 for step in steps:
                     step()
         graph.replay()
         return graph
 
-    def _replay_s(self, graph: Any) -> float:
-        start, end = (self.torch.cuda.Event(enable_timing=True) for _ in range(2))
+    def _time_replay(self, graph: Any) -> float:
+        """Replays a graph, and returns the seconds that the GPU took."""
+        start = self.torch.cuda.Event(enable_timing=True)
+        end = self.torch.cuda.Event(enable_timing=True)
         start.record()
         graph.replay()
         end.record()
         end.synchronize()
         return float(start.elapsed_time(end)) / 1e3
 
-    def bare_pass(self, read: Sequence[Any], written: Any, *, update: bool) -> Callable[[], object]:
-        arrays = [_words(array) for array in (written, *read)]
+    def bare_pass(self, inputs: Sequence[Any], output: Any, *, update: bool) -> Callable[[], object]:
+        arrays = [_view_as_int32(array) for array in (output, *inputs)]
         return lambda: _touch(self.torch, arrays, update)
 
     def close(self) -> None:
@@ -263,7 +283,8 @@ def torch_with_gpu(command: str) -> Any:
     """Returns torch if it and this build can use a GPU; else raises UnavailableError naming ``command``."""
     with suppress(ImportError):
         import torch  # first, because the reason depends on its build
-    if reason := dance.info(launch=True)["cuda_problem"]:
+    reason = dance.info(launch=True)["cuda_problem"]
+    if reason:
         raise UnavailableError(f"{command}: --device cuda: no GPU can be used: {reason}, or use --device cpu")
     try:
         import torch
@@ -286,9 +307,10 @@ def element_nbytes(dtype: str) -> int:
     return 4 if dtype == "float32" else 2
 
 
-def _words(array: Any) -> Any:
+def _view_as_int32(array: Any) -> Any:
     """Returns the memory of a flat array as int32; a NumPy array unless it is on a GPU."""
-    array = array[: array.nbytes // 4 * 4 // array.itemsize]
+    nbytes = array.nbytes - array.nbytes % 4  # without a last incomplete int32
+    array = array[: nbytes // array.itemsize]
     if isinstance(array, np.ndarray):
         return array.view(np.int32)
     words = array.view(sys.modules["torch"].int32)
@@ -297,16 +319,17 @@ def _words(array: Any) -> Any:
 
 def _touch(library: Any, arrays: Sequence[Any], update: bool) -> None:
     """Writes the first array and reads the others, with the cheapest loops that NumPy and torch have."""
-    written, *read = arrays
-    if update:  # in one loop with an input, if their sizes are equal
-        other = read.pop(0) if len(read[0]) == len(written) else written
-        library.maximum(written, other, out=written)
+    output, *inputs = arrays
+    if not update:
+        output[:] = _FILLER
+    elif len(inputs[0]) == len(output):  # One loop then updates the output and reads this input.
+        library.maximum(output, inputs.pop(0), out=output)
     else:
-        written[:] = _FILLER
-    for array in read:
+        library.maximum(output, output, out=output)
+    for array in inputs:
         if len(array):
             array.max()
 
 
-def _address(array: Any) -> int:
+def _get_address(array: Any) -> int:
     return int(array.ctypes.data) if isinstance(array, np.ndarray) else int(array.data_ptr())

@@ -1,4 +1,9 @@
-"""The commands for sites behind NAT and firewalls: `dance invite` and `dance join`."""
+"""The commands for sites behind NAT and firewalls: `dance invite` and `dance join`.
+
+The hub is the one machine with an open port, and sites connect to it. An invitation is the file with the
+address and the key that the hub or one site needs. Rules are the codecs with which `dance run` compresses a
+program. `dance.sites` is imported late, because it needs optional packages.
+"""
 
 from __future__ import annotations
 
@@ -8,7 +13,7 @@ from pathlib import Path
 
 from dance.base.program import resolve_command
 from dance.base.write_text import in_shell, visible
-from dance.cli.parsing import joined, parse
+from dance.cli.parsing import merge_repeats, parse
 from dance.cli.run import RulesConfig, add_rules, parse_rules, split_leading_flags
 
 
@@ -46,33 +51,37 @@ examples:
   dance invite hub.example.org:29500 clinic-a clinic-b
   dance invite hub.invitation clinic-c               # adds a site, also during a run
   dance invite hub.invitation --withdraw clinic-a"""
-    config = parse(InviteConfig, "dance invite", description, joined(arguments, ("--withdraw", "--ranks")))
+    config = parse(
+        InviteConfig, "dance invite", description, merge_repeats(arguments, ("--withdraw", "--ranks"))
+    )
     from dance.sites import invitation
 
     path = Path(config.hub)
     names = config.names
-    is_new = not path.is_file() and path.suffix != invitation.SUFFIX
-    if not names and (is_new or not config.withdraw):
+    is_new_hub = not path.is_file() and path.suffix != invitation.SUFFIX
+    if not names and (is_new_hub or not config.withdraw):
         raise ValueError(f"no site is named; for example: dance invite {config.hub} clinic-a clinic-b")
-    ranks = _parse_ranks(config, [invitation.HUB, *names] if is_new else [*names])
-    if is_new and config.withdraw:
-        raise ValueError("--withdraw: give the hub's invitation in place of its address")
-    if is_new:
+    new_members = [invitation.HUB, *names] if is_new_hub else list(names)
+    ranks = _parse_ranks(config, new_members)
+    if is_new_hub:
+        if config.withdraw:
+            raise ValueError("--withdraw: give the hub's invitation in place of its address")
         files = invitation.create(Path(config.out or "."), config.hub, names, ranks, config.listen)
-    elif config.listen is not None:
-        raise ValueError("--listen is for a new hub; give its address in place of its invitation")
     else:
+        if config.listen is not None:
+            raise ValueError("--listen is for a new hub; give its address in place of its invitation")
         folder = Path(config.out or path.parent)
         files = invitation.change(path, invitation.read(path), names, ranks, config.withdraw, folder)
     for name in config.withdraw:
         print(visible(f"withdrew the invitation of {name}"))
     for name, file in files.items():
-        use = "keep it on the hub" if name == invitation.HUB else f"send it to {name}, then delete it here"
-        print(visible(f"{in_shell(file)}: {use}"))
+        advice = "keep it on the hub" if name == invitation.HUB else f"send it to {name}, then delete it here"
+        print(visible(f"{in_shell(file)}: {advice}"))
     return 0
 
 
 def _parse_ranks(config: InviteConfig, names: list[str]) -> dict[str, int]:
+    """Returns the number of processes per site from --ranks. NAME=NUMBER overrides a bare NUMBER."""
     ranks: dict[str, int] = {}
     for text in config.ranks:
         name, equals, number = text.rpartition("=")
@@ -94,6 +103,7 @@ examples:
   dance join hub.invitation train.py --epochs 3
   dance join --sums lossless hub.invitation train.py
   dance join clinic-a.invitation -m my_package.train"""
+    # The arguments are: [flags] INVITATION [flags] PROGRAM [its arguments].
     flags_before, rest = split_leading_flags(arguments)
     flags_after, program = split_leading_flags(rest[1:])
     flags = flags_before + flags_after
@@ -107,4 +117,5 @@ examples:
     from dance.sites.plan import Job
     from dance.sites.running import run
 
-    return run(Path(rest[0]).expanduser(), Job(command, environment))
+    invitation_path = Path(rest[0]).expanduser()
+    return run(invitation_path, Job(command, environment))

@@ -117,7 +117,7 @@ def test_ctrl_c_leaves_an_earlier_file_as_it_was(
 ) -> None:
     path = tmp_path / "table.json"
     path.write_text("before")
-    monkeypatch.setattr("dance.cli.calibrate.trace_of", lambda *_: signal.raise_signal(signal.SIGINT))
+    monkeypatch.setattr("dance.cli.calibrate.make_trace", lambda *_: signal.raise_signal(signal.SIGINT))
     assert cli.main(["calibrate", "--out", str(path), "--numel", "1000", "--codec", "int8"]) == 130
     errors = capsys.readouterr().err
     assert "stopped by Ctrl-C" in errors

@@ -14,7 +14,7 @@ import dance
 from dance import cli
 from dance.cli import codecs
 from dance.cli.codecs import CodecsConfig
-from dance.cli.help import help_text
+from dance.cli.help import format_help
 from dance.cli.parsing import parse
 
 torch = pytest.importorskip("torch")
@@ -126,4 +126,4 @@ def test_the_page_has_the_figures_that_depend_on_no_machine() -> None:
 @pytest.mark.parametrize("flag", ["--speed", "--no-speed"])
 def test_a_flag_that_is_on_by_default_has_both_forms(flag: str) -> None:
     assert parse(CodecsConfig, "dance codecs", "", [flag]).speed == (flag == "--speed")
-    assert flag in help_text(CodecsConfig, "dance codecs", "")
+    assert flag in format_help(CodecsConfig, "dance codecs", "")

@@ -18,8 +18,8 @@ from torch import nn
 import dance
 import dance.distributed as dd
 from dance.cli import main
-from dance.cli.race import RaceConfig, races
-from dance.cli.race import _chosen as chosen
+from dance.cli.race import RaceConfig, plan_races
+from dance.cli.race import _choose_strategies as chosen
 from dance.local_sgd import LocalSGD
 from dance.race import TASKS, Network, Point, Strategy, Workers, train
 from dance.race import strategies as known
@@ -175,7 +175,7 @@ def test_all_strategies_of_a_race_have_one_optimizer(inner: Any, expected: type)
     class Mine(Strategy):
         pass
 
-    for config in races(RaceConfig(full=True)):
+    for config in plan_races(RaceConfig(full=True)):
         for kind in (*chosen(config), Mine):
             strategy = tuned(kind, config.task, inner)
             strategy.workers = Workers(nn.Linear(2, 2), 2)
@@ -285,10 +285,10 @@ def test_wrong_flags_are_refused_at_once(
 
 
 def test_the_full_race_knows_its_strategies() -> None:
-    full = races(RaceConfig(full=True))
+    full = plan_races(RaceConfig(full=True))
     assert all({known.Alone, known.Ddp, known.Dance} <= {*chosen(each)} for each in full)
     assert known.AveragedOnce in chosen(RaceConfig())
-    assert [chosen(each)[-1] for each in races(RaceConfig(full=True, only=("DDP",)))] == 4 * [known.Ddp]
+    assert [chosen(each)[-1] for each in plan_races(RaceConfig(full=True, only=("DDP",)))] == 4 * [known.Ddp]
 
 
 def test_a_strategy_of_ones_own_inherits_what_was_tuned() -> None:

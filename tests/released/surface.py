@@ -66,12 +66,12 @@ def _entry(thing: Any) -> Any:
 def _flags(command: str) -> dict[str, list[str]]:
     """The flags that a command accepts, each with the values that it names."""
     from dance.cli import main
-    from dance.cli.flags import add_flag, flags_of
+    from dance.cli.flags import add_flag, iterate_flags
 
-    with mock.patch("dance.cli.parsing.help_text", return_value="") as asked, suppress(SystemExit):
+    with mock.patch("dance.cli.parsing.format_help", return_value="") as asked, suppress(SystemExit):
         main([*command.split(), "--help"])
     found: dict[str, list[str]] = {"--help": []}
-    for flag in flags_of(asked.call_args.args[0]):
+    for flag in iterate_flags(asked.call_args.args[0]):
         add_flag(parser := ArgumentParser(add_help=False), flag)
         names = (name for name in parser._option_string_actions if name.startswith("--"))
         found |= {name: ["None"] * flag.optional + [*flag.choices] for name in names}

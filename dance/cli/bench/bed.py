@@ -1,4 +1,8 @@
-"""The arrays of `dance bench`, and the calls that it times on them."""
+"""The test bed of `dance bench`: its arrays, and the calls that it times on them.
+
+A `Case` is a codec, an operation and a size. Its baseline is a bare pass, which reads and writes as much
+memory but computes nothing. A `Machine` makes arrays on the CPU or the GPU. A packet is an encoded array.
+"""
 
 from __future__ import annotations
 
@@ -17,7 +21,14 @@ _SECTOR_NBYTES = 32  # the least that a GPU reads from its memory
 
 
 class Bed:
-    """The arrays of one size, allocated and touched once, and the calls of every case on them."""
+    """The arrays of one size, allocated and touched once, and the calls of every case on them.
+
+    Attributes:
+        x: The input.
+        state: The residual or reference that `encode_feedback` and `encode_difference` update.
+        other: A second random array, from which `state` is restored.
+        target: The output of decoding, sums and `mix`.
+    """
 
     def __init__(self, machine: Machine, numel: int, dtype: str = "float32", seed: int = 0) -> None:
         values = np.random.default_rng(seed).standard_normal(numel, dtype=np.float32)
@@ -31,14 +42,14 @@ class Bed:
         self.state = machine.array(other)
         self.target = machine.array(other, dtype)
         self.arrays_nbytes = 2 * self.input_nbytes + 2 * other.nbytes
-        self._received: dict[str, list[Any]] = {}
-        self._bytes: dict[tuple[int, int], Any] = {}
+        self._packets_by_codec: dict[str, list[Any]] = {}
+        self._buffers: dict[tuple[int, int], Any] = {}
 
     def twin(self, *, own_arrays: bool) -> Bed:
         """Returns a bed on a GPU with the same values, its own packets, and its own or the same arrays."""
         twin = copy(self)
-        twin._received = {}
-        twin._bytes = {}
+        twin._packets_by_codec = {}
+        twin._buffers = {}
         if own_arrays:
             twin.x = self.x.clone()
             twin.other = self.other.clone()
@@ -66,36 +77,37 @@ class Bed:
 
     def bare_pass(self, case: Case) -> tuple[TimedCall, int]:
         """Returns a pass over the arrays of the case that computes nothing, and the bytes that it moves."""
-        read, written = self._list_arrays(case)
+        inputs, outputs = self._list_arrays(case)
         update = case.operation not in ("encode", "decode", *SUMS)
-        calls = [self.machine.bare_pass(read, written[0], update=update)]
-        calls += [self.machine.bare_pass([], array, update=False) for array in written[1:]]
-        moved_nbytes = sum(array.nbytes for array in (*read, *written))
+        calls = [self.machine.bare_pass(inputs, outputs[0], update=update)]
+        calls += [self.machine.bare_pass([], array, update=False) for array in outputs[1:]]
+        moved_nbytes = sum(array.nbytes for array in (*inputs, *outputs))
         if update:
-            moved_nbytes += written[0].nbytes
-        before = self.reset if written[0] is self.state else None
+            moved_nbytes += outputs[0].nbytes
+        before = self.reset if outputs[0] is self.state else None
         return TimedCall(call=lambda: [call() for call in calls], before=before), moved_nbytes
 
     def _list_arrays(self, case: Case) -> tuple[list[Any], list[Any]]:
         """Returns arrays as large as those that the case only reads, and as those that it writes."""
         if case.operation == "mix":
-            return [self.x, self._buffer(self.input_nbytes)], [self.target]
+            return [self.x, self._get_buffer(self.input_nbytes)], [self.target]
         packet_nbytes = self.packets(case.codec, 1)[0].nbytes
         if case.operation in SUMS:
-            received = [self._buffer(packet_nbytes, peer) for peer in range(1, REDUCED)]
-            total = self._buffer(packet_nbytes) if case.operation == "reduce" else self.target
-            return [self.x, *received], [total]
-        packet = self._buffer(packet_nbytes)
+            peer_packets = [self._get_buffer(packet_nbytes, peer) for peer in range(1, REDUCED)]
+            total = self._get_buffer(packet_nbytes) if case.operation == "reduce" else self.target
+            return [self.x, *peer_packets], [total]
+        packet = self._get_buffer(packet_nbytes)
         if case.operation.startswith("decode"):
             return [packet], [self.target]
         if case.operation == "encode":
             return [self.x], [packet]
         return [self.x], [self.state, packet]
 
-    def _buffer(self, num_bytes: int, number: int = 0) -> Any:
-        if (num_bytes, number) not in self._bytes:
-            self._bytes[num_bytes, number] = self.machine.zeros(num_bytes // 4)
-        return self._bytes[num_bytes, number]
+    def _get_buffer(self, num_bytes: int, number: int = 0) -> Any:
+        """Returns a cached array of this size; `number` tells several of one size apart."""
+        if (num_bytes, number) not in self._buffers:
+            self._buffers[num_bytes, number] = self.machine.zeros(num_bytes // 4)
+        return self._buffers[num_bytes, number]
 
     def work(self, case: Case) -> TimedCall:
         """Returns the case's operation, which has run once and uses the same memory in every call."""
@@ -142,9 +154,9 @@ class Bed:
 
     def packets(self, codec: str, count: int) -> list[Any]:
         """Returns packets of the input with different seeds."""
-        known = self._received.setdefault(codec, [])
-        known += [dance.encode(self.x, codec, seed=seed) for seed in range(len(known), count)]
-        return known[:count]
+        packets = self._packets_by_codec.setdefault(codec, [])
+        packets += [dance.encode(self.x, codec, seed=seed) for seed in range(len(packets), count)]
+        return packets[:count]
 
     def relative_error(self, decoded: Any) -> float:
         """Returns ||decoded - x|| / ||x||."""

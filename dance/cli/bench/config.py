@@ -61,9 +61,13 @@ def cases(config: BenchConfig) -> list[Case]:
     for name in ("threads", "repetitions"):
         if getattr(config, name) < 1:
             raise ValueError(f"bench: --{name}: expected at least 1, got {getattr(config, name)}")
-    element_nbytes(config.dtype)
-    on_host = ["lossless"] if config.device == "cpu" else []
-    codecs = [str(codec_of(text)) for text in config.codec or (*default_codecs(), *on_host)]
+    element_nbytes(config.dtype)  # raises for an unknown dtype
+    codec_texts = list(config.codec)
+    if not codec_texts:
+        codec_texts = list(default_codecs())
+        if config.device == "cpu":
+            codec_texts.append("lossless")
+    codecs = [str(codec_of(text)) for text in codec_texts]
     codec_operations = [operation for operation in config.operation if operation != "mix"]
     all_cases = []
     for numel in map(elements, config.numel):
@@ -91,8 +95,13 @@ def codec_of(text: str, command: str = "bench") -> Codec:
 
 def elements(text: str, command: str = "bench") -> int:
     """Returns a number of elements from --numel of ``command``: "4096", "64Ki", "16Mi"."""
-    digits, factor = (text[:-2], _UNITS[text[-2:]]) if text[-2:] in _UNITS else (text, 1)
-    if not digits.isdecimal() or not 0 < int(digits) * factor <= 1 << 30:
+    digits = text
+    factor = 1
+    for unit, size in _UNITS.items():
+        if text.endswith(unit):
+            digits = text.removesuffix(unit)
+            factor = size
+    if not digits.isdecimal() or not 0 < int(digits) * factor <= _UNITS["Gi"]:
         raise ValueError(
             f"{command}: --numel: expected 1 to 1Gi elements, for example 4096, 64Ki or 16Mi, got {text!r}"
         )

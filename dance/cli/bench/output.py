@@ -1,7 +1,12 @@
-"""The output of `dance bench`: tables, or JSON."""
+"""Formats the output of `dance bench` as tables or JSON.
+
+A bare pass moves as much memory as a codec but computes nothing; the "roof" of a size is the speed of its
+fastest bare pass. A peer is another library's version of an operation.
+"""
 
 from __future__ import annotations
 
+import math
 import statistics
 from dataclasses import asdict
 from typing import Any
@@ -51,7 +56,7 @@ def print_table(config: BenchConfig, run: Measurements) -> None:
         for note in gpu_notes(run):
             console.print(note, markup=False)
     if config.peers and all(result.peer is None for result in run.results):
-        console.print(f"no peers: {_why_no_peers(config)}")
+        console.print(f"no peers: {_explain_missing_peers(config)}")
     names_by_reason: dict[str, list[str]] = {}
     for case, reason in run.not_built:
         names_by_reason.setdefault(reason, []).append(f"{case.codec} {case.operation}")
@@ -110,14 +115,15 @@ def _format_cells(result: Measurement) -> list[str]:
     ]
 
 
-def _why_no_peers(config: BenchConfig) -> str:
+def _explain_missing_peers(config: BenchConfig) -> str:
     sizes = [elements(text) for text in config.numel]
     if "lossless" in config.codec:
         return "`python -m benchmarks.kernels.lossless` compares that codec"
     if config.dtype != "float32":
         return "they need --dtype float32"
     if all(numel % 256 for numel in sizes):
-        return f"they need a multiple of 256 elements; pass --numel {sizes[0] + -sizes[0] % 256}"
+        next_multiple = 256 * math.ceil(sizes[0] / 256)
+        return f"they need a multiple of 256 elements; pass --numel {next_multiple}"
     return "they need torch (others: docs/kernels.md), and the codec's default options"
 
 
@@ -147,12 +153,22 @@ def gpu_notes(run: Measurements) -> list[str]:
     readings = [result.clocks for result in run.results if result.clocks is not None]
     notes.append(_describe_clocks(readings))
     notes.append("GB/s are from CUDA graphs, without the host; eager GB/s include its calls.")
-    reasons = ", ".join(sorted({reason for clocks in readings for reason in clocks.throttled or ()}))
-    used = {mark for result in run.results for mark in marks(result)}
-    texts = {**_MARKS, "throttled": f"{_MARKS['throttled']} ({reasons})"}
     for case, reason in run.failed:
         notes.append(f"failed: {case.codec} {case.operation} of {sized(case.numel)} elements: {reason}.")
-    return notes + [f"{mark}: {text}." for mark, text in texts.items() if mark in used]
+    return notes + _explain_marks(run.results)
+
+
+def _explain_marks(results: list[Measurement]) -> list[str]:
+    """Returns one sentence per mark that occurs, with the reasons for any throttling."""
+    used_marks = set()
+    throttle_reasons = set()
+    for result in results:
+        used_marks.update(marks(result))
+        if result.clocks is not None and result.clocks.throttled:
+            throttle_reasons.update(result.clocks.throttled)
+    explanations = dict(_MARKS)
+    explanations["throttled"] += f" ({', '.join(sorted(throttle_reasons))})"
+    return [f"{mark}: {text}." for mark, text in explanations.items() if mark in used_marks]
 
 
 def _describe_clocks(readings: list[Clocks]) -> str:

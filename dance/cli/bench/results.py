@@ -1,4 +1,7 @@
-"""What `dance bench` has measured."""
+"""The results of `dance bench`.
+
+A case is a codec, an operation and a size. Its bare pass moves as much memory, but computes nothing.
+"""
 
 from __future__ import annotations
 
@@ -85,7 +88,7 @@ class Measurement:
             "timing": self.timing,
             "cycled_nbytes": self.cycled_nbytes,
             "may_be_cached": self.may_be_cached,
-            "clocks": self.clocks and asdict(self.clocks),
+            "clocks": None if self.clocks is None else asdict(self.clocks),
         }
 
 
@@ -103,9 +106,9 @@ class Measurements:
     def roofs(self) -> dict[int, float]:
         """The highest memory traffic of a bare pass at each size, in GB/s; uncached if there is one."""
         roofs: dict[int, float] = {}
-        uncached = {row.case.numel for row in self.results if not row.may_be_cached}
+        uncached_sizes = {row.case.numel for row in self.results if not row.may_be_cached}
         for row in self.results:
-            if row.may_be_cached and row.case.numel in uncached:
+            if row.may_be_cached and row.case.numel in uncached_sizes:
                 continue
             gb_s = 1e-9 * row.bytes_moved * row.case.numel / statistics.median(row.bare_s)
             roofs[row.case.numel] = max(gb_s, roofs.get(row.case.numel, 0.0))

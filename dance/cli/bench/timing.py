@@ -1,4 +1,9 @@
-"""Times the cases of `dance bench`, each beside its bare pass and its peers."""
+"""Times the cases of `dance bench`, each beside its bare pass and its peers.
+
+A `Case` is a codec, an operation and a size, and a `Bed` holds the arrays for it. The bare pass moves as much
+memory but computes nothing. A peer is another library's version of the operation; `peers` is the package
+benchmarks/peers, or None. On a GPU the calls cycle through several beds, one turn each, to defeat the cache.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +27,11 @@ from dance.errors import UnavailableError
 
 # The minimum duration of one timing: several calls are timed together where one is too short for the clock.
 _MIN_TIMING_S = 1e-3
+_MIN_CALL_S = 1e-8
+_MAX_CALLS_PER_TIMING = 10_000
 _CACHES = 4  # on a GPU, calls cycle through this many times its L2 cache
-_MOST_CACHES = 96  # the memory of such a cycle; packets of varying size allocate far more than they touch
-_MOST_TURNS = 2048  # sets of arrays in such a cycle; each is a few nodes of a CUDA graph
+_MAX_CACHES = 96  # the memory of such a cycle; packets of varying size allocate far more than they touch
+_MAX_TURNS = 2048  # sets of arrays in such a cycle; each is a few nodes of a CUDA graph
 
 
 @dataclass(frozen=True)
@@ -48,7 +55,7 @@ def measure(
     On the CPU a round has all cases of a size. On a GPU it has one case with its peers, because each case
     takes several times the L2 cache in memory.
     """
-    wanted = cases(config) if chosen is None else list(chosen)
+    all_cases = cases(config) if chosen is None else list(chosen)
     machine: Machine = CudaMachine() if config.device == "cuda" else CpuMachine(config.threads)
     peers = load_peers() if config.peers else None
     run = Measurements(peak_gb_s=machine.peak_gb_s)
@@ -56,8 +63,8 @@ def measure(
         with _native.num_threads(config.threads):
             if peers is not None:
                 peers.set_num_threads(config.threads)
-            for numel in dict.fromkeys(case.numel for case in wanted):
-                sized_cases = [case for case in wanted if case.numel == numel]
+            for numel in dict.fromkeys(case.numel for case in all_cases):
+                sized_cases = [case for case in all_cases if case.numel == numel]
                 _measure_size(machine, config, sized_cases, peers, run=run, on_case=on_case)
     finally:
         machine.close()
@@ -90,7 +97,7 @@ def _measure_size(
             if isinstance(machine, CudaMachine):
                 run.results.extend(_measure_on_gpu(machine, bed, case, peers, config.repetitions))
             else:
-                cpu_rows += _rows([bed], case, peers, "cpu")
+                cpu_rows += _prepare_rows([bed], case, peers, "cpu")
         except UnavailableError as error:
             run.not_built.append((case, str(error)))
         except (RuntimeError, MemoryError) as error:
@@ -100,7 +107,7 @@ def _measure_size(
             if isinstance(error, (MemoryError, machine.torch.OutOfMemoryError)):
                 reason = "out of memory; pass a smaller --numel, or end other programs on this GPU"
             run.failed.append((case, reason))
-    _time(machine, cpu_rows, config.repetitions)
+    _time_rows(machine, cpu_rows, config.repetitions)
     run.results.extend(row.result for row in cpu_rows)
 
 
@@ -108,9 +115,9 @@ def _measure_on_gpu(machine: CudaMachine, bed: Bed, case: Case, peers: Any, roun
     """Measures a case on so many sets of arrays that the L2 cache holds none, if they fit into memory."""
     touched_nbytes = bed.twin(own_arrays=False).touched_nbytes(case)
     beds = _make_cycle(machine, bed, case)
-    rows = _rows(beds, case, peers, "cuda")
+    rows = _prepare_rows(beds, case, peers, "cuda")
     machine.warm_up()
-    _time(machine, rows, rounds)
+    _time_rows(machine, rows, rounds)
     clocks = gpu.clocks(machine.torch, rows[0].work.call)
     for row in rows:
         row.result.cycled_nbytes = len(beds) * touched_nbytes
@@ -124,10 +131,10 @@ def _make_cycle(machine: CudaMachine, bed: Bed, case: Case) -> list[Bed]:
     packets_nbytes = _weigh_packets(machine, bed, case)
     machine.torch.cuda.empty_cache()
     free_nbytes, _ = machine.torch.cuda.mem_get_info()
-    budget_nbytes = min(free_nbytes // 2, _MOST_CACHES * machine.l2_nbytes) - packets_nbytes
+    budget_nbytes = min(free_nbytes // 2, _MAX_CACHES * machine.l2_nbytes) - packets_nbytes
     wanted_turns = math.ceil(_CACHES * machine.l2_nbytes / bed.input_nbytes)
     affordable_turns = 1 + budget_nbytes // (packets_nbytes + bed.arrays_nbytes)
-    turns = min(wanted_turns, affordable_turns, _MOST_TURNS)
+    turns = min(wanted_turns, affordable_turns, _MAX_TURNS)
     copies = [bed.twin(own_arrays=True) for _ in range(turns - 1)]
     return [bed.twin(own_arrays=False), *copies]
 
@@ -142,71 +149,94 @@ def _weigh_packets(machine: CudaMachine, bed: Bed, case: Case) -> int:
     return max(0, after_nbytes - before_nbytes)
 
 
-def _rows(beds: Sequence[Bed], case: Case, peers: Any, device: str) -> list[_Row]:
+def _prepare_rows(beds: Sequence[Bed], case: Case, peers: Any, device: str) -> list[_Row]:
     """Returns the row of the case and those of its peers, without times; calls use ``beds`` in turn."""
-    work = TimedCall.in_turn([bed.work(case) for bed in beds])
-    passes = [bed.bare_pass(case) for bed in beds]
-    bare = TimedCall.in_turn([call for call, _ in passes])
-    memcpy = TimedCall.in_turn([bed.memcpy() for bed in beds])
-    bed = beds[0]
-    moved = passes[0][1] / bed.numel
-    new = partial(Measurement, case=case, input_nbytes=bed.input_nbytes, bytes_moved=moved)
-    measurement = new()
-    rows = [_Row(measurement, memcpy, bare, work)]
-    if case.operation != "mix":
-        (packet,) = bed.packets(case.codec, 1)
-        measurement.bytes_per_element = packet.nbytes / bed.numel
-        if case.operation == "encode":
-            measurement.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
-    for peer in [] if peers is None else peers.prepared(case.codec, case.operation, bed, device):
-        prepare = partial(peers.prepared, case.codec, case.operation, device=device, only=peer.name)
-        others = [ready.work for twin in beds[1:] for ready in prepare(twin)]
-        if len(others) < len(beds) - 1:  # it ran out of memory; `peers.FAILURES` says so
+    row = _prepare_dance_row(beds, case)
+    if peers is None:
+        return [row]
+    rows = [row]
+    first_bed, *other_beds = beds
+    for peer in peers.prepared(case.codec, case.operation, first_bed, device):
+        calls = [peer.work]
+        for bed in other_beds:
+            instances = peers.prepared(case.codec, case.operation, bed, device=device, only=peer.name)
+            calls += [instance.work for instance in instances]
+        if len(calls) < len(beds):  # The peer ran out of memory; `peers.FAILURES` says so.
             continue
-        result = new(peer=peer.name, bytes_per_element=peer.nbytes and peer.nbytes / bed.numel)
+        result = Measurement(
+            case=case, input_nbytes=first_bed.input_nbytes, bytes_moved=row.result.bytes_moved, peer=peer.name
+        )
+        if peer.nbytes is not None:
+            result.bytes_per_element = peer.nbytes / first_bed.numel
         if case.operation == "encode" and peer.decoded is not None:
             peer.work.call()
-            result.relative_error = bed.relative_error(peer.decoded())
-        rows.append(_Row(result, memcpy, bare, TimedCall.in_turn([peer.work, *others])))
+            result.relative_error = first_bed.relative_error(peer.decoded())
+        rows.append(replace(row, result=result, work=TimedCall.in_turn(calls)))
     return rows
 
 
-def _time(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
-    """Times all calls in turn, round after round: the speed of a machine changes within seconds."""
-    timers: list[tuple[list[float], Callable[[], float]]] = []
+def _prepare_dance_row(beds: Sequence[Bed], case: Case) -> _Row:
+    """Returns the row of dance's own operation, with its packet size and error but no times yet."""
+    work = TimedCall.in_turn([bed.work(case) for bed in beds])
+    passes = [bed.bare_pass(case) for bed in beds]
+    bare_pass = TimedCall.in_turn([call for call, _ in passes])
+    memcpy = TimedCall.in_turn([bed.memcpy() for bed in beds])
+    bed = beds[0]
+    _, moved_nbytes = passes[0]
+    result = Measurement(case=case, input_nbytes=bed.input_nbytes, bytes_moved=moved_nbytes / bed.numel)
+    if case.operation != "mix":
+        (packet,) = bed.packets(case.codec, 1)
+        result.bytes_per_element = packet.nbytes / bed.numel
+        if case.operation == "encode":
+            result.relative_error = bed.relative_error(bed.machine.host(dance.decode(packet)))
+    return _Row(result, memcpy, bare_pass, work)
+
+
+def _time_rows(machine: Machine, rows: Sequence[_Row], rounds: int) -> None:
+    """Times all calls in turn, round after round, because the speed of a machine changes within seconds."""
+    schedule: list[tuple[list[float], Callable[[], float]]] = []  # a list of times, and its timer
     for row in rows:
         result = row.result
-        for seconds, work in (
-            (result.copies_s, row.memcpy),
-            (result.bare_s, row.bare),
-            (result.rounds_s, row.work),
-        ):
-            calls = _calls(machine, work)
-            eager = partial(machine.seconds, work, calls)
-            recorded = machine.recorded(work, calls) if isinstance(machine, CudaMachine) else None
-            timers.append((seconds, recorded or eager))
-        if isinstance(machine, CudaMachine):  # `eager` and `recorded` are now those of the row's own work
-            result.timing = "graph" if recorded else "eager"
-            timers.append((result.eager_s, eager))
+        schedule.append((result.copies_s, _Timer(machine, row.memcpy).measure))
+        schedule.append((result.bare_s, _Timer(machine, row.bare).measure))
+        timer = _Timer(machine, row.work)
+        schedule.append((result.rounds_s, timer.measure))
+        if isinstance(machine, CudaMachine):
+            result.timing = "eager" if timer.measure_graph is None else "graph"
+            schedule.append((result.eager_s, timer.measure_eager))
     for _ in range(rounds):
-        for seconds, timer in timers:
-            seconds.append(timer())
+        for times_s, measure_seconds in schedule:
+            times_s.append(measure_seconds())
 
 
-def _calls(machine: Machine, work: TimedCall) -> int:
-    """Returns how many calls one timing needs; also the warm-up."""
+class _Timer:
+    """Measures the seconds per operation of one call: eagerly, or on a GPU also from a CUDA graph."""
+
+    def __init__(self, machine: Machine, work: TimedCall) -> None:
+        num_calls = _choose_num_calls(machine, work)
+        self.measure_eager = partial(machine.seconds, work, num_calls)
+        self.measure_graph = machine.recorded(work, num_calls) if isinstance(machine, CudaMachine) else None
+
+    def measure(self) -> float:
+        """Uses the CUDA graph if there is one."""
+        return self.measure_eager() if self.measure_graph is None else self.measure_graph()
+
+
+def _choose_num_calls(machine: Machine, work: TimedCall) -> int:
+    """Warms the call up, and returns how often it must be repeated to last `_MIN_TIMING_S`."""
     machine.seconds(work, 1)
-    once = machine.seconds(work, 1)
-    if once * work.turns < _MIN_TIMING_S:
-        once = max(machine.seconds(work, 3), 1e-8)
-    return max(1, min(10_000, int(_MIN_TIMING_S / (once * work.turns))))
+    operation_s = machine.seconds(work, 1)
+    if operation_s * work.turns < _MIN_TIMING_S:
+        operation_s = max(machine.seconds(work, 3), _MIN_CALL_S)
+    num_calls = int(_MIN_TIMING_S / (operation_s * work.turns))
+    return max(1, min(_MAX_CALLS_PER_TIMING, num_calls))
 
 
 @lru_cache(maxsize=1)
 def load_peers() -> Any:
     """Returns the package benchmarks/peers of the source tree; UnavailableError where there is none."""
-    places = [Path.cwd(), Path(__file__).resolve().parents[3]]
-    for folder in (place / "benchmarks" / "peers" for place in places):
+    roots = [Path.cwd(), Path(__file__).resolve().parents[3]]
+    for folder in (root / "benchmarks" / "peers" for root in roots):
         # Loaded by path: other distributions also install a module named benchmarks.
         init = folder / "__init__.py"
         if init.is_file():
@@ -215,9 +245,10 @@ def load_peers() -> Any:
             )
             assert spec is not None
             assert spec.loader is not None
-            module = sys.modules[spec.name] = importlib.util.module_from_spec(spec)
+            module = importlib.util.module_from_spec(spec)
+            sys.modules[spec.name] = module
             spec.loader.exec_module(module)
             return module
     raise UnavailableError(
-        f"bench: --peers: no benchmarks/peers in {places[0]}; run from the source tree, or without --peers"
+        f"bench: --peers: no benchmarks/peers in {roots[0]}; run from the source tree, or without --peers"
     )

@@ -1,0 +1,127 @@
+"""Prints the lines with which `dance train` ends: quality, traffic, lost nodes and the next commands.
+
+`summary` is the content of the run's summary.json; which keys it has depends on the data and the algorithm.
+`visible` escapes control characters for the terminal, and `in_shell` quotes a path for a command.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any
+
+from dance.base import site_names
+from dance.base.write_text import in_shell, visible
+from dance.gan.config import under_torchrun
+from dance.gan.output.collapse import remedy
+from dance.gan.output.progress import megabytes
+
+# A class counts as generated if a classifier assigns it more than this share of the samples.
+_MIN_CLASS_SHARE = 0.02
+
+
+def print_summary(summary: Mapping[str, Any], folder: Path, interrupted: bool) -> None:
+    """Prints the results of the run in `folder`, and how to resume it if it was interrupted."""
+    state = "stopped" if interrupted else "done"
+    print(f"\n{state} after {summary['rounds']} rounds, {summary['seconds']:.0f} s of training")
+    _print_quality(summary, folder)
+    if "epsilon" in summary:
+        guarantee = f"epsilon {summary['epsilon']:g}, delta {summary['delta']:g} for each image"
+        print(f"  privacy   {guarantee}; summary.json lists the assumptions")
+    _print_traffic(summary)
+    _print_lost_nodes(summary)
+    if "switched" in summary:
+        print(f"  layout    {_describe_adaptive_layout(summary)}")
+    print(visible(f"  images    {folder / 'samples.png'}  {folder / 'curves.png'}"))
+    print(visible(f"  sample    dance sample {in_shell(folder)} -n 1000 --out samples"))
+    if interrupted:
+        _print_resume_command(folder)
+
+
+def print_interruption(rounds: int, folder: Path) -> None:
+    """Prints where an interrupted run stopped, for a node that has no summary."""
+    if not rounds:
+        print("stopped before the first round ended")
+        return
+    print(f"stopped after {rounds} rounds")
+    _print_resume_command(folder)
+
+
+def _print_quality(summary: Mapping[str, Any], folder: Path) -> None:
+    """Prints the measures of quality that the run has, and warnings about them."""
+    if summary.get("score") is not None:
+        histogram = summary["class_histogram"]
+        num_generated = len([share for share in histogram if share > _MIN_CLASS_SHARE])
+        classes = f"{num_generated} of {len(histogram)} classes generated"
+        print(f"  score     {summary['score']:.2f} ({_format_fid(summary)}; {classes})")
+    elif summary.get("fid") is not None:
+        print(f"  quality   {_format_fid(summary)}")
+    if "fid_doubt" in summary:
+        print(f"  caution   do not trust this FID: {summary['fid_doubt']}")
+        print(visible(f"            `dance evaluate {in_shell(folder)}` judges by a pretrained network"))
+    if "collapsed" in summary:
+        print(f"  collapsed {summary['collapsed']}")
+        print(visible(f"            {remedy(folder)}"))
+    if summary.get("accuracy") is not None:
+        print(
+            f"  accuracy  {summary['accuracy']:.1%} of a classifier trained on generated images "
+            f"({summary['accuracy_real']:.1%} on real ones)"
+        )
+    if summary.get("modes") is not None:
+        total = len(summary["class_histogram"])
+        print(f"  modes     {summary['modes']} of {total}; {summary['near']:.0%} of the points are near one")
+
+
+def _format_fid(summary: Mapping[str, Any]) -> str:
+    text = f"FID {summary['fid']:.3g}"
+    if summary.get("fid_real") is not None:
+        text += f", real images {summary['fid_real']:.2g}"
+    return text
+
+
+def _print_traffic(summary: Mapping[str, Any]) -> None:
+    """Prints the bytes that were sent, beside those that would have been sent without compression."""
+    if summary["bytes_sent"]:
+        factor = summary["raw_bytes"] / summary["bytes_sent"]
+        print(
+            f"  sent      {megabytes(summary['bytes_sent'])}; uncompressed {megabytes(summary['raw_bytes'])} "
+            f"({factor:.1f} times as much)"
+        )
+    if "generators_bytes" in summary:  # Each node trained a generator alone, and sent nothing meanwhile.
+        size = megabytes(summary["generators_bytes"] * summary["rounds"])
+        print(f"            the generators of all nodes, uncompressed after every round, would be {size}")
+
+
+def _print_lost_nodes(summary: Mapping[str, Any]) -> None:
+    """Prints one line per lost node. An expert is a generator that one node trains alone."""
+    consequence_by_node = {}
+    for node in summary.get("lost_nodes", ()):
+        consequence_by_node[str(node)] = "it has not trained since"
+    for node in summary.get("missing_experts", ()):
+        consequence_by_node[str(node)] = "its generator is missing"
+    for node, last_round in summary.get("outdated_experts", {}).items():
+        consequence_by_node[node] = f"its generator is that of round {last_round}"
+    for node, consequence in consequence_by_node.items():
+        print(site_names.named(f"  lost      node {node}: {consequence}"))
+
+
+def _describe_adaptive_layout(summary: Mapping[str, Any]) -> str:
+    """Says whether and when AC-GAN switched from the data parallel to the model parallel layout."""
+    if summary["switched"] is not None:
+        return f"model parallel since round {summary['switched']}"
+    if "delta" in summary["bytes_sent_by_kind"]:  # The nodes have averaged their weights at least once.
+        return "data parallel to the end"
+    return "data parallel without an exchange: the generator is untrained"
+
+
+def _print_resume_command(folder: Path) -> None:
+    """Prints how to resume. Under `--invitation` only the hub, which is rank 0, names the folder."""
+    flag = f"--resume {in_shell(folder)}"
+    if site_names.is_invited():
+        command = f"the same command with {flag}" if os.environ["RANK"] == "0" else "the same command"
+    elif under_torchrun():
+        command = f"every machine's command with {flag}"
+    else:
+        command = f"dance train {flag}"
+    print(visible(f"  resume    {command}"))
