@@ -41,8 +41,8 @@ def train_beside_a_slow_site(rank):
         else:  # waits until site 1 has used up this round's extra steps, or in an extra step the next round's
             rounds = min(ROUNDS, stats["extra_steps"] + 1)
             store_of().wait([f"extra {EXTRA * rounds}"])
-            if (flight := gan._role._in_flight) is not None:
-                flight.future.result()
+            if (background_round := gan._role._background_round) is not None:
+                background_round.future.result()
     ends = [weights.tolist()]
     stats = gan.stats()
     state = gan.state_dict()

@@ -15,7 +15,7 @@ from dance.bandwidth import LinkEstimate
 from dance.distributed.exchange import Channels, Meters
 from dance.errors import PeerError
 from dance.gan.attached import tensors, trees
-from dance.gan.attached.codecs import SAFE, Codecs
+from dance.gan.attached.codecs import SAFE_CODECS, Codecs
 from dance.gan.attached.links import Links, Part
 from dance.gan.attached.role import Progress
 
@@ -71,9 +71,9 @@ def test_probabilities_labels_and_infinities_survive_compression():
     assert through(labels.long(), "input", "int8")[1] == labels.numel()
 
 
-@pytest.mark.parametrize("kind", SAFE)
+@pytest.mark.parametrize("kind", SAFE_CODECS)
 def test_the_codec_is_the_finest_that_the_link_carries_in_its_share_of_a_step(kind):
-    for codec in map(dance.codec, SAFE[kind]):
+    for codec in map(dance.codec, SAFE_CODECS[kind]):
         mbps = 1.01 * codec.packet_nbytes(1 << 16) * 8 / 1e6 / 0.03
         links = {1: LinkEstimate(rate_mbps=1e6, latency_s=0), 2: LinkEstimate(rate_mbps=mbps, latency_s=0)}
         assert Codecs("auto").choose(kind, 1 << 16, links, 0, 1.0) == codec

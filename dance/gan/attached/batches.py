@@ -1,4 +1,9 @@
-"""What `AttachedGan.batches` returns, and how a rank learns the length of an epoch before it begins."""
+"""The iterator that `AttachedGan.batches` returns, and the lookup of its length.
+
+An epoch lasts as long as the longest loader of any rank. A script may call `len` at one rank only, so the
+lookup cannot be a collective. Instead each rank publishes "EPOCH LENGTH" in the run's key-value store, where
+EPOCH is the epoch since which its loader has had that length.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from dance.errors import PeerError
 _UNSIZED = "unsized"
 _POLL_S = 0.05
 _WAIT_S = 600.0
-_CHANGE_S = 3.0  # for the other loaders to change in the same epoch as this one
+_GRACE_S = 3.0  # for the other loaders to change in the same epoch as this one
 _T = TypeVar("_T")
 
 
@@ -33,7 +38,9 @@ class Batches(Iterator[_T]):
         self._has_ended = False
 
     def __iter__(self) -> Batches[_T]:
-        if self._has_ended or 0 < self._num_yielded == self._length:
+        """Returns this iterator, with a warning if the script tries to reuse it for another epoch."""
+        has_yielded_all = self._num_yielded > 0 and self._num_yielded == self._length
+        if self._has_ended or has_yielded_all:
             warnings.warn(
                 "attach: the result of gan.batches lasts for one epoch, and is used up. Call gan.batches in "
                 "every epoch; under Lightning in train_dataloader, with reload_dataloaders_every_n_epochs=1",
@@ -56,6 +63,7 @@ class Batches(Iterator[_T]):
         return self._length
 
     def __bool__(self) -> bool:
+        """Returns True. Without this method Python would call `__len__`, which may wait or raise."""
         return True
 
     def close(self) -> None:
@@ -64,32 +72,38 @@ class Batches(Iterator[_T]):
 
 
 class LoaderLengths:
-    """The lengths of all loaders. They lie in the run's store, so one rank may ask without the others."""
+    """The lengths of all ranks' loaders. In a fault-tolerant run, ``members`` provides the store."""
 
     def __init__(self, rank: int, members: Members | None) -> None:
         self._rank = rank
         self._members = members
-        self._notes = _GroupNotes(rank) if members is None else members.notes()
-        self._texts: dict[int, str] = {}  # they outlast a restart of the store
-        self._changed_epoch = 0
+        self._store = _DefaultGroupStore(rank) if members is None else members.notes()
+        self._length_texts: dict[int, str] = {}  # by rank; this cache outlasts a restart of the store
+        self._changed_epoch = 0  # in which the length of this rank's loader last changed
         self._changed_s = -math.inf
-        self._notes.set(f"loader/{rank}", "")  # an earlier run may have used this store
+        self._store.set(f"loader/{rank}", "")  # an earlier run may have used this store
 
     def publish(self, epoch: int, length: int | None) -> None:
+        """Stores the length of this rank's loader if it is new; None stands for a loader without a length."""
         text = _UNSIZED if length is None else str(length)
-        if self._texts.get(self._rank) != text:
-            if self._rank in self._texts:
-                self._changed_epoch = epoch
-                self._changed_s = time.monotonic()
-            with suppress(RuntimeError):  # training does not depend on the store
-                self._notes.set(f"loader/{self._rank}", f"{epoch} {text}")
-                self._texts[self._rank] = text
+        previous_text = self._length_texts.get(self._rank)
+        if text == previous_text:
+            return
+        if previous_text is not None:
+            self._changed_epoch = epoch
+            self._changed_s = time.monotonic()
+        with suppress(RuntimeError):  # training does not depend on the store
+            self._store.set(f"loader/{self._rank}", f"{epoch} {text}")
+            self._length_texts[self._rank] = text
 
     def find_longest(self, ranks: tuple[int, ...]) -> int:
-        """Raises TypeError, as `len` does, if the loader of any of ``ranks`` has no length."""
+        """Returns the greatest length among ``ranks``.
+
+        Raises TypeError, as `len` does, if a loader has none.
+        """
         lengths = []
         for rank in ranks:
-            text = self._wait_for(rank)
+            text = self._wait_for_length(rank)
             if text == _UNSIZED:
                 raise TypeError(
                     f"attach: the epoch has no length, because the loader of rank {rank} has none"
@@ -97,16 +111,23 @@ class LoaderLengths:
             lengths.append(int(text))
         return max(lengths)
 
-    def _wait_for(self, rank: int) -> str:
+    def _wait_for_length(self, rank: int) -> str:
+        """Polls the store for the length of the loader of ``rank``, as text; a lost rank counts as "0".
+
+        If this rank's length has just changed, that of the peer probably changes too. So an entry from an
+        earlier epoch is accepted only after a grace period.
+        """
         deadline_s = time.monotonic() + _WAIT_S
         while time.monotonic() < deadline_s:
-            is_current = time.monotonic() > self._changed_s + _CHANGE_S
+            is_current = time.monotonic() > self._changed_s + _GRACE_S
             with suppress(RuntimeError):
-                if note := self._notes.get(f"loader/{rank}"):
-                    epoch, self._texts[rank] = note.split()
+                entry = self._store.get(f"loader/{rank}")
+                if entry:
+                    epoch, text = entry.split()
+                    self._length_texts[rank] = text
                     is_current = is_current or int(epoch) >= self._changed_epoch
-            if rank in self._texts and is_current:
-                return self._texts[rank]
+            if rank in self._length_texts and is_current:
+                return self._length_texts[rank]
             if self._members is not None and rank not in self._members.alive():
                 return "0"
             time.sleep(_POLL_S)
@@ -116,7 +137,7 @@ class LoaderLengths:
         )
 
 
-class _GroupNotes:
+class _DefaultGroupStore:
     """Strings in the store of the default group, apart from those of other calls of `attach`."""
 
     def __init__(self, rank: int) -> None:
@@ -128,4 +149,5 @@ class _GroupNotes:
         self._store.set(key, text)
 
     def get(self, key: str) -> str | None:
+        """Returns the value of ``key``, or None if it is missing, where torch's store would block."""
         return self._store.get(key).decode() if self._store.check([key]) else None

@@ -8,34 +8,52 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from pathlib import Path
-from typing import Any
 
 from dance.base.files import make_folder
 from dance.base.packing import pack, unpack
 from dance.base.store import CheckpointStore, digest_of, read_verified
 from dance.errors import DanceError
+from dance.gan.attached.model_set import ModelState
+from dance.gan.attached.modes import Hyperparameters
+from dance.gan.attached.rng import RandomState
 from dance.gan.attached.role import LOG, Position
 from dance.gan.attached.sectors import SectorState
 
 _STORE = CheckpointStore("gan-step", "rank", 4)
 _VERSION = 1
+_NUM_KEPT = 2
 
 
 @dataclass(frozen=True)
 class Checkpoint:
+    """The contents of one file. The names of the fields are the stored keys.
+
+    Attributes:
+        position: The epoch, step and batch at which it was saved.
+        settings: The options of `attach` and the shapes of the tensors.
+        exact_nodes: The ranks with which it resumes bit for bit; empty if it has only the networks.
+        role: The networks and optimizers that this rank trains. With ``exact_nodes`` it also has the state of
+            the rank's communication.
+        sectors: The division of the noise of `AttachedGan.randn` among the ranks.
+        param_groups: The hyperparameters of every optimizer, even if its network is at another rank.
+        random: The states of the global random number generators.
+        objects: The state dicts of the objects that the script has registered, by name.
+        schedule_units: For each registered scheduler, whether it steps per "epoch" or per "step".
+    """
+
     position: Position
     settings: Mapping[str, object]
-    exact_nodes: list[int]  # empty unless ``role`` is the role's whole state
-    role: Mapping[str, Any]  # at least the tensors and optimizers that this rank trains
+    exact_nodes: list[int]
+    role: ModelState
     sectors: SectorState
-    param_groups: list[list[dict[str, object]]] = field(default_factory=list)  # a remote generator's too
-    random: Mapping[str, Any] = field(default_factory=dict)
-    objects: Mapping[str, object] = field(default_factory=dict)  # the states of the registered ones
-    schedule_units: dict[str, str] = field(default_factory=dict)  # by scheduler: "epoch" or "step"
+    param_groups: list[Hyperparameters] = field(default_factory=list)
+    random: RandomState = field(default_factory=dict)
+    objects: Mapping[str, object] = field(default_factory=dict)
+    schedule_units: dict[str, str] = field(default_factory=dict)
 
 
 class CheckpointFiles:
@@ -49,12 +67,15 @@ class CheckpointFiles:
         make_folder(self.root)
 
     def read_newest(self) -> Checkpoint | None:
-        """Skips damaged checkpoints with a warning. Raises DanceError if all are damaged."""
+        """Returns the newest intact checkpoint, or None if this rank has saved none.
+
+        It skips damaged checkpoints with a warning, and raises DanceError if all are damaged.
+        """
         folders = self._list_folders()
         for step, folder in reversed(folders.items()):
             checkpoint = self._read(folder)
             if checkpoint is not None:
-                self._kept_steps = [earlier for earlier in folders if earlier <= step][-2:]
+                self._kept_steps = _select_newest(saved_step for saved_step in folders if saved_step <= step)
                 return checkpoint
             LOG.warning(f"dance.gan: the checkpoint {folder / self._file_name} is damaged, and is skipped")
         if folders:
@@ -65,21 +86,26 @@ class CheckpointFiles:
         return None
 
     def write(self, checkpoint: Checkpoint) -> None:
-        """Raises DanceError if the disk refuses; the earlier checkpoints then stay."""
+        """Writes ``checkpoint``, and deletes this rank's outdated ones.
+
+        It raises DanceError if the disk refuses; the earlier checkpoints then stay.
+        """
         step = checkpoint.position.step
         data = pack({**vars(checkpoint), "position": asdict(checkpoint.position)}, "attach: checkpoint")
         manifest = json.dumps({"version": _VERSION, "sha256": digest_of(data)})
         _STORE.write(_STORE.folder(self.root, step), self._rank, {self._file_name: data}, manifest)
-        self._kept_steps = sorted({*self._kept_steps, step})[-2:]
+        self._kept_steps = _select_newest({*self._kept_steps, step})
         for old_step, folder in _STORE.folders(self.root).items():
             if old_step < step and old_step not in self._kept_steps:
                 _STORE.remove(folder, self._rank)
 
     def _list_folders(self) -> dict[int, Path]:
+        """Returns the folders that have a checkpoint of this rank, by step, in ascending order."""
         folders = _STORE.folders(self.root)
         return {step: folder for step, folder in folders.items() if self._rank in _STORE.ranks(folder)}
 
     def _read(self, folder: Path) -> Checkpoint | None:
+        """Returns this rank's checkpoint in ``folder``, or None if it is unreadable or corrupt."""
         data = None
         with suppress(OSError, ValueError, KeyError, TypeError):
             manifest = json.loads(_STORE.manifest(folder, self._rank).read_bytes())
@@ -91,3 +117,8 @@ class CheckpointFiles:
         fields = unpack(bytearray(data))
         position = Position(**fields.pop("position"))
         return Checkpoint(position, **fields)
+
+
+def _select_newest(steps: Iterable[int]) -> list[int]:
+    """Returns those of ``steps`` whose checkpoints stay on disk."""
+    return sorted(steps)[-_NUM_KEPT:]

@@ -1,7 +1,12 @@
-"""``attach(checkpoints=FOLDER)``: what a rank saves, and how it resumes.
+"""Saves and resumes one rank, for ``attach(checkpoints=FOLDER)``.
 
-Between two epochs it saves the whole state of its role, which resumes bit for bit if all ranks have that
-checkpoint. At other times it saves only its networks and optimizers, so it needs no message from a peer.
+A role is the object that does a rank's communication. Between two epochs a rank saves the whole state of its
+role. Such a checkpoint is exact: it resumes bit for bit if all ranks have it. At other times a rank saves
+only its networks and optimizers, so it needs no message from a peer. Both kinds include the script's state:
+hyperparameters, random generators, and registered objects such as schedulers.
+
+A checkpoint is loaded in four stages, as the things to load come to exist: the constructor of `Checkpoints`,
+`load_role`, `register` and `begin_training`. A `Position` is the epoch, step and batch of a checkpoint.
 """
 
 from __future__ import annotations
@@ -22,120 +27,150 @@ from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
 from dance.base.packing import pack
 from dance.errors import DanceError
 from dance.gan.attached.checkpoint_files import Checkpoint, CheckpointFiles
-from dance.gan.attached.modes import read_hyperparameters
-from dance.gan.attached.role import LOG, Position, Role, Side, random_state, set_random_state
+from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.modes import read_hyperparameters, set_hyperparameters
+from dance.gan.attached.rng import get_random_state, set_random_state
+from dance.gan.attached.role import LOG, Position, Role
 
 INTERVAL_S = 300.0  # between two saves within an epoch
 
 
 @runtime_checkable
 class Stateful(Protocol):
+    """An object that a script can register for checkpointing. Its state may have any type."""
+
     def state_dict(self) -> Any: ...
 
     def load_state_dict(self, state: Any, /) -> object: ...
 
 
 class Checkpoints:
-    """Loads the newest checkpoint into ``side``, the networks that this rank trains, when it is created."""
+    """The checkpoints of one rank. The constructor loads the newest one into ``models``.
+
+    Args:
+        files: The folder.
+        models: The networks that this rank trains.
+        optimizers: All optimizers of the script, whose hyperparameters are saved.
+        settings: The options of `attach` and the shapes of the tensors, by name.
+    """
 
     def __init__(
         self,
         files: CheckpointFiles,
-        side: Side,
+        models: ModelSet,
         optimizers: Sequence[Optimizer],
         settings: Mapping[str, object],
     ) -> None:
         self._files = files
-        self._side = side
+        self._models = models
         self._optimizers = optimizers
         self._settings = dict(settings)
         self._objects: dict[str, Stateful] = {}
         self._schedule_units: dict[str, str] = {}
-        self._resumed = files.read_newest()  # until training begins
-        self._has_begun = False
+        self._loaded_checkpoint = files.read_newest()  # until training begins
+        self._has_begun_training = False
         self._pid = os.getpid()
         self._is_saving = False
         self._is_terminated = False
-        self._saved_s = time.monotonic()
+        self._last_save_s = time.monotonic()
         self._save_now: Callable[[], None] = lambda: None
         self.position = Position()
-        """That of the newest checkpoint."""
+        """The position of the newest checkpoint."""
         self.exact_nodes: list[int] = []
-        if self._resumed is not None:
-            self._load_networks(self._resumed)
+        """The ranks with which the loaded checkpoint resumes bit for bit; empty if it does not."""
+        if self._loaded_checkpoint is not None:
+            self._load_networks(self._loaded_checkpoint)
 
     def _load_networks(self, checkpoint: Checkpoint) -> None:
+        """Loads networks, optimizers and position. Raises ValueError if the layout or a shape has changed."""
         for name, value in self._settings.items():
-            is_fixed = name in ("layout", "main_has_data") or "tensor" in name
-            if is_fixed and checkpoint.settings.get(name) != value:
+            must_match = name in ("layout", "main_has_data") or "tensor" in name
+            if must_match and checkpoint.settings.get(name) != value:
                 raise ValueError(
                     f"attach: the checkpoints in {self._files.root} have {name} "
                     f"{checkpoint.settings.get(name)}, but this run has {value}; pass another folder"
                 )
-        self._side.load_state_dict(checkpoint.role)
+        self._models.load_state_dict(checkpoint.role)
         self.position = checkpoint.position
         self._schedule_units = checkpoint.schedule_units
         if checkpoint.settings == self._settings:
             self.exact_nodes = checkpoint.exact_nodes
 
     def load_role(self, role: Role, *, is_exact: bool) -> None:
-        if self._resumed is None:
+        """Loads the hyperparameters, and the whole state of ``role`` if all ranks can resume exactly."""
+        if self._loaded_checkpoint is None:
             return
-        role.sectors.is_used = self._resumed.sectors["is_used"]
+        role.sectors.is_used = self._loaded_checkpoint.sectors["is_used"]  # whether it uses `gan.randn`
         if is_exact:
-            role.sectors.load_state_dict(self._resumed.sectors)
-            role.load_state_dict(self._resumed.role)
-        for optimizer, groups in zip(self._optimizers, self._resumed.param_groups, strict=True):
-            _set_hyperparameters(optimizer, groups)
-        contents = ", ".join(["networks", "optimizers", *self._resumed.objects])
+            role.sectors.load_state_dict(self._loaded_checkpoint.sectors)
+            role.load_state_dict(self._loaded_checkpoint.role)
+        for optimizer, groups in zip(self._optimizers, self._loaded_checkpoint.param_groups, strict=True):
+            set_hyperparameters(optimizer, groups)
+        contents = ", ".join(["networks", "optimizers", *self._loaded_checkpoint.objects])
         LOG.warning(f"dance.gan: resumed from step {self.position.step} in {self._files.root}: {contents}")
 
     def register(self, objects: Mapping[str, Stateful]) -> None:
-        if self._has_begun:
+        """Adds ``objects`` to future checkpoints, and loads their states if the run has resumed."""
+        if self._has_begun_training:
             raise ValueError("attach: call gan.register_for_checkpointing before the first epoch")
         for name, target in objects.items():
             pack(target.state_dict(), f"attach: the state of {name}")  # raises now, not after an epoch
         self._objects.update(objects)
-        if self._resumed is None:
+        if self._loaded_checkpoint is None:
             return
         for name, target in objects.items():
-            if name in self._resumed.objects:
-                target.load_state_dict(self._resumed.objects[name])
+            if name in self._loaded_checkpoint.objects:
+                target.load_state_dict(self._loaded_checkpoint.objects[name])
             else:
                 warnings.warn(f"attach: the checkpoint has no {name!r}, which starts anew", stacklevel=3)
 
-    def begin(self, position: Position) -> None:
-        """Restores what the script may have reset since `attach`; only its first call has an effect."""
-        if self._has_begun:
+    def begin_training(self, position: Position) -> None:
+        """Restores the random state and the schedules, which the script may have reset since `attach`.
+
+        ``position`` is where the run continues. Only the first call has an effect.
+        """
+        if self._has_begun_training:
             return
-        self._has_begun = True
-        schedulers = self._find_schedulers()
-        scheduled = [scheduler.optimizer for scheduler in schedulers.values()]
-        if not scheduled and any("initial_lr" in optimizer.param_groups[0] for optimizer in self._optimizers):
+        self._has_begun_training = True
+        self._warn_about_unregistered_schedulers()
+        checkpoint = self._loaded_checkpoint
+        self._loaded_checkpoint = None
+        if checkpoint is not None:
+            set_random_state(checkpoint.random, self._models.device)
+            self._restore_schedules(checkpoint, position)
+        elif position.step > 0 and self._objects:
+            LOG.warning(
+                f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
+                f"these start anew: {', '.join(self._objects)}"
+            )
+
+    def _warn_about_unregistered_schedulers(self) -> None:
+        """Warns if no scheduler is registered, although one has left its "initial_lr" in an optimizer."""
+        if self._find_schedulers():
+            return
+        if any("initial_lr" in optimizer.param_groups[0] for optimizer in self._optimizers):
             warnings.warn(
                 "attach: the checkpoints lack the learning rate schedulers, which would start anew after a "
                 "resume; call gan.register_for_checkpointing(g_scheduler=..., d_scheduler=...)",
-                stacklevel=4,
+                stacklevel=5,
             )
-        checkpoint = self._resumed
-        self._resumed = None
-        if checkpoint is None:
-            if position.step and self._objects:
-                LOG.warning(
-                    f"dance.gan: the run is at step {position.step}, but this rank has no checkpoint, so "
-                    f"these start anew: {', '.join(self._objects)}"
-                )
-            return
-        set_random_state(checkpoint.random, self._side.trained()[0].device)
+
+    def _restore_schedules(self, checkpoint: Checkpoint, position: Position) -> None:
+        """Restores the saved learning rates, and advances the schedulers to the ``position`` of the run."""
+        schedulers = self._find_schedulers()
+        scheduled_optimizers = [scheduler.optimizer for scheduler in schedulers.values()]
         for optimizer, groups in zip(self._optimizers, checkpoint.param_groups, strict=True):
-            if optimizer in scheduled:  # a new scheduler sets the initial rate
-                _set_hyperparameters(optimizer, groups)
+            if optimizer in scheduled_optimizers:  # the scheduler's constructor has set the initial rate
+                set_hyperparameters(optimizer, groups)
         for name, scheduler in schedulers.items():
             unit = self._schedule_units.get(name)
-            if unit is not None:
-                _move_to(scheduler, position.step if unit == "step" else position.epoch)
+            if unit == "step":
+                _advance_scheduler(scheduler, position.step)
+            elif unit == "epoch":
+                _advance_scheduler(scheduler, position.epoch)
 
     def _find_schedulers(self) -> dict[str, LRScheduler]:
+        """Returns the learning rate schedulers among the registered objects, by name."""
         schedulers = {}
         for name, target in self._objects.items():
             scheduler = getattr(target, "scheduler", target)  # Accelerate wraps it
@@ -144,64 +179,86 @@ class Checkpoints:
         return schedulers
 
     def is_due(self) -> bool:
-        return time.monotonic() >= self._saved_s + INTERVAL_S
+        """Returns whether it is time for a periodic save within an epoch."""
+        return time.monotonic() >= self._last_save_s + INTERVAL_S
 
     def save(self, role: Role, position: Position, *, is_exact: bool) -> None:
-        self._write(position, partial(self._collect, role, position, is_exact))
+        """Saves the networks and the script's state, and with ``is_exact`` the whole state of ``role``."""
+        self._write(position, partial(self._make_checkpoint, role, position, is_exact))
 
-    def update(self, position: Position) -> None:
-        """Saves the networks of the newest checkpoint again, with today's state of the script."""
+    def update_script_state(self, position: Position) -> None:
+        """Saves the networks of the newest checkpoint again, with the current state of the script.
+
+        It does nothing if there is no checkpoint, or if the networks have been trained since.
+        """
         # A loop that the script has left was saved before its last batch was counted.
-        if self.position.step > 0 and position.step <= self.position.step + self.position.is_interrupted:
+        if self.position.step > 0 and position.step <= self.position.started_steps:
             self._write(position, self._read_back)
 
     def _read_back(self) -> Checkpoint:
+        """Returns the checkpoint that was saved last. Raises DanceError if it is no longer on disk."""
         checkpoint = self._files.read_newest()
         if checkpoint is None or checkpoint.position != self.position:
             raise DanceError("the newest checkpoint has been removed")
         return checkpoint
 
-    def _write(self, position: Position, collect: Callable[[], Checkpoint]) -> None:
-        """A full disk does not end the run."""
+    def _write(self, position: Position, make_checkpoint: Callable[[], Checkpoint]) -> None:
+        """Writes the result of ``make_checkpoint`` with the script's state.
+
+        A failure, such as a full disk, is logged and does not end the run. A SIGTERM that arrives meanwhile
+        takes effect afterwards.
+        """
         self._is_saving = True
         try:
-            self._files.write(self._add_script_state(collect(), position))
+            self._files.write(self._add_script_state(make_checkpoint(), position))
             self.position = position
         except (DanceError, ValueError) as error:
-            kept = f"that of step {self.position.step} stays" if self.position.step else "there is none yet"
-            LOG.warning(f"dance.gan: no checkpoint of step {position.step}: {error}; {kept}")
+            fallback = "there is none yet"
+            if self.position.step > 0:
+                fallback = f"that of step {self.position.step} stays"
+            LOG.warning(f"dance.gan: no checkpoint of step {position.step}: {error}; {fallback}")
         finally:
             self._is_saving = False
-            self._saved_s = time.monotonic()
+            self._last_save_s = time.monotonic()
             self._exit_if_terminated()
 
-    def _collect(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
-        if any(parameter.isnan().any() for parameter in self._side.trained()):
+    def _make_checkpoint(self, role: Role, position: Position, is_exact: bool) -> Checkpoint:
+        """Returns a checkpoint without the script's state.
+
+        It refuses NaN, so that good ones are not replaced.
+        """
+        if any(parameter.isnan().any() for parameter in self._models.trained_parameters()):
             raise DanceError("the weights have NaN")
         return Checkpoint(
             position=position,
             settings=self._settings,
             exact_nodes=list(role.stats()["nodes"]) if is_exact else [],
-            role=role.state_dict() if is_exact else self._side.state_dict(),
+            role=role.state_dict() if is_exact else self._models.state_dict(),
             sectors=role.sectors.state_dict(),
         )
 
     def _add_script_state(self, checkpoint: Checkpoint, position: Position) -> Checkpoint:
+        """Returns ``checkpoint`` with the current hyperparameters, random state and registered objects."""
         for name, scheduler in self._find_schedulers().items():
-            self._note_unit(name, scheduler, position)
+            self._infer_schedule_unit(name, scheduler, position)
         return replace(
             checkpoint,
             position=position,
             param_groups=[read_hyperparameters(optimizer) for optimizer in self._optimizers],
-            random=random_state(self._side.trained()[0].device),
+            random=get_random_state(self._models.device),
             objects={name: target.state_dict() for name, target in self._objects.items()},
             schedule_units=self._schedule_units,
         )
 
-    def _note_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
+    def _infer_schedule_unit(self, name: str, scheduler: LRScheduler, position: Position) -> None:
+        """Records whether the script steps ``scheduler`` per step or per epoch, judging by its count.
+
+        Right after an epoch, the script may not have stepped it yet. If neither unit fits between two epochs,
+        the unit is forgotten, and a resume does not advance that scheduler.
+        """
         count = getattr(scheduler, "last_epoch", 0)
         is_between_epochs = position.batch == 0
-        if count in (position.step, position.step + position.is_interrupted):
+        if count in (position.step, position.started_steps):
             self._schedule_units[name] = "step"
         elif count == position.epoch or (is_between_epochs and count == position.epoch - 1):
             self._schedule_units[name] = "epoch"
@@ -209,16 +266,21 @@ class Checkpoints:
             self._schedule_units.pop(name, None)
 
     def save_on_sigterm(self, save_now: Callable[[], None]) -> None:
-        """Launchers send SIGTERM when another rank has failed. A handler of the script's own stays."""
+        """Arranges for ``save_now`` to run on SIGTERM, unless the script has its own handler.
+
+        Launchers send that signal when another rank has failed.
+        """
         self._save_now = save_now
         if _is_main_thread() and signal.getsignal(signal.SIGTERM) is signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._handle_sigterm)
 
     def close(self) -> None:
+        """Removes the handler of `save_on_sigterm`, if it is still installed."""
         if _is_main_thread() and signal.getsignal(signal.SIGTERM) == self._handle_sigterm:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
     def _handle_sigterm(self, *_: object) -> None:
+        """Saves and ends the process. If a save is under way, `_write` ends the process after it."""
         self._is_terminated = True
         if self._is_saving:
             return
@@ -227,6 +289,7 @@ class Checkpoints:
         self._exit_if_terminated()
 
     def _exit_if_terminated(self) -> None:
+        """Ends the process by the default action of SIGTERM, if that signal has arrived."""
         if self._is_terminated:
             signal.signal(signal.SIGTERM, signal.SIG_DFL)
             signal.raise_signal(signal.SIGTERM)
@@ -236,12 +299,7 @@ def _is_main_thread() -> bool:
     return threading.current_thread() is threading.main_thread()
 
 
-def _set_hyperparameters(optimizer: Optimizer, saved_groups: list[dict[str, object]]) -> None:
-    for group, saved_group in zip(optimizer.param_groups, saved_groups, strict=True):
-        group.update(saved_group)
-
-
-def _move_to(scheduler: LRScheduler, count: int) -> None:
+def _advance_scheduler(scheduler: LRScheduler, count: int) -> None:
     """Steps the scheduler of a rank whose checkpoint is older than the run, until it has ``count`` steps."""
     if isinstance(scheduler, ReduceLROnPlateau) or not hasattr(scheduler, "last_epoch"):
         return

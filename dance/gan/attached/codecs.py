@@ -1,4 +1,9 @@
-"""The codecs that are safe for each kind of tensor, and the choice among them for a link."""
+"""The codecs that are safe for each kind of tensor, and the choice among them for a link.
+
+A codec is a compression format; a coarser one sends fewer bits. The kinds of tensors are the generator's
+"input", its output ("sample" or "image"), the gradient at that output ("feedback"), the weights of the
+"discriminator", and those of the whole "model" in the data parallel layout.
+"""
 
 from __future__ import annotations
 
@@ -14,7 +19,7 @@ from dance.policy import Auto, Send
 Setting: TypeAlias = "Like | Mapping[str, Like]"
 
 # From finest to coarsest. Samples with two or more spatial dimensions are images; tables and signals are not.
-SAFE = {
+SAFE_CODECS = {
     "input": ("none", "fp16", "int8"),
     "sample": ("none", "fp16", "int8"),
     "image": ("none", "fp16", "int8", "int4"),
@@ -23,47 +28,55 @@ SAFE = {
 }
 MODEL = "model"  # the kind of the data parallel layout, for which LocalSGD makes the choice
 _COARSEST_FOR_MODEL = "eden:bits=3"
-_KINDS = (*SAFE, MODEL)
-_SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
-_PACING = 0.4  # round trips over which TCP spreads even a short message, so that fewer bits gain nothing
-_NUMEL = 1 << 16  # at which the sizes of codecs are compared
+_KINDS = (*SAFE_CODECS, MODEL)
+_STEP_TIME_SHARE = 0.03  # of a step's time, which the tensors of one kind may spend on a link
+_PACING_ROUND_TRIPS = 0.4  # TCP spreads even a short message over this time, so fewer bits gain nothing
+_COMPARISON_NUMEL = 1 << 16  # at which the sizes of codecs are compared
 
 
 class Codecs:
     """The argument ``codec`` of `attach`: "auto", the coarsest codec to use, or a codec for each kind."""
 
     def __init__(self, setting: Setting) -> None:
-        self.fixed = _parse_setting(setting)
-        self._policy = Auto(SAFE, objective="error")
+        self.fixed_codecs = _parse_setting(setting)
+        """The codecs that the user has set, by kind. The others follow the speed of the link."""
+        self._policy = Auto(SAFE_CODECS, objective="error")
 
     def __str__(self) -> str:
-        return " ".join(f"{kind}={codec}" for kind, codec in sorted(self.fixed.items())) or "auto"
+        if not self.fixed_codecs:
+            return "auto"
+        return " ".join(f"{kind}={codec}" for kind, codec in sorted(self.fixed_codecs.items()))
 
     @property
     def is_exact(self) -> bool:
         """Whether nothing is compressed."""
-        return all(isinstance(self.fixed.get(kind), Uncompressed) for kind in SAFE)
+        return all(isinstance(self.fixed_codecs.get(kind), Uncompressed) for kind in SAFE_CODECS)
 
-    def coarsest(self, kind: str) -> Codec:
+    def get_coarsest(self, kind: str) -> Codec:
         """Returns the codec of ``kind`` on a slow link."""
-        if kind in self.fixed:
-            return self.fixed[kind]
-        if kind in SAFE:
-            return to_codec(SAFE[kind][-1])
+        if kind in self.fixed_codecs:
+            return self.fixed_codecs[kind]
+        if kind in SAFE_CODECS:
+            return to_codec(SAFE_CODECS[kind][-1])
         return to_codec(_COARSEST_FOR_MODEL)
 
     def choose(
         self, kind: str, numel: int, links: Mapping[int, LinkInfo | None], step: int, step_s: float | None
     ) -> Codec:
-        """Returns the finest codec that crosses ``links`` in a small share of a step of ``step_s``."""
+        """Returns the finest codec in which ``numel`` elements cross ``links`` in a small share of a step.
+
+        ``links`` has the estimated speed towards each receiver, and ``step_s`` is the duration of a step.
+        Until all of these are measured, the result is the coarsest codec. A codec that the user has set
+        always wins.
+        """
         estimates = [link for link in links.values() if link is not None]
-        if kind in self.fixed or not step_s or len(estimates) < len(links):
-            return self.coarsest(kind)
+        if kind in self.fixed_codecs or not step_s or len(estimates) < len(links):
+            return self.get_coarsest(kind)
         target = str(list(links))
-        budget_s = _SHARE * step_s
-        path = path_of(None)
+        budget_s = _STEP_TIME_SHARE * step_s
+        path = path_of(None)  # the TCP measurements of the connections to other machines
         if path is not None and path.is_distant:
-            budget_s = max(budget_s, _PACING * path.round_trip_s)
+            budget_s = max(budget_s, _PACING_ROUND_TRIPS * path.round_trip_s)
         send = Send(kind=kind, round=step, numel=numel, target=target, links=estimates, budget_s=budget_s)
         return self._policy.choose(send)
 
@@ -80,9 +93,14 @@ def _parse_setting(setting: Setting) -> dict[str, Codec]:
         return {kind: to_codec(codec) for kind, codec in setting.items() if codec != "auto"}
     if setting == "auto":
         return {}
-    codecs = dict.fromkeys(_KINDS, to_codec(setting))
-    for kind, safe_codecs in SAFE.items():
-        coarsest = to_codec(safe_codecs[-1])
-        if codecs[kind].packet_nbytes(_NUMEL) < coarsest.packet_nbytes(_NUMEL):
-            codecs[kind] = coarsest
+    return _limit_to_safe_codecs(to_codec(setting))
+
+
+def _limit_to_safe_codecs(codec: Codec) -> dict[str, Codec]:
+    """Returns ``codec`` for every kind that tolerates it, and the coarsest safe codec for the others."""
+    codecs = dict.fromkeys(_KINDS, codec)
+    for kind, safe_codecs in SAFE_CODECS.items():
+        coarsest_codec = to_codec(safe_codecs[-1])
+        if codec.packet_nbytes(_COMPARISON_NUMEL) < coarsest_codec.packet_nbytes(_COMPARISON_NUMEL):
+            codecs[kind] = coarsest_codec
     return codecs

@@ -1,510 +1,433 @@
-"""The data parallel layout: every site trains a whole GAN, and `LocalSGD` averages them.
+"""The data parallel layout: every site trains a whole GAN, and all ranks average theirs every few steps.
 
-`LocalSGD` sees a stand-in for the networks, to which each site adds its weighted progress. The stand-in's
-buffers also carry a row for each rank, with its place in the epoch. So all that ranks must agree on arrives
-with the round, or not at all, and a returning site gets it with the weights.
+A site is a rank with data, and its weight is its share in the average. A rank without data has weight 0, and
+only receives the result. One averaging is a round. This module decides when rounds happen; `Averager` runs
+them on the shared state, a flat copy of the networks. In each round every rank also sends a `Row` with its
+progress, from which all ranks draw the same conclusions, such as that the epoch is over.
 
-With ``extra_steps`` a thread averages the stand-in, while the networks themselves train on.
+With ``extra_steps`` a round runs in the background, while the site trains on batches that do not count as
+steps of the epoch. A site's pace is the number of batches that it trains on per counted step.
+
+The first rounds also take two measurements for the log: the skew, which says how much the sites' data differ,
+and the traffic that the model parallel layout would have.
 """
 
 from __future__ import annotations
 
-import os
-import threading
-import time
 import warnings
-from collections.abc import Callable, Mapping
-from concurrent.futures import Future
-from contextlib import nullcontext
-from dataclasses import dataclass
-from functools import partial
-from typing import Any, NamedTuple
+from collections.abc import Mapping
+from typing import cast
 
-import torch
-import torch.distributed as dist
-from torch import Tensor, nn
+from torch import Tensor
 from torch.optim import Optimizer
 
-import dance.distributed as dd
-from dance.distributed.bypass import bypass
 from dance.distributed.members import Members
-from dance.distributed.streams import use_stream
-from dance.gan.attached import trees, weights
-from dance.gan.attached.advice import (
-    RemoteBytes,
-    SkewMeter,
-    compare_layouts,
-    compare_noise,
-    log_catch_up,
-    noise_digest,
-    warn_about_skew,
-)
-from dance.gan.attached.codecs import MODEL, Codecs
-from dance.gan.attached.network import new_gloo_group, release
-from dance.gan.attached.role import LOG, MAIN, Progress, Role, Side
-from dance.local_sgd import LocalSGD
-
-_DIGIT = 4096  # a number is two float32 digits, which a mean over the ranks leaves recognizable
-_UNSENT = "local_sgd: after sync"  # a warning about residuals, which follow in the next round
+from dance.gan.attached import advice
+from dance.gan.attached.arguments import Options
+from dance.gan.attached.averager import Averager
+from dance.gan.attached.background_round import BackgroundRound
+from dance.gan.attached.codecs import MODEL
+from dance.gan.attached.model_set import ModelSet, ModelState
+from dance.gan.attached.role import LOG, MAIN_RANK, EpochAndStep, Progress, Role
+from dance.gan.attached.shared_state import Row
+from dance.gan.attached.stats import RankStats
 
 
-class Row(NamedTuple):
-    """What a rank tells the others in a round; ``nbytes`` is its estimate for the other layout."""
+class WorkerState(ModelState):
+    """The saved state of a `Worker`."""
 
-    epoch: int
-    step: int
-    until: int
-    done: int
-    nbytes: int
-    weight: float
-    note: int
-    """The `noise_digest` in an epoch's first round, and in the others the milliseconds waited so far."""
-
-
-@dataclass
-class RoundInFlight:
-    """A round that a thread runs, and the ``trained`` tensors and ``statistics`` as they were sent."""
-
-    future: Future[None]
-    trained: Tensor
-    statistics: Tensor
-    bytes_before: int
-    extra_taken: int = 0
-
-
-class SharedState(nn.Module):
-    """The stand-in that `LocalSGD` averages. Weights and statistics stay on a GPU; the tables do not."""
-
-    statistics: Tensor
-    rows: Tensor
-    """For each rank: its sector's weight as the sender knows it, a 1, and then the digits of its `Row`."""
-    sketches: Tensor
-    paces: Tensor
-    """Only with ``extra_steps``: the batches that each rank takes for a counted one."""
-
-    def __init__(
-        self, parameters: list[Tensor], statistics: list[Tensor], constants: list[Tensor], world_size: int
-    ) -> None:
-        super().__init__()
-        self.weights = nn.Parameter(weights.flatten(parameters))
-        self.register_buffer("statistics", weights.flatten(statistics, self.weights.device))
-        self.register_buffer(
-            "rows", self.weights.new_zeros(world_size, 1 + len(Row._fields), 2, device="cpu")
-        )
-        self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
-        for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
-            self.register_buffer(f"constant_{index}", constant.detach().cpu(), persistent=False)
-
-    def write_row(self, rank: int, row: Row, sector_weights: Mapping[int, float]) -> None:
-        digits = [divmod(number, _DIGIT) for number in (1, *row)]
-        self.rows[rank] = torch.tensor(digits, dtype=self.rows.dtype, device="cpu")
-        for site, weight in sector_weights.items():
-            self.rows[site, 0, 0] = weight
-
-    def read_rows(self) -> dict[int, Row]:
-        """Returns the rows of all ranks that gave one in the last round."""
-        rows = {}
-        for rank, mean in enumerate(self.rows.double()):
-            scale = mean[0, 1]  # the mean has divided the 1, and all else, by the number of ranks
-            if scale:
-                digits = (mean[1:] / scale).tolist()
-                *counts, weight, note = [round(high) * _DIGIT + low for high, low in digits]
-                rows[rank] = Row._make([*map(round, counts), weight, round(note)])
-        return rows
-
-    def read_sector_weights(self) -> dict[int, float]:
-        """Returns the weights that the senders of the last round knew, including those of lost sites."""
-        sector_weights = self.rows[:, 0, 0] / self.rows[:, 0, 1].sum()
-        return dict(enumerate(sector_weights.tolist()))
+    shared: Mapping[str, Tensor]  # the state dict of `SharedState`
+    local: Mapping[str, object]  # the state dict of `LocalSGD`
+    rounds: int  # that the skew meter has counted
 
 
 class Worker(Role):
-    """A rank of the data parallel layout; one without data follows the others and has weight 0."""
+    """A rank of the data parallel layout. The loop calls `begin_epoch`, and `advance` before every batch.
+
+    ``members`` tracks the live ranks of a fault-tolerant run, which a restarted rank can join. Such a rank
+    skips its epochs up to ``run_epoch``, the epoch that the others are in.
+    """
 
     def __init__(
         self,
-        g: Side,
-        d: Side,
+        generators: ModelSet,
+        discriminators: ModelSet,
         progress: Progress,
         members: Members | None,
-        *,
-        codecs: Codecs,
-        every: int,
-        extra_steps: int = 0,
+        options: Options,
     ) -> None:
-        super().__init__(g + d, progress)
-        self._generators = g
-        self._every = every
-        self._extra_steps = extra_steps
-        self._in_flight: RoundInFlight | None = None
-        self._extra_taken = 0
-        self._pace = 1.0
-        self.is_late = False
-        self._node = dist.get_rank() if members is None else members.node
-        self._buffers = _find_statistics(self.side)
-        averaged_ids = {id(tensor) for tensor in self.side.trained() + self._statistics()}
-        constants = [tensor for tensor in self.side.tensors() if id(tensor) not in averaged_ids]
-        world_size = dist.get_world_size() if members is None else _world_size()
-        self._shared = SharedState(self.side.trained(), self._statistics(), constants, world_size)
-        if extra_steps:
-            self._shared.register_buffer("paces", self._shared.rows.new_zeros(world_size))
-        self._group = new_gloo_group() if members is None else None
-        self._make_local = partial(
-            LocalSGD,
-            self._shared,
-            every=1,
-            codec=codecs.fixed.get(MODEL, "auto"),
-            group=self._group,
-            members=members,
-            hierarchical=False,
-        )
-        self._local = self._make_local()
-        self._has_begun = False
-        self._assign()
-        for index, constant in enumerate(constants):
-            constant.data.copy_(self._shared.get_buffer(f"constant_{index}"))
-        self._codec = str(self._local.codec)  # the last one in use
-        self._nodes = self._local.nodes  # as of the last round; `stats` outlasts the group
+        super().__init__(generators + discriminators, progress)
+        self._generators = generators
+        self._steps_per_round = options.steps_per_round
+        self._averager = Averager(self.models, members, options)
+        self._shared_state = self._averager.shared_state
+        self._rank = self._averager.rank
+
+        # The current epoch.
+        self._has_begun_training = False
         self._weight = 0.0
-        self._factor = 1.0  # turns the mean over the ranks into the weighted mean over the sites
-        self._wait_s = 0.0
-        self._until = 0  # the step at which the current epoch ends at this site
+        self._until_step = 0  # the epoch lasts at least up to this step; 0 between epochs
+        self._has_reported_done = False
+        self._only_site: int | None = None  # if just one rank has data, its networks are copied exactly
+
+        # The current round.
+        self._change_scale = 1.0  # turns the mean over the ranks into the weighted mean over the sites
         self._steps_since_round = 0
-        self._step_of_round = 0
-        self._was_done = False
-        self._has_warned = False
-        self._lone_site: int | None = None  # the only rank with data, whose weights are then copied exactly
-        self._skew = SkewMeter(self._shared.sketches, self._node, self._shared.weights)
-        self._remote: RemoteBytes | None = RemoteBytes(g, d, codecs)  # until the layouts are compared
-        if self._local.round:
-            self._join()
+        self._last_round_step = 0
+        self._bytes_before_round = 0
 
-    def _statistics(self) -> list[Tensor]:
-        return [getattr(module, name) for module, name in self._buffers]
+        # Extra steps.
+        self._max_extra_steps = options.extra_steps  # per round
+        self._total_extra_steps = 0
+        self._background_round: BackgroundRound | None = None
+        self._pace = 1.0
 
-    def _assign(self) -> None:
-        weights.assign(self.side.trained(), self._shared.weights.data)
-        weights.assign(self._statistics(), self._shared.statistics)
+        # Advice. The traffic meter is dropped once its estimate is logged.
+        self._has_warned_about_optimizer = False
+        self._skew_meter = advice.SkewMeter(
+            self._shared_state.sketches, self._rank, self._shared_state.weights
+        )
+        self._traffic_meter: advice.ModelParallelTrafficMeter | None = advice.ModelParallelTrafficMeter(
+            generators, discriminators, options.codecs
+        )
 
-    def _join(self) -> None:
-        """Takes part in the round that the others wait in, and learns from it where they are."""
+        if self._averager.local_sgd.round > 0:
+            self._join_running_peers()
+
+    def _join_running_peers(self) -> None:
+        """Takes part in the round that the others wait in, and reads their epoch and step from its rows."""
         self.has_joined = True
-        self._skew.rounds = SkewMeter.ROUNDS.stop  # the skew is measured only in a run's first rounds
-        self._shared.sketches.zero_()
-        rows = self._average(None).values()
-        self.sectors.set_weights(self._shared.read_sector_weights())
-        self._assign()
-        is_over = all(row.done for row in rows)
-        self.run_epoch = max(row.epoch for row in rows) + is_over
-        self._until = 0 if is_over else max(row.until for row in rows)
+        self._skew_meter.stop()
+        self._shared_state.sketches.zero_()
+        rows = self._exchange_rows(None).values()
+        self.sectors.set_weights(self._shared_state.read_site_weights())
+        self._averager.write_to_networks()
+        self.run_epoch = max(row.epoch for row in rows)
+        if all(row.is_done for row in rows):  # this round has ended their epoch
+            self.run_epoch += 1
+        else:
+            self._until_step = max(row.until_step for row in rows)
 
-    def begin(self, length: int, weight: float) -> int | None:
-        progress = self.progress
-        if progress.epoch < self.run_epoch:
+    def begin_epoch(self, length: int, weight: float) -> int | None:
+        """Agrees with all ranks on the length of the epoch, given the ``length`` of this rank's loader.
+
+        Returns:
+            The step up to which the epoch lasts at least, or None if this rank skips the epoch.
+        """
+        if self.is_behind_run:
             return None
         self._weight = weight
-        self._was_done = False
-        self._steps_since_round = -1  # `is_over` is called once before the first batch
-        if self._until > progress.step:  # it has joined a running epoch
-            return self._until
-        if (
-            not self._local.round
-            and weights.compute_change(self.side.trained(), self._shared.weights.data).any()
-        ):
+        self._has_reported_done = False
+        self._steps_since_round = -1  # `advance` is called once before the first batch
+        if self._until_step > self.progress.step:  # this rank has joined a running epoch
+            return self._until_step
+
+        self._ensure_equal_networks()
+        rows = self._run_opening_round(length)
+        self._catch_up(rows)
+        if self._rank == MAIN_RANK and self.progress.epoch == 0:
+            self._warn_about_setup(rows)
+
+        sites = _list_sites(rows)
+        self._only_site = None
+        if len(sites) == 1 and self._averager.has_fixed_group:
+            self._only_site = sites[0]
+        self._averager.include_weights(self._only_site is None)
+        epoch_length = max(row.until_step - row.step for row in rows.values())
+        self._until_step = self.progress.step + epoch_length
+        return None if self.is_behind_run else self._until_step
+
+    def _ensure_equal_networks(self) -> None:
+        """Before the first epoch, deals with weights that the script has loaded or changed since `attach`."""
+        averager = self._averager
+        if averager.local_sgd.round == 0 and averager.compute_weight_change().any():
             raise ValueError("attach: the weights have changed before the first batch; load them earlier")
-        if self._group is not None and not self._has_begun:
-            self._take_newest_networks()
-        self._has_begun = True
-        rows = self._exchange_rows(length)
-        points = {rank: (row.epoch, row.step) for rank, row in rows.items()}
-        if len(set(points.values())) > 1:
-            self._catch_up(points)
-        sites = [rank for rank, row in rows.items() if row.weight]
-        if self._node == MAIN and not progress.epoch:
-            compare_noise({site: rows[site].note for site in sites})
-            if not weight:
-                LOG.warning(
-                    "dance.gan: rank 0 has no data, so a moving average that the loop updates stays "
-                    "untrained here; give rank 0 data, or update it in g_optimizer.register_step_post_hook"
-                )
-        self._lone_site = sites[0] if len(sites) == 1 and self._group is not None else None
-        self._shared.weights.requires_grad_(self._lone_site is None)
-        self._until = progress.step + max(row.until - row.step for row in rows.values())
-        return None if progress.epoch < self.run_epoch else self._until
+        if averager.has_fixed_group and not self._has_begun_training:  # with members, `LocalSGD` does this
+            averager.adopt_newest_networks(self.progress.step)
+        self._has_begun_training = True
 
-    def _take_newest_networks(self) -> None:
-        """Gives all ranks the newest networks that any has resumed. With members `LocalSGD` does that."""
-        steps = torch.zeros(len(self._nodes), dtype=torch.int64, device="cpu")
-        steps[self._node] = self.progress.step
-        dist.all_reduce(steps, group=self._group)
-        if steps.min() < steps.max():
-            self._copy_networks(int(steps.argmax()))
-            self._shared.weights.data.copy_(weights.flatten(self.side.trained()))
-            self._shared.statistics.copy_(weights.flatten(self._statistics()))
-            self._local = self._make_local()
-
-    def _exchange_rows(self, length: int) -> dict[int, Row]:
-        """Runs an epoch's first round, which sends the rows alone."""
-        self._shared.weights.requires_grad_(False)
-        step = self.progress.step
-        row = Row(self.progress.epoch, step, step + length, False, 0, self._weight, noise_digest())
-        rows = self._average(row)
-        senders = round(len(self._nodes) * float(self._shared.rows[:, 0, 1].sum()))
-        if len(rows) < senders:  # a rank has taken a peer's newer model, and that peer's row with it
-            rows = self._average(row)
+    def _run_opening_round(self, loader_length: int) -> dict[int, Row]:
+        """Runs the first round of an epoch, which sends no weights, and returns the rows by rank."""
+        self._averager.include_weights(False)
+        row = Row(
+            epoch=self.progress.epoch,
+            step=self.progress.step,
+            until_step=self.progress.step + loader_length,
+            is_done=False,
+            model_parallel_nbytes=0,
+            weight=self._weight,
+            digest_or_wait_ms=advice.hash_random_state(),
+        )
+        rows = self._exchange_rows(row)
+        sender_fraction = float(self._shared_state.read_sender_fraction())
+        num_senders = round(len(self._averager.nodes) * sender_fraction)
+        if len(rows) < num_senders:
+            # A rank has copied a peer's newer shared state, and so sent that peer's row in place of its own.
+            rows = self._exchange_rows(row)
         return rows
 
-    def _catch_up(self, points: Mapping[int, tuple[int, int]]) -> None:
-        """Continues from the latest of the ranks' epochs and steps."""
-        self.run_epoch, self.progress.step = max(points.values())
-        self._step_of_round = self.progress.step
-        self._skew.rounds = SkewMeter.ROUNDS.stop
-        self._assign()
-        if self._node == MAIN:
-            log_catch_up(points)
+    def _catch_up(self, rows: Mapping[int, Row]) -> None:
+        """Moves to the latest epoch and step in ``rows``, if the ranks have resumed from different ones."""
+        points = {rank: EpochAndStep(row.epoch, row.step) for rank, row in rows.items()}
+        if len(set(points.values())) <= 1:
+            return
+        latest_point = max(points.values())
+        self.run_epoch = latest_point.epoch
+        self.progress.step = latest_point.step
+        self._last_round_step = latest_point.step
+        self._skew_meter.stop()
+        self._averager.write_to_networks()
+        if self._rank == MAIN_RANK:
+            advice.log_catch_up(points)
 
-    def leave(self) -> bool:
-        self._was_done = False
-        return self._advance(done=True, may_train_on=False)
+    def _warn_about_setup(self, opening_rows: Mapping[int, Row]) -> None:
+        """Warns at rank 0 if sites share a random seed, or if this rank has no data."""
+        digests = {site: opening_rows[site].digest_or_wait_ms for site in _list_sites(opening_rows)}
+        advice.warn_about_equal_seeds(digests)
+        if self._weight == 0:
+            LOG.warning(
+                "dance.gan: rank 0 has no data, so a moving average that the loop updates stays "
+                "untrained here; give rank 0 data, or update it in g_optimizer.register_step_post_hook"
+            )
 
-    def is_over(self, done: bool) -> bool:
-        has_peers = self._weight > 0 and self._lone_site is None
-        return self._advance(
-            done=done, may_train_on=self._extra_steps > 0 and has_peers and not self._was_done
+    def leave_epoch(self) -> bool:
+        """Reports in a round that the script has left its loop, and returns whether the epoch is over."""
+        self._has_reported_done = False  # makes a round due
+        return self._advance(is_done=True, allow_extra_steps=False)
+
+    def advance(self, is_done: bool) -> bool:
+        """Averages if that is due before the next batch, and returns whether the epoch is over.
+
+        ``is_done`` says that this rank needs no more batches. It still trains on until all ranks are done.
+        """
+        contributes_to_average = self._weight > 0 and self._only_site is None
+        allow_extra_steps = (
+            self._max_extra_steps > 0 and contributes_to_average and not self._has_reported_done
         )
+        return self._advance(is_done=is_done, allow_extra_steps=allow_extra_steps)
 
-    def _advance(self, *, done: bool, may_train_on: bool) -> bool:
-        flight = self._in_flight
-        if flight is None:
+    def _advance(self, *, is_done: bool, allow_extra_steps: bool) -> bool:
+        """Continues or ends the background round, and starts a new round if one is due.
+
+        Returns:
+            Whether the epoch is over.
+        """
+        background_round = self._background_round
+        if background_round is None:
             self._steps_since_round += 1
-        elif may_train_on and not flight.future.done() and flight.extra_taken < self._extra_steps:
-            self._begin_extra_step(flight)
+        elif allow_extra_steps and self._has_room_for_extra_step(background_round):
+            self._begin_extra_step(background_round)
             return False
         else:
-            self._land(flight)
-            may_train_on = False  # if the epoch is done, a last round leaves all with the same networks
-        if self.progress.epoch < self.run_epoch:
+            self._finish_background_round(background_round)
+            # If this rank is done, a last blocking round leaves all ranks with the same networks.
+            allow_extra_steps = False
+
+        if self.is_behind_run:
             return True
-        has_just_finished = done and not self._was_done
-        if self._weight and self._steps_since_round < self._every and not has_just_finished:
+        if not self._is_round_due(is_done):
             return False
-        if may_train_on:
-            self._in_flight = self._launch()
-            self._begin_extra_step(self._in_flight)
+        if allow_extra_steps:
+            self._start_background_round()
             return False
-        is_over = self._run_round(done)
-        self._was_done = done
+        return self._run_blocking_round(is_done)
+
+    def _is_round_due(self, is_done: bool) -> bool:
+        """Returns whether this rank enters a round before its next batch."""
+        if self._weight == 0:  # a rank without data goes from one round straight into the next
+            return True
+        if is_done and not self._has_reported_done:
+            return True
+        return self._steps_since_round >= self._steps_per_round
+
+    def _run_blocking_round(self, is_done: bool) -> bool:
+        """Averages the networks, and returns whether all ranks are done with the epoch."""
+        self._prepare_round(is_done)
+        self._averager.average()
+        is_epoch_over = self._apply_round()
+        self._has_reported_done = is_done
         self._steps_since_round = 0
-        if is_over:
-            self._until = 0
-        return is_over
+        if is_epoch_over:
+            self._until_step = 0
+        return is_epoch_over
 
-    def _run_round(self, done: bool) -> bool:
-        """Averages the networks; returns whether all ranks are done with the epoch."""
-        bytes_before = self._local.bytes_sent
-        self._prepare_round(done)
-        self._wait_for(self._sync)
-        return self._end_round(bytes_before)
+    def _start_background_round(self) -> None:
+        """Starts a round in a thread. It cannot end the epoch, as this rank reports that it is not done."""
+        self._prepare_round(is_done=False)
+        self._background_round = BackgroundRound(self._averager)
+        self._begin_extra_step(self._background_round)
 
-    def _launch(self) -> RoundInFlight:
-        """Starts a round in a thread. It cannot end the epoch, because this rank is not done in it."""
-        bytes_before = self._local.bytes_sent
-        self._prepare_round(done=False)
-        device = self._shared.weights.device
-        trained = weights.flatten(self.side.trained(), device)
-        statistics = weights.flatten(self._statistics(), device)
-        warnings.filterwarnings("ignore", _UNSENT, module=__name__)  # a thread cannot catch warnings
-        return RoundInFlight(_run_in_thread(self._local.sync, device), trained, statistics, bytes_before)
+    def _has_room_for_extra_step(self, background_round: BackgroundRound) -> bool:
+        """Returns whether the round is still running, and its extra steps are not used up."""
+        return not background_round.future.done() and background_round.extra_steps < self._max_extra_steps
 
-    def _begin_extra_step(self, flight: RoundInFlight) -> None:
+    def _begin_extra_step(self, background_round: BackgroundRound) -> None:
+        """Marks the next batch as an extra step, which the script sees as ``gan.is_late``."""
         self.is_late = True
-        flight.extra_taken += 1
-        self._extra_taken += 1
-        self.progress.step -= 1  # the loop counts every batch
+        background_round.extra_steps += 1
+        self._total_extra_steps += 1
+        self.progress.step -= 1  # cancels the loop's increment after this batch
 
-    def _land(self, flight: RoundInFlight) -> None:
-        """Ends the round in flight, and keeps what the networks have learned since it began."""
-        self._in_flight = None
+    def _finish_background_round(self, background_round: BackgroundRound) -> None:
+        """Waits for the round, applies it without losing the extra steps, and updates this site's pace."""
+        self._background_round = None
         self.is_late = False
-        self._wait_for(flight.future.result)
-        weight_change = weights.compute_change(self.side.trained(), flight.trained)
-        statistics_change = weights.compute_change(self._statistics(), flight.statistics)
-        self._end_round(flight.bytes_before)
-        if weights.is_sound(self.side, self._node, weight_change, statistics_change):
-            # Running statistics start from the mean: with their change added, a variance could be negative.
-            weights.assign(self.side.trained(), self._shared.weights.data + weight_change)
-        self._pace = 1.0 + flight.extra_taken / max(1, self._steps_since_round)
+        background_round.wait()
+        with background_round.keep_extra_progress():
+            self._apply_round()
+        self._pace = 1.0 + background_round.extra_steps / max(1, self._steps_since_round)
         self._steps_since_round = 0
 
-    def _prepare_round(self, done: bool) -> None:
-        progress = self.progress
-        if self._lone_site is None:
-            self._add_progress()
-        nbytes = 0 if self._remote is None else self._remote.nbytes // max(1, self._steps_since_round)
-        wait_ms = round(1000 * self._wait_s)
-        self._write_row(Row(progress.epoch, progress.step, self._until, done, nbytes, self._weight, wait_ms))
-
-    def _end_round(self, bytes_before: int) -> bool:
-        step_before = self._step_of_round
-        rows = self._read_rows()
-        is_over = all(row.done for row in rows.values())
-        sites = [rank for rank, row in rows.items() if row.weight]
-        self.site_waits = {site: rows[site].note / 1000 for site in sites}
-        if self._lone_site is None:
-            self._assign()
-            skew = self._skew.measure(sites)
-            if skew is not None and self._node == min(sites) and not self.sectors.is_used:
-                warn_about_skew(skew, self._generators)
-        elif is_over:
-            self._copy_networks(self._lone_site)
-        steps = self._step_of_round - step_before
-        if not self._weight:
-            self._run_step_hooks(steps)
-        if self._remote is not None and steps > 0:
-            remote_nbytes = self._remote.close(len(sites)) + max(row.nbytes for row in rows.values())
-            self._remote = None
-            if self._node == MAIN and self._lone_site is None:
-                step_nbytes = 2 * (self._local.bytes_sent - bytes_before) / steps
-                compare_layouts("data-parallel", step_nbytes, remote_nbytes)
-        return is_over
-
-    def _copy_networks(self, source: int) -> None:
-        for tensor in self.side.tensors():
-            host_tensor = tensor.detach().cpu().contiguous()
-            with bypass():
-                dist.broadcast(host_tensor, source, self._group)
-            tensor.data.copy_(host_tensor)
-
-    def _run_step_hooks(self, steps: int) -> None:
-        for _ in range(steps):
-            for optimizer in self._generators.optimizers:
-                optimizer.step()  # without gradients only its hooks run, such as a moving average
-
-    def _add_progress(self) -> None:
-        weight_change = weights.compute_change(self.side.trained(), self._shared.weights.data)
-        statistics_change = weights.compute_change(self._statistics(), self._shared.statistics)
-        if not weights.is_sound(self.side, self._node, weight_change, statistics_change):
-            weight_change.zero_()
-            statistics_change.zero_()
-        self._shared.weights.data.add_(weight_change, alpha=self._factor)
-        self._shared.statistics.add_(statistics_change, alpha=self._factor)
-        self._skew.note(weight_change)
-
-    def _average(self, row: Row | None) -> dict[int, Row]:
-        """Runs a round with this rank's ``row``, and returns the rows of all ranks that gave one."""
+    def _prepare_round(self, is_done: bool) -> None:
+        """Puts the change of this rank's networks, and its row, into the shared state."""
+        self._bytes_before_round = self._averager.local_sgd.bytes_sent
+        if self._only_site is None:
+            weight_change = self._averager.add_local_change(self._change_scale)
+            self._skew_meter.write_sketch(weight_change)
+        model_parallel_nbytes = 0
+        if self._traffic_meter is not None:
+            model_parallel_nbytes = self._traffic_meter.nbytes // max(1, self._steps_since_round)
+        row = Row(
+            epoch=self.progress.epoch,
+            step=self.progress.step,
+            until_step=self._until_step,
+            is_done=is_done,
+            model_parallel_nbytes=model_parallel_nbytes,
+            weight=self._weight,
+            digest_or_wait_ms=round(1000 * self._averager.wait_s),
+        )
         self._write_row(row)
-        self._wait_for(self._sync)
-        return self._read_rows()
 
-    def _write_row(self, row: Row | None) -> None:
-        self._shared.rows.zero_()
-        if row is not None:
-            self._shared.write_row(self._node, row, self.sectors.weights)
-        if self._extra_steps:
-            self._shared.paces.zero_()
-            self._shared.paces[self._node] = self._pace
+    def _apply_round(self) -> bool:
+        """Updates the networks and counters after a round, and returns whether all ranks are done."""
+        previous_round_step = self._last_round_step
+        rows = self._shared_state.read_rows()
+        self._follow_sites(rows)
+        num_steps = self._last_round_step - previous_round_step
+        is_epoch_over = all(row.is_done for row in rows.values())
+        sites = _list_sites(rows)
+        self.site_waits = {site: rows[site].digest_or_wait_ms / 1000 for site in sites}
+        if self._only_site is None:
+            self._averager.write_to_networks()
+            self._check_skew(sites)
+        elif is_epoch_over:
+            self._averager.broadcast_networks(self._only_site)
+        if self._weight == 0:
+            self._run_step_hooks(num_steps)
+        self._log_traffic_once(rows, num_steps)
+        return is_epoch_over
 
-    def _sync(self) -> None:
-        with warnings.catch_warnings():
-            warnings.filterwarnings("ignore", _UNSENT)
-            self._local.sync()
+    def _check_skew(self, sites: list[int]) -> None:
+        """Warns at the first site if the data differ, unless the script uses the remedy, ``gan.randn``."""
+        skew = self._skew_meter.measure(sites)
+        if skew is not None and self._rank == min(sites) and not self.sectors.is_used:
+            advice.warn_about_skew(skew, self._generators)
 
-    def _wait_for(self, action: Callable[[], None]) -> None:
-        start_s = time.monotonic()
-        action()
-        self._wait_s += time.monotonic() - start_s
+    def _run_step_hooks(self, num_steps: int) -> None:
+        """Runs the hooks of the generator's optimizers, such as a moving average, at a rank without data."""
+        for _ in range(num_steps):
+            for optimizer in self._generators.optimizers:
+                optimizer.step()  # without gradients it changes no weight
 
-    def _read_rows(self) -> dict[int, Row]:
-        if self._local.codec == "auto":
-            decisions = dd.policy(self._group, feedback=True).log
-            if decisions:
-                self._codec = decisions[-1].codec
-        self._nodes = self._local.nodes
-        rows = self._shared.read_rows()
-        site_weights = {rank: rows[rank].weight for rank in rows if rows[rank].weight}
-        if site_weights:
-            self.sectors.set_weights(site_weights)
-            self._factor = self._find_factor(site_weights)
-            self._step_of_round = max(rows[site].step for site in site_weights)
-            self.progress.step = self._step_of_round
+    def _log_traffic_once(self, rows: Mapping[int, Row], num_steps: int) -> None:
+        """Logs the bytes per step of both layouts at rank 0, after the first round that covers any steps."""
+        if self._traffic_meter is None or num_steps <= 0:
+            return
+        gossip_nbytes = self._traffic_meter.estimate_gossip_nbytes(len(_list_sites(rows)))
+        generator_nbytes = max(row.model_parallel_nbytes for row in rows.values())
+        self._traffic_meter.close()
+        self._traffic_meter = None
+        if self._rank == MAIN_RANK and self._only_site is None:
+            sent_nbytes = self._averager.local_sgd.bytes_sent - self._bytes_before_round
+            nbytes_per_step = 2 * sent_nbytes / num_steps  # a rank receives as much as it sends
+            advice.log_layout_traffic("data-parallel", nbytes_per_step, gossip_nbytes + generator_nbytes)
+
+    def _exchange_rows(self, row: Row | None) -> dict[int, Row]:
+        """Runs a round to which this rank adds only its ``row``, and returns all rows that were sent."""
+        self._write_row(row)
+        self._averager.average()
+        rows = self._shared_state.read_rows()
+        self._follow_sites(rows)
         return rows
 
-    def _find_factor(self, site_weights: Mapping[int, float]) -> float:
-        """A site's change is divided by its pace, as in `LocalSGD`, so that fast sites do not count more."""
-        if not self._extra_steps or self._node not in site_weights:
-            return len(self._nodes) * self._weight / sum(site_weights.values())
-        shares = {site: weight / float(self._shared.paces[site]) for site, weight in site_weights.items()}
-        return len(self._nodes) * shares[self._node] / sum(shares.values())
+    def _write_row(self, row: Row | None) -> None:
+        """Clears the tables of the last round, and enters this rank's ``row``, if any, and its pace."""
+        self._shared_state.rows.zero_()
+        if row is not None:
+            self._shared_state.write_row(self._rank, row, self.sectors.weights)
+        if self._max_extra_steps > 0:
+            self._shared_state.paces.zero_()
+            self._shared_state.paces[self._rank] = self._pace
 
-    def notice(self, optimizer: Optimizer) -> None:
-        if not self._has_warned:
-            self._has_warned = True
+    def _follow_sites(self, rows: Mapping[int, Row]) -> None:
+        """Adopts the weights that the sites have reported in a round, and their latest step."""
+        site_weights = {site: rows[site].weight for site in _list_sites(rows)}
+        if not site_weights:
+            return
+        self.sectors.set_weights(site_weights)
+        self._change_scale = self._compute_change_scale(site_weights)
+        self._last_round_step = max(rows[site].step for site in site_weights)
+        self.progress.step = self._last_round_step
+
+    def _compute_change_scale(self, site_weights: Mapping[int, float]) -> float:
+        """Returns this rank's share of the average, times the number of ranks, by which the mean divides.
+
+        With extra steps each weight is divided by the site's pace, as in `LocalSGD`, so that fast sites do
+        not count more.
+        """
+        num_ranks = len(self._averager.nodes)
+        if self._max_extra_steps == 0 or self._rank not in site_weights:
+            return num_ranks * self._weight / sum(site_weights.values())
+        paces = self._shared_state.paces
+        shares = {site: weight / float(paces[site]) for site, weight in site_weights.items()}
+        return num_ranks * shares[self._rank] / sum(shares.values())
+
+    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
+        """Warns once that the script steps an optimizer which it has not passed to `attach`."""
+        if not self._has_warned_about_optimizer:
+            self._has_warned_about_optimizer = True
             warnings.warn(
                 f"attach: the parameters of a third optimizer ({type(optimizer).__name__}) stay at this "
                 "site; to average them, pass attach lists of networks and of optimizers",
                 stacklevel=4,
             )
 
-    def state_dict(self) -> dict[str, Any]:
-        state = {"shared": self._shared.state_dict(), "local": self._local.state_dict()}
-        return {**super().state_dict(), **state, "rounds": self._skew.rounds}
+    def state_dict(self) -> WorkerState:
+        return {
+            **super().state_dict(),
+            "shared": self._shared_state.state_dict(),
+            "local": self._averager.local_sgd.state_dict(),
+            "rounds": self._skew_meter.rounds,
+        }
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: ModelState) -> None:
+        """Loads a `WorkerState`. A rank that has joined a run in progress loads only its optimizers."""
         super().load_state_dict(state)
         if not self.has_joined:
-            self._shared.load_state_dict(state["shared"], strict=False)  # with or without paces
-            local_state = state["local"]
-            if self._shared.weights.is_cpu:  # a build without the CUDA kernels refuses residuals on a GPU
-                local_state = trees.mapped(Tensor.cpu, local_state)
-            self._local.load_state_dict(local_state)
-            self._skew.rounds = state["rounds"]
+            worker_state = cast(WorkerState, state)
+            self._averager.load_states(worker_state["shared"], worker_state["local"])
+            self._skew_meter.rounds = worker_state["rounds"]
 
-    def stats(self) -> dict[str, Any]:
-        local = self._local
-        stats = {"bytes_sent": local.bytes_sent, "raw_bytes": local.raw_bytes, "wait_s": self._wait_s}
-        if self._extra_steps:
-            stats["extra_steps"] = self._extra_taken
-        return {**stats, "codecs": {MODEL: self._codec}, "nodes": self._nodes, "skew": self._skew.value}
+    def stats(self) -> RankStats:
+        averager = self._averager
+        stats = RankStats(
+            bytes_sent=averager.local_sgd.bytes_sent,
+            raw_bytes=averager.local_sgd.raw_bytes,
+            wait_s=averager.wait_s,
+            codecs={MODEL: averager.codec_name},
+            nodes=averager.nodes,
+            skew=self._skew_meter.skew,
+        )
+        if self._max_extra_steps > 0:
+            stats["extra_steps"] = self._total_extra_steps
+        return stats
 
     def close(self, *, failed: bool) -> None:
-        if self._remote is not None:
-            self._remote.close(0)
-        self._local.close()
-        release(self._group)
+        if self._traffic_meter is not None:
+            self._traffic_meter.close()
+        self._averager.close()
 
 
-def _find_statistics(side: Side) -> list[tuple[nn.Module, str]]:
-    """Returns the layers and names of the buffers that can be averaged."""
-    statistics = []
-    for layer in side.layers():
-        for name, buffer in layer.named_buffers(recurse=False):
-            if buffer.is_floating_point() and buffer.isfinite().all():
-                statistics.append((layer, name))
-    return statistics
-
-
-def _run_in_thread(action: Callable[[], None], device: torch.device) -> Future[None]:
-    """Runs ``action`` in the caller's stream of ``device``.
-
-    Unlike the thread of an executor, this one does not keep a failed script from ending.
-    """
-    future: Future[None] = Future()
-    in_stream = use_stream(torch.cuda.current_stream(device)) if device.type == "cuda" else nullcontext()
-
-    def run() -> None:
-        try:
-            with in_stream:
-                action()
-        except BaseException as error:
-            future.set_exception(error)
-        else:
-            future.set_result(None)
-
-    threading.Thread(target=run, name="dance-gan-round", daemon=True).start()
-    return future
-
-
-def _world_size() -> int:
-    if "WORLD_SIZE" not in os.environ:
-        raise ValueError("attach: this layout needs the number of nodes in the variable WORLD_SIZE")
-    return int(os.environ["WORLD_SIZE"])
+def _list_sites(rows: Mapping[int, Row]) -> list[int]:
+    """Returns the ranks that have data."""
+    return [rank for rank, row in rows.items() if row.weight != 0]

@@ -1,59 +1,82 @@
-"""Gossip of the sites' discriminators on a ring. A packet travels while the sites train on the next batch."""
+"""Keeps the discriminators of the sites (the ranks with data) close to each other, by gossip on a ring.
+
+A `GossipNode` has the site's weights as a flat vector, ``theta``, and an approximate copy of each
+neighbour's. In a round it sends both neighbours a compressed packet that updates their copies, and mixes: it
+moves theta towards its own copies of them. The packets travel while the sites train on the next batch.
+
+A site that calls `AttachedGan.randn` draws noise from its own sector of the distribution. It then needs a
+discriminator for its own data, so gossip stops by default.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import TypedDict
 
 import torch
 
 from dance.codecs.packet import Packet
-from dance.distributed.pcie import Downloads
+from dance.distributed.pcie import Downloads, are_finite
 from dance.distributed.recovery import Roster, lacking, take_finite, transfer
 from dance.errors import FrameError, PeerError
 from dance.gan.attached import weights
 from dance.gan.attached.links import Links, Part
-from dance.gan.attached.role import Side
+from dance.gan.attached.model_set import ModelSet
 from dance.gan.attached.sectors import Sectors
 from dance.gossip import GossipNode, GossipOptions, default_step_size
 from dance.topology import ring
 
 _KIND = "discriminator"
 _STEP_SIZE = 0.5  # with one bit per weight, larger steps bring a ring together more slowly
+_TENSOR_OVERHEAD_NBYTES = 4096  # a bound on the name and header of a tensor in a transfer
 
 
-class Discriminators:
+class GossipState(TypedDict):
+    """The saved state of `DiscriminatorGossip`."""
+
+    theta: torch.Tensor
+    sites: list[int]  # the ring
+    knows_copies: bool
+    node: Mapping[str, object]  # the state dict of the `GossipNode`
+
+
+class DiscriminatorGossip:
     """The gossip of one site, every ``every`` steps. Buffers, such as batch statistics, stay local.
 
     Without ``every`` the sites gossip in each step until one of them draws from its sector. That site then
     sends None in place of a packet, and its neighbours pass the None on in the next round.
     """
 
-    def __init__(self, side: Side, links: Links, every: int | None, sectors: Sectors) -> None:
-        self.factor = 1.0
+    def __init__(self, models: ModelSet, links: Links, every: int | None, sectors: Sectors) -> None:
+        self.change_scale = 1.0
         """This site's weight, relative to the largest one; it scales what the site learns."""
-        self._side = side
+        self._models = models
         self._links = links
         self._every = every
         self._sectors = sectors
-        self._node: GossipNode | None = None
+        self._node: GossipNode | None = None  # None while there is no other site
         self._first_step = 0
         self._listeners: list[int] = []  # the neighbours that expect a message in the next round
         self._senders: list[int] = []  # the neighbours whose messages are on their way
         self._has_stopped = False
-        self._knows_copies = True
+        self._knows_copies = True  # if not, the copies are zero, and the next packet is uncompressed
 
-    def restart(self, roster: Roster, sites: Sequence[int], first: int) -> Sequence[int]:
-        """Begins anew at step ``first``, after sites that joined took a peer's weights; returns the peers."""
+    def restart(self, roster: Roster, sites: Sequence[int], first_step: int) -> Sequence[int]:
+        """Forms a new ring of ``sites`` that gossips from ``first_step`` on, and returns the neighbours.
+
+        ``roster`` describes the new process group. Sites that have just joined first receive a peer's
+        weights.
+        """
         self._transfer_weights(roster, sites)
-        theta = weights.flatten(self._side.trained())
+        theta = weights.flatten(self._models.trained_parameters())
         if self._node is not None and not theta.isfinite().all():
-            theta = self._node.theta
+            theta = self._node.theta  # the last finite weights
         self._node = None
-        self._first_step = first
+        self._first_step = first_step
         self._senders = []
         if len(sites) == 1:
             return ()
+        # No rank has a status at the start of a run. Only then are the weights of all sites equal.
         self._knows_copies = not roster.statuses
         return self._make_node(theta, sites)
 
@@ -61,12 +84,13 @@ class Discriminators:
         """Forgets the neighbours' weights. All sites call it together, between two epochs."""
         if self._node is not None:
             self._knows_copies = False
-            self._make_node(weights.flatten(self._side.trained()), self._node.ids)
+            self._make_node(weights.flatten(self._models.trained_parameters()), self._node.ids)
 
     def _make_node(self, theta: torch.Tensor, sites: Sequence[int]) -> Sequence[int]:
+        """Starts a new gossip node from ``theta`` on the ring of ``sites``, and returns its neighbours."""
         graph = ring(len(sites))
         # All sites need one step size, and each may choose the coarsest codec.
-        step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.coarsest(_KIND), graph))
+        step_size = min(_STEP_SIZE, default_step_size(self._links.codecs.get_coarsest(_KIND), graph))
         options = GossipOptions(step_size=step_size, guard=False, memory="copies")
         reference = theta if self._knows_copies else torch.zeros_like(theta)
         position = sites.index(self._links.node)
@@ -75,23 +99,30 @@ class Discriminators:
         return self._node.peers
 
     def _transfer_weights(self, roster: Roster, sites: Sequence[int]) -> None:
-        donor = next((site for site in sites if site not in roster.joined), sites[0])
+        """Copies the discriminator of the first site that is up to date to the sites that have joined.
+
+        If all have joined, as at the start, the first one is the donor. Tensors that are equal are not sent.
+        """
+        current_sites = [site for site in sites if site not in roster.joined]
+        donor = current_sites[0] if current_sites else sites[0]
         donors = {site: donor for site in sites if site in roster.joined and site != donor}
-        tensors = {str(index): tensor.data for index, tensor in enumerate(self._side.tensors())}
+        tensors = {str(index): tensor.data for index, tensor in enumerate(self._models.tensors())}
         group = roster.group.process_group
-        missing = lacking(group, roster.nodes, donors, tensors)
-        max_nbytes = sum(tensor.nbytes + 4096 for tensor in tensors.values())
-        received = transfer(group, roster.nodes, donors, lambda: missing, max_nbytes)
-        if received is not None:
-            take_finite(tensors, received)
+        missing_tensors = lacking(group, roster.nodes, donors, tensors)
+        max_nbytes = sum(tensor.nbytes + _TENSOR_OVERHEAD_NBYTES for tensor in tensors.values())
+        donor_tensors = transfer(group, roster.nodes, donors, lambda: missing_tensors, max_nbytes)
+        if donor_tensors is not None:
+            take_finite(tensors, donor_tensors)
 
     def step(self, step: int) -> None:
-        """Is called before each batch: mixes the packets of the last round, and sends the next ones."""
-        if self._node is None or step < self._first_step or step % (self._every or 1):
+        """Finishes the last round and starts the next one, if one is due before the batch of ``step``."""
+        if self._node is None or step < self._first_step:
+            return
+        if self._every is not None and step % self._every != 0:
             return
         if self._every is None and self._sectors.is_used:
             self._has_stopped = True
-        self.finish()
+        self.finish_round()
         self._senders = list(self._listeners)
         if self._has_stopped:
             self._links.send({peer: [Part(None)] for peer in self._listeners}, is_gossip=True)
@@ -100,32 +131,42 @@ class Discriminators:
             self._send_packet(self._node)
 
     def _send_packet(self, node: GossipNode) -> None:
-        node.codec = self._links.choose(_KIND, len(node.theta), node.peers) if self._knows_copies else "none"
-        packet = next(iter(node.encode().values()))
+        """Encodes this round's packet, and starts to send it to the neighbours as a tensor of bytes."""
+        if self._knows_copies:
+            node.codec = self._links.choose_codec(_KIND, len(node.theta), node.peers)
+        else:
+            node.codec = "none"
+        packet = next(iter(node.encode().values()))  # all neighbours get the same one
         host_packet = Downloads([packet]).get_packet(packet)
         data = torch.frombuffer(bytearray(host_packet.to_bytes()), dtype=torch.uint8)
         self._knows_copies = True
         messages = {peer: [Part(data)] for peer in node.peers}
-        self._links.send(messages, raw_nbytes=node.theta.nbytes - len(data), is_gossip=True)
+        self._links.send(messages, saved_nbytes=node.theta.nbytes - len(data), is_gossip=True)
 
-    def finish(self) -> None:
+    def finish_round(self) -> None:
         """Mixes the packets that are on their way, and adds what this site has learned meanwhile."""
         node = self._node
         if node is None:
             return
-        parameters = self._side.trained()
+        parameters = self._models.trained_parameters()
         change = weights.compute_change(parameters, node.theta)
         packets = self._receive_packets(len(change))
         if packets and not self._has_stopped:
             node.receive(packets)
-        if weights.is_sound(self._side, self._links.node, change):
-            if self._has_stopped:
-                node.theta.copy_(weights.flatten(parameters))  # to return to after a NaN
-                return
-            node.theta.add_(change, alpha=self.factor)
-        weights.assign(parameters, node.theta)
+        if not are_finite([change]):
+            weights.reset_after_nan(self._models, self._links.node)
+            weights.assign(parameters, node.theta)
+        elif self._has_stopped:
+            node.theta.copy_(weights.flatten(parameters))  # a backup to return to after a NaN
+        else:
+            node.theta.add_(change, alpha=self.change_scale)
+            weights.assign(parameters, node.theta)
 
     def _receive_packets(self, numel: int) -> dict[int, Packet]:
+        """Waits for the pending packets, and returns them by neighbour.
+
+        If a neighbour has stopped gossiping, this site stops too, and sends that neighbour nothing more.
+        """
         packets = {}
         for peer in self._senders:
             packet = self._receive_packet(peer, numel)
@@ -139,17 +180,22 @@ class Discriminators:
         return packets
 
     def _receive_packet(self, peer: int, numel: int) -> Packet | None:
+        """Returns the validated packet of ``peer``, of ``numel`` weights, or None if the peer has stopped."""
         try:
             (data,) = self._links.receive(peer, is_gossip=True)
             if data is None:
                 return None
-            packet = Packet.from_bytes(data.numpy(), (None, (numel,), "float32"))
+            if not isinstance(data, torch.Tensor):
+                raise TypeError(f"expected a tensor of bytes, got {type(data).__name__}")
+            expected_format = (None, (numel,), "float32")  # any codec, but this shape and dtype
+            packet = Packet.from_bytes(data.numpy(), expected_format)
             packet.check_finite()
         except (FrameError, ValueError, AttributeError, TypeError) as error:
             raise PeerError(f"node {peer} sent an invalid packet of its discriminator: {error}") from error
         return packet
 
-    def state_dict(self) -> dict[str, Any] | None:
+    def state_dict(self) -> GossipState | None:
+        """Returns the state between two rounds, or None if this site does not gossip."""
         node = self._node
         if node is None or self._has_stopped:
             return None
@@ -160,7 +206,8 @@ class Discriminators:
             "node": node.state_dict(),
         }
 
-    def load_state_dict(self, state: Mapping[str, Any] | None) -> None:
+    def load_state_dict(self, state: GossipState | None) -> None:
+        """Resumes from ``state`` if it is of the same ring, and otherwise from the current weights."""
         node = self._node
         if node is None:
             return
@@ -169,5 +216,5 @@ class Discriminators:
             node.load_state_dict(state["node"])
             self._knows_copies = state["knows_copies"]
         else:  # other neighbours: the first packets are then uncompressed
-            node.theta.copy_(weights.flatten(self._side.trained()))
+            node.theta.copy_(weights.flatten(self._models.trained_parameters()))
             self._knows_copies = False

@@ -1,4 +1,14 @@
-"""The G-Node: rank 0 of the model parallel layout, which answers the sites in the order of their batches."""
+"""The G-Node: rank 0 of the model parallel layout, which runs the generator for the sites.
+
+A site is a rank with data, and its weight is its share in the generator's gradient. It sends requests, such
+as a `Call` of the generator or a `Step` of its optimizer. Each comes in an `Envelope`, whose position orders
+it by epoch, step and type. The G-Node has a queue per site. It waits until no queue is empty, and then
+executes the requests of the earliest position together, so the result does not depend on timing.
+
+Without data, rank 0 serves a whole epoch inside `GNode.begin_epoch`. If it is a site too, it has a queue of
+its own, and serves inside `GNode.serve_main`. At all other times the standby thread answers validation calls.
+When a rank is lost or joins, `Cluster` forms a new process group, calls `GNode.rebuild`, and retries.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +17,7 @@ import warnings
 from collections import deque
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from typing import TypeVar
 
 from torch import Tensor
@@ -15,9 +25,14 @@ from torch import Tensor
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached import trees
-from dance.gan.attached.advice import compare_layouts, compare_noise, log_catch_up
+from dance.gan.attached.advice import (
+    TrafficComparison,
+    log_catch_up,
+    warn_about_equal_seeds,
+)
 from dance.gan.attached.links import Links, Part
-from dance.gan.attached.network import Network, check_main
+from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.network import Cluster, MainStatus, check_main_is_present
 from dance.gan.attached.protocol import (
     OUTSIDE_LOOP,
     Answer,
@@ -36,145 +51,187 @@ from dance.gan.attached.protocol import (
     decode_requests,
     encode_answer,
 )
-from dance.gan.attached.role import GIVE_MAIN_DATA, LOG, MAIN, Progress, Role, Side
+from dance.gan.attached.role import GIVE_MAIN_DATA, LOG, MAIN_RANK, EpochAndStep, Progress, Role
 from dance.gan.attached.served import ServedGenerator
 from dance.gan.attached.standby import Standby
+from dance.gan.attached.stats import RankStats
 
-_COMPARED_STEPS = 10  # the bytes of so many steps are logged
-_PATIENCE_S = 5.0  # beyond the usual wait, before rank 0 takes a call for one that only it makes
-_STALL_S = 60.0
+# Rank 0 takes a call for one that only it makes, once it has waited `_PATIENCE_S` plus a multiple of the
+# longest of its recent waits.
+_PATIENCE_S = 5.0
+_PATIENCE_FACTOR = 3
+_RECENT_WAITS = 32
+_STALL_S = 60.0  # a longer wait for a site is logged
 _R = TypeVar("_R", bound=Request)
 
 
+@dataclass(frozen=True)
+class _Wait:
+    """A wait for a message of ``site`` that is in progress."""
+
+    site: int
+    start_s: float
+
+
 class GNode(Role):
-    """``averaging_nbytes`` is what the data parallel layout would send per step, for the line in the log."""
+    """Orders, executes and answers the requests of all sites.
+
+    ``estimate_averaging_nbytes`` returns the bytes per step that the data parallel layout would need
+    with a number of peers, for a line in the log.
+    """
 
     takes_data = False
 
     def __init__(
         self,
-        generator: Side,
+        generator: ModelSet,
         progress: Progress,
-        network: Network,
+        cluster: Cluster,
         links: Links,
-        averaging_nbytes: Callable[[int], float],
+        estimate_averaging_nbytes: Callable[[int], float],
     ) -> None:
         super().__init__(generator, progress)
-        self._network = network
+        self._cluster = cluster
         self._links = links
-        self._averaging_nbytes = averaging_nbytes
+        self._traffic_comparison = TrafficComparison(estimate_averaging_nbytes)
         self._generator = ServedGenerator(generator.modules[0], generator.optimizers[0])
         self._queues: dict[int, deque[Envelope]] = {}
-        self._replies: dict[int, list[Part]] = {}
-        self._weights: dict[int, float] = {}  # of all sites so far, lost ones too
+        self._replies: dict[int, list[Part]] = {}  # the answers so far to each site's last message
+        self._site_weights: dict[int, float] = {}  # of all sites so far, lost ones too
         self._loader_lengths: dict[int, int] = {}
-        self._until_step: int | None = None  # the running epoch lasts at least so long
+        self._until_step: int | None = None  # the epoch lasts at least so long; None between epochs
         self._ended_epochs = 0  # that the sites have been told are over
         self._main_step = OUTSIDE_LOOP  # the last batch in which rank 0 has stepped
-        self._main_waits_s: deque[float] = deque([0.0], maxlen=32)
-        self._awaited: tuple[int, float] | None = None  # a site, and since when
+        self._main_waits_s: deque[float] = deque([0.0], maxlen=_RECENT_WAITS)
+        self._current_wait: _Wait | None = None
         self._has_explained_stall = False
-        self._failure: PeerError | None = None  # that the standby thread has met
+        self._standby_error: PeerError | None = None  # that the standby thread has met
         self._is_closing = False
-        self._first_traffic: tuple[int, int] | None = None  # step and bytes of the first site, for the log
-        self._has_logged_traffic = False
         self.busy_s = 0.0
         """The time spent on executing requests."""
         self.standby = Standby(self._serve_independent_calls, self._explain_stall)
 
-    def begin(self, length: int, weight: float) -> None:
-        """Serves the sites for a whole epoch."""
+    def begin_epoch(self, length: int, weight: float) -> None:
+        """Serves the sites for a whole epoch.
+
+        A ``weight`` above 0 shows that the script has passed a loader.
+        """
         if weight:
             warnings.warn(
                 "attach: rank 0 is the G-Node, and does not train on its loader; pass main_has_data=True to "
                 "attach, or pass None there",
                 stacklevel=3,
             )
-        if self.progress.epoch < self.run_epoch:
+        if self.is_behind_run:
             return
         self._ended_epochs = self.progress.epoch
         with self.standby.pause():
-            while self._network.run(self._serve_in_epoch):
+            while self._cluster.run(self._serve_in_epoch):
                 pass
 
     def move_to(self, progress: Progress) -> None:
-        """Is called before an epoch in which rank 0 is a site."""
+        """Adopts a copy of the ``progress`` of the site at rank 0, before that site begins an epoch."""
         self.progress = replace(progress)
         self._ended_epochs = progress.epoch
 
     def serve_main(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
         """Serves all sites until these requests of rank 0 are executed; returns the encoded answers."""
         start_s = time.monotonic()
-        if MAIN not in self._queues:
-            self._queues = {MAIN: deque(), **self._queues}
-        self._enqueue(MAIN, header, [_detach_inputs(envelope) for envelope in envelopes])
-        queue = self._queues[MAIN]
+        if MAIN_RANK not in self._queues:
+            self._queues = {MAIN_RANK: deque(), **self._queues}  # sites are served in the order of rank
+        self._enqueue(MAIN_RANK, header, [_detach_inputs(envelope) for envelope in envelopes])
+        queue = self._queues[MAIN_RANK]
         while queue:
             head = queue[0]
             if self._may_be_preview(head) and not self._await_all_sites():
-                self._reply(self._execute(head, {MAIN: head.request}))
-                start_s = time.monotonic()
+                answers = self._execute(head, {MAIN_RANK: head.request})
+                self._reply(answers)
+                start_s = time.monotonic()  # a wait in vain must not lengthen the next one
             else:
                 self._serve_earliest()
         if isinstance(envelopes[-1].request, Step):
             self._main_step = envelopes[-1].step
         self._main_waits_s.append(time.monotonic() - start_s)
-        return [trees.mapped(Tensor.detach, part.value) for part in self._replies.pop(MAIN)]
+        return [trees.map_tensors(Tensor.detach, part.value) for part in self._replies.pop(MAIN_RANK)]
 
     def _may_be_preview(self, envelope: Envelope) -> bool:
+        """Returns whether this may be a call that only rank 0 makes, such as one for sample images.
+
+        Such a call has no gradients, or comes after the generator's step in its batch.
+        """
         if not isinstance(envelope.request, Call):
             return False
         return not envelope.request.modes.is_grad_enabled or envelope.step == self._main_step
 
     def _await_all_sites(self) -> bool:
-        """Returns False if a site stays silent: it may wait for rank 0 in a barrier of the script."""
-        deadline_s = time.monotonic() + _PATIENCE_S + 3 * max(self._main_waits_s)
-        return all(queue or self._links.poll(site, deadline_s) for site, queue in self._queues.items())
+        """Waits a limited time for a request of every site, and returns whether all have one.
+
+        A site that stays silent may be waiting for rank 0 in a barrier of the script.
+        """
+        deadline_s = time.monotonic() + _PATIENCE_S + _PATIENCE_FACTOR * max(self._main_waits_s)
+        silent_sites = [site for site, queue in self._queues.items() if not queue]
+        return all(self._links.poll(site, deadline_s) for site in silent_sites)
 
     def _serve_independent_calls(self) -> None:
         """Answers the calls that have arrived and need no other site. The standby thread runs this."""
         try:
-            for site, queue in self._queues.items():
-                if site != MAIN and not queue and self._links.poll(site):
-                    self._receive(site)
-                if site == MAIN or not queue:
-                    continue
-                head = queue[0]
-                if isinstance(head.request, Call) and (head.step == OUTSIDE_LOOP or head.is_evaluation):
-                    self._reply({site: self._generator.forward_on_copy(site, head.request)})
+            for site in self._queues:
+                if site != MAIN_RANK:
+                    self._serve_independent_call(site)
         except PeerError as error:
-            self._failure = error
+            self._standby_error = error  # the script's thread raises it in `_fill_queues`
             raise
 
+    def _serve_independent_call(self, site: int) -> None:
+        """Answers the next request of ``site`` if it has arrived, and is a call outside of training."""
+        queue = self._queues[site]
+        if not queue and self._links.poll(site):
+            self._receive(site)
+        if not queue:
+            return
+        head = queue[0]
+        if isinstance(head.request, Call) and (head.step == OUTSIDE_LOOP or head.is_evaluation):
+            result = self._generator.forward_on_copy(site, head.request)
+            self._reply({site: result})
+
     def _explain_stall(self) -> None:
-        site, since_s = self._awaited or (MAIN, time.monotonic())
-        if self._has_explained_stall or self._until_step is None or time.monotonic() < since_s + _STALL_S:
+        """Logs once that a site has long been silent within an epoch. The standby thread runs this."""
+        wait = self._current_wait
+        if wait is None or self._has_explained_stall or self._until_step is None:
+            return
+        if time.monotonic() < wait.start_s + _STALL_S:
             return
         self._has_explained_stall = True
         remedy = f"move that after the loop over gan.batches, or {GIVE_MAIN_DATA}"
-        if MAIN in self._queues:
+        if MAIN_RANK in self._queues:
             remedy = "let all ranks take the same steps, and draw samples in eval mode under torch.no_grad()"
         LOG.warning(
-            f"dance.gan: rank 0 has waited {_STALL_S:g} s for site {site}. If that site is in a collective "
-            f"of the script, {remedy}"
+            f"dance.gan: rank 0 has waited {_STALL_S:g} s for site {wait.site}. If that site is in a "
+            f"collective of the script, {remedy}"
         )
 
     def close(self, *, failed: bool) -> None:
+        """Leaves the run.
+
+        Unless the script has ``failed``, it first serves the sites until theirs have ended.
+        """
         self.standby.stop()
-        self._queues.pop(MAIN, None)
+        self._queues.pop(MAIN_RANK, None)
         self._is_closing = True
         if not failed:
             with suppress(PeerError):
                 self._serve_to_end()
         self._links.close()
-        self._network.close()
+        self._cluster.close()
 
     def _serve_in_epoch(self) -> bool:
+        """Executes the next requests if the epoch is still running, and returns whether to go on."""
         if self._ended_epochs != self.progress.epoch:
             return False
         return self._serve_earliest()
 
     def _serve_to_end(self) -> None:
+        """Serves until every site has sent `Close`, answers those, and waits for the sites to disconnect."""
         while self._serve_earliest():
             pass
         self._dismiss(self._queues)
@@ -199,131 +256,143 @@ class GNode(Role):
             raise PeerError(f"attach: the script of site {ended_sites[0]} has ended; all need as many epochs")
         if earliest.step != OUTSIDE_LOOP:
             self.progress.step = earliest.step
-        requests = {site: head.request for site, head in heads.items() if head.position == earliest.position}
-        if not self._weights and isinstance(earliest.request, Begin):  # they may resume from different epochs
-            requests = {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
+        requests = self._select_joint_requests(heads, earliest)
         start_s = time.monotonic()
         answers = self._execute(earliest, requests)
         self._reply(answers)
         self.busy_s += time.monotonic() - start_s
         return True
 
+    def _select_joint_requests(self, heads: Mapping[int, Envelope], earliest: Envelope) -> dict[int, Request]:
+        """Returns the requests at the ``heads`` of the queues that run together with ``earliest``."""
+        is_first_epoch = not self._site_weights
+        if is_first_epoch and isinstance(earliest.request, Begin):
+            # The sites may have resumed from different epochs, so the positions need not be equal.
+            return {site: head.request for site, head in heads.items() if isinstance(head.request, Begin)}
+        return {site: head.request for site, head in heads.items() if head.position == earliest.position}
+
     def _execute(self, earliest: Envelope, requests: Mapping[int, Request]) -> Mapping[int, Answer]:
         """Executes ``requests``, which all have the position of ``earliest``; returns the answers by site."""
         answer: Answer = None
         match earliest.request:
             case Call():
-                return self._generator.forward(_select(requests, Call))
+                return self._generator.forward(_narrow(requests, Call))
             case Norms():
-                return self._generator.compute_norms(_select(requests, Norms))
+                return self._generator.compute_norms(_narrow(requests, Norms))
             case Gradients():
-                answer = self._backward(_select(requests, Gradients))
+                answer = self._backward(_narrow(requests, Gradients))
             case Change():
-                self._generator.change_gradients(_select(requests, Change))
+                self._generator.change_gradients(_narrow(requests, Change))
             case Step():
-                self._generator.step(_select(requests, Step), self._loader_lengths)
+                self._generator.step(_narrow(requests, Step), self._loader_lengths)
             case Begin():
-                answer = self._plan_epoch(_select(requests, Begin))
+                answer = self._plan_epoch(_narrow(requests, Begin))
             case Done():
-                answer = self._end_epoch_if_done(_select(requests, Done))
+                answer = self._end_epoch_if_done(_narrow(requests, Done))
         return dict.fromkeys(requests, answer)
 
     def _backward(self, requests: Mapping[int, Gradients]) -> bool:
-        is_finite = self._generator.backward(requests, self._weights)
-        if MAIN in requests:  # as under DDP, all ranks skip the step if one GradScaler has overflowed
+        """Backpropagates the sites' gradients, and returns whether their GradScalers may take the step."""
+        is_finite = self._generator.backward(requests, self._site_weights)
+        if MAIN_RANK in requests:  # as under DDP, all ranks skip the step if one GradScaler has overflowed
+            # A site that has overflowed sends no outputs.
             return is_finite and all(request.outputs for request in requests.values())
         return is_finite
 
     def _reply(self, answers: Mapping[int, Answer]) -> None:
-        """Sends a site its answers once all requests of its message have one."""
+        """Removes the answered requests from the queues, and replies to sites whose queue is now empty.
+
+        A message that ends with a `Step` gets no reply. Rank 0 collects its own answers in `serve_main`.
+        """
         messages = {}
         for site, answer in answers.items():
             envelope = self._queues[site].popleft()
             self._replies[site].append(encode_answer(envelope, answer))
-            if site != MAIN and not self._queues[site] and not isinstance(envelope.request, Step):
+            if site != MAIN_RANK and not self._queues[site] and not isinstance(envelope.request, Step):
                 messages[site] = self._replies.pop(site)
         self._links.send(messages)
 
     def _fill_queues(self) -> None:
-        """Waits until every site has a request."""
-        if self._failure is not None:
-            raise self._failure
+        """Waits until every site has a request. Raises PeerError if a rank is lost or asks to join."""
+        if self._standby_error is not None:
+            raise self._standby_error
         earlier_wait_s = self._links.wait_s
         for site, queue in self._queues.items():
             if not queue:
-                self._awaited = site, time.monotonic()
+                self._current_wait = _Wait(site, time.monotonic())
                 try:
                     self._receive(site)
                 finally:
-                    self._awaited = None
-        self._network.allow(self._links.wait_s - earlier_wait_s)
+                    self._current_wait = None
+        self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         if not self._is_closing:
-            self._network.check()
+            self._cluster.check_membership()
 
     def _receive(self, site: int) -> None:
+        """Waits for a message of ``site``, and queues its requests."""
         header, envelopes = decode_requests(site, self._links.receive(site), self._generator.size)
         self._enqueue(site, header, envelopes)
-        if site == min(self._queues.keys() - {MAIN}):
-            self._log_traffic(envelopes[-1].step, header.traffic_nbytes)
+        peers = self._queues.keys() - {MAIN_RANK}
+        step = envelopes[-1].step
+        if site == min(peers) and step != OUTSIDE_LOOP:  # one site stands for all in the log
+            self._traffic_comparison.record(step, header.traffic_nbytes, len(peers))
 
     def _enqueue(self, site: int, header: Header, envelopes: Sequence[Envelope]) -> None:
+        """Queues the requests of one message, and frees the autograd graphs that ``site`` no longer needs."""
         self._generator.free_graphs(site, header.live_calls)
         self._queues[site].extend(envelopes)
         self._replies[site] = []
         self.site_waits[site] = header.wait_ms / 1000
 
-    def _log_traffic(self, step: int, nbytes: int) -> None:
-        if self._has_logged_traffic or step == OUTSIDE_LOOP:
-            return
-        if self._first_traffic is None:
-            self._first_traffic = (step, nbytes)
-        first_step, first_nbytes = self._first_traffic
-        if step >= first_step + _COMPARED_STEPS:
-            nbytes_per_step = (nbytes - first_nbytes) / (step - first_step)
-            peers = len(self._queues.keys() - {MAIN})
-            compare_layouts("model-parallel", nbytes_per_step, self._averaging_nbytes(peers))
-            self._has_logged_traffic = True
-
     def _plan_epoch(self, requests: Mapping[int, Begin]) -> EpochPlan | None:
+        """Returns the answer to the sites that begin an epoch, or None if the script of rank 0 has ended.
+
+        A new epoch lasts as long as the longest loader.
+        """
         if self._is_closing:
             return None
         for site, request in requests.items():
-            self._weights[site] = request.weight
+            self._site_weights[site] = request.weight
             self._loader_lengths[site] = request.loader_length
         resume_at = None
         if self._until_step is None:  # otherwise these sites join a running epoch
             resume_at = self._align_progress(requests)
             if self.progress.epoch == 0:
                 digests = {site: request.noise_digest for site, request in requests.items() if request.weight}
-                compare_noise(digests)
+                warn_about_equal_seeds(digests)
             epoch_length = max(request.loader_length for request in requests.values())
             self._until_step = self.progress.step + epoch_length
-        max_weight = max(self._weights.get(site, 0.0) for site in self._queues)
-        weights = dict(self._weights)
+        max_weight = max(self._site_weights.get(site, 0.0) for site in self._queues)
+        weights = dict(self._site_weights)
         self.sectors.set_weights(weights)
         return EpochPlan(self._until_step, max_weight, weights, resume_at)
 
     def _align_progress(self, requests: Mapping[int, Begin]) -> tuple[int, int] | None:
-        """If the ranks differ in epoch and step, moves to the latest ones and returns them."""
-        points = {site: (self._queues[site][0].epoch, request.step) for site, request in requests.items()}
-        points[MAIN] = (self.progress.epoch, self.progress.step)
-        if len(requests) == len(self._queues):
-            if len(set(points.values())) == 1:
-                return None
-            if self.progress.step > 0:  # an untrained generator must not take the place of a trained one
-                log_catch_up(points)
-                self.run_epoch, self.progress.step = max(points.values())
-                self._ended_epochs = self.run_epoch
-                return self.run_epoch, self.progress.step
-        listing = ", ".join(
-            f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
-        )
-        raise ValueError(
-            f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
-            "ranks, and load the newest state of each one, that of rank 0 too"
-        )
+        """Moves to the latest epoch and step of any rank and returns them, or returns None if all agree.
+
+        Raises:
+            ValueError: Some sites do not begin this epoch, or the sites have resumed but rank 0 has not.
+        """
+        points = {}
+        for site, request in requests.items():
+            envelope = self._queues[site][0]
+            points[site] = EpochAndStep(envelope.epoch, request.step)
+        points[MAIN_RANK] = EpochAndStep(self.progress.epoch, self.progress.step)
+        all_sites_begin = len(requests) == len(self._queues)
+        if all_sites_begin and len(set(points.values())) == 1:
+            return None
+        # An untrained generator must not take the place of a trained one.
+        if not all_sites_begin or self.progress.step == 0:
+            raise ValueError(_describe_mismatch(points))
+        log_catch_up(points)
+        latest_point = max(points.values())
+        self.run_epoch = latest_point.epoch
+        self._ended_epochs = latest_point.epoch
+        self.progress.step = latest_point.step
+        return latest_point.epoch, latest_point.step
 
     def _end_epoch_if_done(self, requests: Mapping[int, Done]) -> bool:
+        """Ends the epoch if every site reports that it needs no more batches, and returns whether it has."""
         done_sites = [site for site, request in requests.items() if request.is_done]
         if len(done_sites) < len(self._queues):
             return False
@@ -331,28 +400,43 @@ class GNode(Role):
         self._until_step = None
         return True
 
-    def status(self) -> Mapping[str, int]:
+    def status(self) -> MainStatus:
+        """Returns the step and the epoch that sites adopt when they join a new group."""
         return {"round": self.progress.step, "epoch": max(self._ended_epochs, self.progress.epoch)}
 
     def rebuild(self, roster: Roster) -> None:
+        """Connects to the sites of a new process group, and drops pending requests and autograd graphs."""
         self._links.close()
-        check_main(roster)
-        self._queues = {site: deque() for site in roster.nodes[1:]}
-        self._failure = None
+        check_main_is_present(roster)
+        self._queues = {site: deque() for site in roster.nodes if site != MAIN_RANK}
+        self._standby_error = None
         for site in roster.nodes:
             self._generator.free_graphs(site, live_calls=[])
         self._links.connect(roster.group.process_group, roster.nodes, self._queues)
 
-    def stats(self) -> dict[str, object]:
-        return {**self._links.stats(), "nodes": (MAIN, *self._queues)}
+    def stats(self) -> RankStats:
+        return self._links.stats(nodes=(MAIN_RANK, *self._queues))
+
+
+def _describe_mismatch(points: Mapping[int, EpochAndStep]) -> str:
+    """Returns the error message for ranks that cannot continue together from these ``points``."""
+    listing = ", ".join(
+        f"rank {rank} at epoch {epoch} and step {step}" for rank, (epoch, step) in sorted(points.items())
+    )
+    return (
+        f"attach: the ranks are not at the same point of the run: {listing}; call gan.batches at all "
+        "ranks, and load the newest state of each one, that of rank 0 too"
+    )
 
 
 def _detach_inputs(envelope: Envelope) -> Envelope:
+    """Returns a request of rank 0 with detached copies of its inputs, as if it had been sent over a link."""
     if not isinstance(envelope.request, Call):
         return envelope
-    inputs = trees.mapped(lambda tensor: tensor.detach().clone(), envelope.request.inputs)
+    inputs = trees.map_tensors(lambda tensor: tensor.detach().clone(), envelope.request.inputs)
     return replace(envelope, request=replace(envelope.request, inputs=inputs))
 
 
-def _select(requests: Mapping[int, Request], request_type: type[_R]) -> dict[int, _R]:
+def _narrow(requests: Mapping[int, Request], request_type: type[_R]) -> dict[int, _R]:
+    """Returns the requests of ``request_type``, by site. It narrows their type for type checkers."""
     return {site: request for site, request in requests.items() if isinstance(request, request_type)}

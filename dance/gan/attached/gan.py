@@ -1,14 +1,20 @@
-"""`AttachedGan`: what a script uses at one rank."""
+"""`AttachedGan`, the object through which a script takes part in a run.
+
+A site is a rank with data. In the model parallel layout rank 0, the G-Node, runs the generator for the sites;
+in the data parallel layout every site trains a whole GAN. `AttachedGan` delegates to a `Role`, which does
+this rank's communication, a `Loop`, which yields the batches, and a `ScriptWatch`, which warns about
+mistakes.
+"""
 
 from __future__ import annotations
 
 import atexit
 import sys
-from collections.abc import Generator, Iterable, Mapping, Sequence
+from collections.abc import Generator, Iterable, Mapping, Sequence, Sized
 from contextlib import suppress
 from copy import deepcopy
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any, TypedDict, TypeVar, cast
 
 from torch import Tensor
 from torch.optim import Optimizer
@@ -25,12 +31,31 @@ from dance.gan.attached.habits import (
     warn_trains_alone,
 )
 from dance.gan.attached.loop import Loop
+from dance.gan.attached.model_set import ModelState
 from dance.gan.attached.report import Report
-from dance.gan.attached.role import LOG, MAIN, Role, random_state, set_random_state
+from dance.gan.attached.rng import RandomState, get_random_state, set_random_state
+from dance.gan.attached.role import LOG, MAIN_RANK, Role
+from dance.gan.attached.sectors import SectorState
 from dance.gan.attached.watch import ScriptWatch
 
 _VERSION = 1
+# The errors of a script whose loop had no batch: an unset variable, len(None), None.dataset, the mean of no
+# losses, and the last of them.
+_EMPTY_LOOP_ERRORS = (NameError, TypeError, AttributeError, ZeroDivisionError, IndexError)
 _T = TypeVar("_T")
+
+
+class _GanState(TypedDict):
+    """The contents of `AttachedGan.state_dict`."""
+
+    version: int
+    layout: str
+    rank: int
+    epoch: int
+    step: int
+    sectors: SectorState  # missing in states from before `AttachedGan.randn` existed
+    random: RandomState
+    role: ModelState
 
 
 class AttachedGan:
@@ -58,26 +83,29 @@ class AttachedGan:
         self._progress = role.progress
         self._layout = layout
         self._weight = weight
-        self._watch = watch or ScriptWatch(role, None, owns_default_group=False)
+        if watch is None:
+            watch = ScriptWatch(role, None, owns_default_group=False)
+        self._watch = watch
         self._loop = Loop(role, self._watch, checkpoints, resumed_batches)
         self._lengths = lengths
         self._epoch_lengths: dict[tuple[int, int | None], int] = {}  # by the epoch and the loader's length
         self._checkpoints = checkpoints
-        self._must_read_epoch = role.progress.epoch > 0
-        self._is_main = rank == MAIN
+        self._must_read_epoch = role.progress.epoch > 0  # or a resumed script would repeat its epochs
+        self._is_main = rank == MAIN_RANK
         self._is_alone = type(role) is Role
         self._report: Report | None = None
         self._is_closed = False
         self._has_stepped = False  # in this epoch
         self._has_warned_about_main = False
-        self._checks_for_loop = layout == "data-parallel" and not self._is_alone
-        self._hook = register_optimizer_step_pre_hook(self._check_optimizer)
-        atexit.register(self._leave)
+        # An optimizer step before the first epoch suggests that the script does not use `batches` at all.
+        self._warns_on_early_step = layout == "data-parallel" and not self._is_alone
+        self._hook = register_optimizer_step_pre_hook(self._before_optimizer_step)
+        atexit.register(self._close_at_exit)
 
     @property
     def is_main(self) -> bool:
         """Whether this is rank 0, which has the generator in either layout."""
-        main_has_data = self._is_alone or MAIN in self._role.sectors.weights
+        main_has_data = self._is_alone or self._role.is_main_a_site
         if self._loop.in_body and not main_has_data and not self._has_warned_about_main:
             self._has_warned_about_main = True
             warn_main_skips_loop()
@@ -142,12 +170,16 @@ class AttachedGan:
             PeerError: A rank was lost, and the run cannot continue without it.
             ValueError: The sites were resumed but the G-Node was not, or the only process has no loader.
         """
-        length = 0 if loader is None else _length(loader)
+        length = 0 if loader is None else _get_length(loader)
         if self._lengths is not None and not self._is_closed:
             self._lengths.publish(self._loop.epoch, length if self._role.takes_data else 0)
         return Batches(self._run_epoch(loader, length), partial(self._count_batches, length))
 
     def _count_batches(self, length: int | None) -> int:
+        """Returns the length of the longest loader of any rank, given the ``length`` of this rank's.
+
+        The result is cached for the current epoch.
+        """
         self._watch.knows_epoch_length = True
         if length is None:
             raise TypeError("attach: the epoch has no length, because the loader has none")
@@ -159,50 +191,65 @@ class AttachedGan:
         return self._epoch_lengths[key]
 
     def _run_epoch(self, loader: Iterable[_T] | None, length: int | None) -> Generator[_T, None, None]:
+        """Yields the batches of an epoch, and checks that the script uses them properly."""
         if self._is_closed:
             raise ValueError("attach: this GAN is closed; call gan.close() only after the last epoch")
-        self._checks_for_loop = False
+        self._warns_on_early_step = False
         if loader is None and self._is_alone:
             raise ValueError(
                 "attach: the loader is None, and no other rank has data, since this process runs alone; "
                 "give it a loader, or start sites with torchrun --nproc-per-node 3"
             )
-        if self.rank == MAIN and not self._is_alone and self._report is None:
+        if self.rank == MAIN_RANK and not self._is_alone and self._report is None:
             self._report = Report(self._role)
         if loader is None:
             loader = ()
         if self._must_read_epoch:
             warn_about_repeated_epochs(self.epoch)
         self._has_stepped = False
-        yield from self._loop.run(loader, length, self._weight_of(loader, length))
+        yield from self._loop.run(loader, length, self._compute_weight(loader, length))
         if self._checkpoints is not None and self.has_data and not self._has_stepped:
             warn_about_idle_loop()
 
-    def _weight_of(self, loader: Iterable[Any], length: int | None) -> float:
+    def _compute_weight(self, loader: Iterable[object], length: int | None) -> float:
+        """Returns this rank's share in the result: 0 without data, and otherwise the ``weight`` of `attach`.
+
+        For "data" that is the size of the loader's dataset, or failing that the ``length`` of the loader.
+        """
         if length == 0:
             return 0.0
         if not isinstance(self._weight, str):
             return self._weight
-        if (size := _length(getattr(loader, "dataset", None)) or length) is None:
+        dataset_size = _get_length(getattr(loader, "dataset", None))
+        if dataset_size:
+            return dataset_size
+        if length is None:
             raise ValueError('attach: weight="data" needs a loader with a length; pass its number of samples')
-        return size
+        return length
 
-    def _check_optimizer(self, optimizer: Optimizer, *_: Any) -> None:
-        side = self._role.side
-        if optimizer in side.optimizers:
-            self._has_stepped = True
-            if self._report is not None:  # rank 0 steps its optimizer even if it has no data
-                self._report.log_if_due()
-            if not self._role.takes_data:
-                self._loop.save_if_due()
-            if self._checks_for_loop:
-                self._checks_for_loop = False
-                warn_trains_alone()
-        elif self._loop.in_body:
-            shared_ids = {id(parameter) for parameter in side.trained()}
-            for group in optimizer.param_groups:
-                if any(id(parameter) not in shared_ids for parameter in group["params"]):
-                    self._role.notice(optimizer)
+    def _before_optimizer_step(self, optimizer: Optimizer, *_: object) -> None:
+        """Logs, saves and warns when that is due. Torch calls this hook before any optimizer steps."""
+        if optimizer not in self._role.models.optimizers:
+            if self._loop.in_body and self._has_unshared_parameters(optimizer):
+                self._role.handle_unknown_optimizer(optimizer)
+            return
+        self._has_stepped = True
+        # Rank 0 steps its optimizer even if it has no data, and so never runs the body of the loop.
+        if self._report is not None:
+            self._report.log_if_due()
+        if not self._role.takes_data:
+            self._loop.save_if_due()
+        if self._warns_on_early_step:
+            self._warns_on_early_step = False
+            warn_trains_alone()
+
+    def _has_unshared_parameters(self, optimizer: Optimizer) -> bool:
+        """Returns whether ``optimizer`` trains a parameter that this rank does not exchange with others."""
+        shared_ids = {id(parameter) for parameter in self._role.models.trained_parameters()}
+        for group in optimizer.param_groups:
+            if any(id(parameter) not in shared_ids for parameter in group["params"]):
+                return True
+        return False
 
     def register_for_checkpointing(self, **objects: Stateful) -> None:
         """Adds objects to the ``checkpoints`` of `attach`, and loads them if the run has resumed.
@@ -233,11 +280,18 @@ class AttachedGan:
         Raises:
             ValueError: It was called inside the loop over `batches`.
         """
-        self._check_between_epochs("state_dict")
-        state = {"version": _VERSION, "layout": self._layout, "rank": self.rank, **vars(self._progress)}
-        state["sectors"] = self._role.sectors.state_dict()
-        device = self._role.side.trained()[0].device
-        return {**state, "random": random_state(device), "role": deepcopy(self._role.state_dict())}
+        self._ensure_between_epochs("state_dict")
+        state = _GanState(
+            version=_VERSION,
+            layout=self._layout,
+            rank=self.rank,
+            epoch=self._progress.epoch,
+            step=self._progress.step,
+            sectors=self._role.sectors.state_dict(),
+            random=get_random_state(self._role.models.device),
+            role=deepcopy(self._role.state_dict()),
+        )
+        return dict(state)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Resumes from this rank's `state_dict`; bit for bit, unless the codec is "auto".
@@ -249,18 +303,23 @@ class AttachedGan:
         Raises:
             ValueError: The state is of another rank, layout or network.
         """
-        self._check_between_epochs("load_state_dict")
-        for name, expected in (("version", _VERSION), ("layout", self._layout), ("rank", self.rank)):
-            if state.get(name) != expected:
+        self._ensure_between_epochs("load_state_dict")
+        expected_values = {"version": _VERSION, "layout": self._layout, "rank": self.rank}
+        for name, value in expected_values.items():
+            if state.get(name) != value:
                 raise ValueError(
-                    f"attach: the state has {name} {state.get(name)!r}, expected {expected!r}; load what "
+                    f"attach: the state has {name} {state.get(name)!r}, expected {value!r}; load what "
                     "gan.state_dict() returned at this rank, with the same layout"
                 )
+        self._load_state(cast(_GanState, state))
+
+    def _load_state(self, state: _GanState) -> None:
+        """Loads a checked state. A rank that has joined a run in progress cannot move ahead of that run."""
         role = self._role
         if "sectors" in state:
             role.sectors.load_state_dict(state["sectors"])
         role.load_state_dict(deepcopy(state["role"]))
-        set_random_state(state["random"], role.side.trained()[0].device)
+        set_random_state(state["random"], role.models.device)
         if role.has_joined:
             self._progress.epoch = min(state["epoch"], role.run_epoch)
         else:
@@ -268,7 +327,8 @@ class AttachedGan:
             self._progress.step = state["step"]
             role.run_epoch = 0
 
-    def _check_between_epochs(self, name: str) -> None:
+    def _ensure_between_epochs(self, name: str) -> None:
+        """Completes an epoch that the script has left, or refuses the method ``name`` inside the loop."""
         if self._loop.in_body:
             raise ValueError(
                 f"attach: call gan.{name}() at all ranks after the loop over gan.batches, or pass "
@@ -296,11 +356,10 @@ class AttachedGan:
         is_clean_exit = isinstance(error, SystemExit) and not error.code
         self._close(failed=error is not None and not is_clean_exit)
 
-    def _leave(self) -> None:
+    def _close_at_exit(self) -> None:
+        """Closes the GAN when the interpreter exits, and explains a crash due to a lack of data."""
         error = getattr(sys, "last_value", None)  # which an uncaught exception sets
-        # An unset variable, len(None), None.dataset, the mean of no losses, the last of them.
-        of_no_batches = NameError, TypeError, AttributeError, ZeroDivisionError, IndexError
-        if isinstance(error, of_no_batches) and self._progress.epoch and not self.has_data:
+        if isinstance(error, _EMPTY_LOOP_ERRORS) and self._progress.epoch > 0 and not self.has_data:
             LOG.error(
                 f"dance.gan: rank {self.rank} has no data, so it skips the body of the loop over gan.batches "
                 "and lacks the variables that are set there. Print losses inside that loop or under `if "
@@ -311,10 +370,14 @@ class AttachedGan:
             self._close(failed=error is not None)
 
     def _close(self, *, failed: bool) -> None:
+        """Saves, removes the hooks and leaves the run, once.
+
+        If the script has ``failed``, it waits for no peer.
+        """
         if self._is_closed:
             return
         self._is_closed = True
-        atexit.unregister(self._leave)
+        atexit.unregister(self._close_at_exit)
         self._hook.remove()
         try:
             self._loop.close(failed=failed)
@@ -325,8 +388,11 @@ class AttachedGan:
             self._report.log_total()
 
 
-def _length(loader: Any) -> int | None:
+def _get_length(loader: object) -> int | None:
+    """Returns the length of a loader or a dataset, or None if it has none."""
+    if not isinstance(loader, Sized):
+        return None
     try:
         return len(loader)
-    except TypeError:  # also from a DataLoader of a stream
+    except TypeError:  # from a DataLoader of a stream
         return None

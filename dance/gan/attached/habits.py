@@ -1,4 +1,8 @@
-"""Warnings about habits of training scripts that would go wrong in silence over sites."""
+"""Warnings about habits of training scripts that would go wrong in silence over sites.
+
+A site is a rank with private data. In the model parallel layout its calls of the generator travel to rank 0,
+the G-Node. A rank without data gets no batches, so it never runs the body of the script's training loop.
+"""
 
 from __future__ import annotations
 
@@ -11,10 +15,11 @@ from dataclasses import fields, is_dataclass
 import torch
 from torch import Tensor, nn
 
-from dance.gan.attached.role import GIVE_MAIN_DATA, OTHER_LAYOUT
+from dance.gan.attached.role import GIVE_MAIN_DATA, USE_DATA_PARALLEL
 
 _WATCHED_BATCHES = 10
-_MAX_DEPTH = 8
+_MAX_DEPTH = 8  # of the containers in a batch that are searched for tensors
+_NOISE_STANDARD_ERRORS = 4  # by which the mean and the deviation of noise may differ from 0 and 1
 # After the sites have stopped early, a rank without data passes through its remaining epochs, and then saves.
 # Its loop counts as endless only beyond both of these limits.
 _MAX_IDLE_EPOCHS = 1000
@@ -34,27 +39,32 @@ class InputWatch:
     def __init__(self, generator: nn.Module) -> None:
         self.has_seen_noise = False
         """Whether a call had no other tensor than standard normal noise."""
-        self._batch: list[Tensor] = []
+        self._batch_tensors: list[Tensor] = []
         self._num_batches = 0
-        self._hook = generator.register_forward_pre_hook(self._check, with_kwargs=True)
+        self._hook = generator.register_forward_pre_hook(self._check_inputs, with_kwargs=True)
 
     def set_batch(self, batch: object) -> None:
+        """Remembers the tensors of the current batch. After the first few batches it stops watching."""
         self._num_batches += 1
         if self._num_batches <= _WATCHED_BATCHES:
-            self._batch = list(_find_tensors(batch))
+            self._batch_tensors = list(_find_tensors(batch))
         else:
-            self._batch = []
+            self._batch_tensors = []
             self._hook.remove()
 
-    def _check(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+    def _check_inputs(self, _: nn.Module, args: tuple[object, ...], kwargs: dict[str, object]) -> None:
+        """Warns once if an argument of the generator comes from the batch, and notes if it is plain noise.
+
+        This is the generator's forward pre-hook.
+        """
         if len(args) == 1 and not kwargs and not self.has_seen_noise:
             self.has_seen_noise = any(map(_looks_like_noise, _find_tensors(args)))
         for argument in _find_tensors((args, kwargs)):
-            if any(_is_taken_from(argument, data) for data in self._batch):
+            if any(_is_taken_from(argument, data) for data in self._batch_tensors):
                 self._hook.remove()
                 warnings.warn(
                     f"attach: the generator's input of shape {tuple(argument.shape)} is this site's data, "
-                    f"and is about to travel to rank 0. To keep it here, {OTHER_LAYOUT}",
+                    f"and is about to travel to rank 0. To keep it here, {USE_DATA_PARALLEL}",
                     stacklevel=5,
                 )
                 return
@@ -65,17 +75,20 @@ class IdleEpochs:
 
     def __init__(self) -> None:
         self._step = -1
-        self._count = 0
-        self._since_s = 0.0
+        self._num_idle_epochs = 0
+        self._idle_since_s = 0.0
 
     def check(self, step: int) -> None:
-        """Is called before each epoch. Raises RuntimeError if the run has long stood still."""
+        """Counts an epoch that begins at ``step``.
+
+        Raises RuntimeError if the step has long stayed the same.
+        """
         if step != self._step:
             self._step = step
-            self._count = 0
-            self._since_s = time.monotonic()
-        self._count += 1
-        if self._count > _MAX_IDLE_EPOCHS and time.monotonic() - self._since_s >= _MAX_IDLE_S:
+            self._num_idle_epochs = 0
+            self._idle_since_s = time.monotonic()
+        self._num_idle_epochs += 1
+        if self._num_idle_epochs > _MAX_IDLE_EPOCHS and time.monotonic() - self._idle_since_s >= _MAX_IDLE_S:
             raise RuntimeError(
                 f"attach: the scripts of its peers have ended after {step} steps, but this rank keeps "
                 f"calling gan.batches. {COUNT_STEPS}"
@@ -83,10 +96,11 @@ class IdleEpochs:
 
 
 def _looks_like_noise(tensor: Tensor) -> bool:
+    """Returns whether the mean and the standard deviation of ``tensor`` fit a standard normal sample."""
     if tensor.numel() < 2:
         return False
     std, mean = torch.std_mean(tensor.float())
-    tolerance = 4 / math.sqrt(tensor.numel())  # standard errors
+    tolerance = _NOISE_STANDARD_ERRORS / math.sqrt(tensor.numel())
     return bool(mean.abs() < tolerance and (std - 1).abs() < tolerance)
 
 
@@ -108,6 +122,7 @@ def _find_tensors(value: object, depth: int = 0) -> Iterator[Tensor]:
 
 
 def _is_taken_from(argument: Tensor, data: Tensor) -> bool:
+    """Returns whether ``argument`` shares its memory with ``data``, or has the same values in any shape."""
     if argument.numel() == 0:
         return False
     if argument.untyped_storage().data_ptr() == data.untyped_storage().data_ptr():

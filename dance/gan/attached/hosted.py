@@ -1,7 +1,10 @@
-"""The generator of a rank 0 that is also a site.
+"""The generator of a rank 0 that is both the G-Node and a site.
 
-Its weights are real, so the script can save, copy and average them. During an epoch its calls, gradients and
-steps are requests like those of any site. The stubs are taken off while the G-Node executes requests.
+As the G-Node, rank 0 runs the generator for all ranks with data (the sites). Its weights are therefore real,
+and the script can save, copy and average them. But its own training must be merged with that of the other
+sites. So during an epoch, stubs replace ``generator.forward``, ``optimizer.step`` and each parameter's
+``grad``, and turn them into requests like those of any site. The stubs are taken off while the G-Node
+executes requests. A stand-in is a tensor without values that passes operations on to the G-Node.
 """
 
 from __future__ import annotations
@@ -24,17 +27,18 @@ _OWNERS: WeakValueDictionary[int, HostedGenerator] = WeakValueDictionary()
 
 
 class HostedGenerator(RemoteGenerator):
-    """It has stubs only between `start_batch` and `end_loop`."""
+    """A `RemoteGenerator` that keeps its weights, and has stubs only between `start_batch` and `end_loop`."""
 
     def _take_over(self, generator: nn.Module) -> None:
+        """Prepares the stubs and the stand-ins of the gradients, without changing ``generator`` yet."""
         self._generator = generator
-        self._stubs: ExitStack | None = None
-        self._forward_stub = _Forward(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
+        self._stubs: ExitStack | None = None  # while stubs are installed; closing it removes them
+        self._forward_stub = _ForwardStub(generator, torch.compiler.disable(self._forward))  # type: ignore[no-untyped-call]
         self._local_forward = generator.forward
         self._indices = {id(parameter): index for index, parameter in enumerate(self._parameters)}
-        self._grads = []
+        self._grad_stand_ins = []
         for index, (name, parameter) in enumerate(generator.named_parameters()):
-            self._grads.append(stand_ins.make_gradient(parameter, self, index, name))
+            self._grad_stand_ins.append(stand_ins.make_gradient(parameter, self.gradients, index, name))
             _OWNERS[id(parameter)] = self
 
     def start_batch(self) -> None:
@@ -47,7 +51,11 @@ class HostedGenerator(RemoteGenerator):
 
     @contextmanager
     def lend(self) -> Iterator[None]:
-        """Gives the G-Node the plain generator within a block, free of the modes that the script is in."""
+        """Gives the G-Node the plain generator within a block, outside the script's autocast or inference
+        mode.
+
+        Afterwards it restores the stubs, and the ``requires_grad`` flags, which requests may change.
+        """
         with ExitStack() as stack:
             if self._stubs is not None:
                 stack.callback(self._install_stubs)
@@ -59,42 +67,48 @@ class HostedGenerator(RemoteGenerator):
             yield
 
     def _install_stubs(self) -> None:
+        """Overrides ``forward``, the optimizer's ``step`` and the class of each parameter, once."""
         if self._stubs is not None:
             return
         self._stubs = ExitStack()
         self._local_forward = self._generator.forward
-        _override(self._generator, "forward", self._forward_stub, self._stubs)
+        _override_attribute(self._generator, "forward", self._forward_stub, self._stubs)
         for name, value in self._make_optimizer_stubs().items():
-            _override(self._optimizer, name, value, self._stubs)
+            _override_attribute(self._optimizer, name, value, self._stubs)
         for parameter in self._parameters:
             self._stubs.callback(setattr, parameter, "__class__", type(parameter))
             parameter.__class__ = _make_hosted_class(type(parameter))
 
     def _remove_stubs(self) -> None:
+        """Undoes `_install_stubs`."""
         if self._stubs is not None:
             self._stubs.close()
             self._stubs = None
 
     def _forward(self, *args: object, **kwargs: object) -> object:
+        """Runs a validation call directly, and turns any other call into a request."""
         if not self._generator.training and not torch.is_grad_enabled():  # validation involves no other site
             return self._local_forward(*args, **kwargs)
         return super()._forward(*args, **kwargs)
 
     def _read_modes(self) -> CallModes:
+        """Returns the training, autocast and gradient flags that go with a request."""
         return self._modes.read_flags()  # the attributes are those of the G-Node already
 
     def get_grad(self, parameter: Tensor) -> Tensor | None:
+        """Implements reading ``parameter.grad``: a stand-in if there is a gradient, and otherwise None."""
         index = self._indices[id(parameter)]
-        return self._grads[index] if self.exists(index) else None
+        return self._grad_stand_ins[index] if self.gradients.exists(index) else None
 
     def set_grad(self, parameter: Tensor, grad: Tensor | None) -> None:
+        """Implements assigning ``parameter.grad``. Only None and the current stand-in are allowed."""
         if grad is None:
-            self.clear(self._indices[id(parameter)])
+            self.gradients.clear(self._indices[id(parameter)])
         elif grad is not self.get_grad(parameter):
             stand_ins.refuse("an assignment to the generator's gradients")
 
 
-class _Forward:
+class _ForwardStub:
     """The stub of ``generator.forward``. A copy or a pickle of the generator gets the plain method."""
 
     def __init__(self, generator: nn.Module, function: Callable[..., object]) -> None:
@@ -105,6 +119,7 @@ class _Forward:
         return self._function(*args, **kwargs)
 
     def __reduce__(self) -> tuple[object, ...]:
+        """Makes a copy look up ``forward`` on the new generator, which has no instance attributes yet."""
         return getattr, (self._generator, "forward")
 
 
@@ -119,6 +134,7 @@ def _make_hosted_class(base: Any) -> Any:
         _OWNERS[id(parameter)].set_grad(parameter, grad)
 
     def copy_as_base(parameter: Tensor, memo: dict[int, object]) -> object:
+        """Returns a deep copy with the original class, since no `HostedGenerator` owns the copy."""
         duplicate = base.__deepcopy__(parameter, memo)
         duplicate.__class__ = base
         return duplicate
@@ -126,7 +142,7 @@ def _make_hosted_class(base: Any) -> Any:
     return type(base.__name__, (base,), {"grad": property(get_grad, set_grad), "__deepcopy__": copy_as_base})
 
 
-def _override(owner: object, name: str, value: object, stack: ExitStack) -> None:
+def _override_attribute(owner: object, name: str, value: object, stack: ExitStack) -> None:
     """Sets an attribute of an instance until ``stack`` closes."""
     attributes = vars(owner)
     if name in attributes:

@@ -1,10 +1,19 @@
-"""The loop over batches, which keeps all ranks in step and decides when a rank saves."""
+"""The loop over batches, which keeps all ranks in step and decides when a rank saves.
+
+The `Role` does the communication: it agrees with the other ranks on the length of an epoch, and says before
+each batch whether the epoch is over. A site is a rank with data; one with a short loader reads it again until
+all sites are done. The body is the script's code inside ``for batch in gan.batches(loader)``. If the script
+leaves the loop early, by ``break`` or an exception, its rank must still follow the others to the epoch's end.
+
+A `Position` is the epoch, step and batch of a checkpoint. The `ScriptWatch` only warns about mistakes.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Generator, Iterable, Iterator
 from contextlib import suppress
-from typing import Any, TypeVar
+from enum import Enum, auto
+from typing import TypeVar
 
 from dance.errors import PeerError
 from dance.gan.attached.checkpoints import Checkpoints
@@ -12,78 +21,96 @@ from dance.gan.attached.habits import COUNT_STEPS
 from dance.gan.attached.role import LOG, Position, Role
 from dance.gan.attached.watch import ScriptWatch
 
-_NOTHING: Any = object()
 _T = TypeVar("_T")
 
 
+class _Marker(Enum):
+    """Stands for the absence of a batch. None cannot do so, because a loader may yield it."""
+
+    NO_BATCH = auto()
+
+
 class Loop:
-    """``resumed_batches`` of the first epoch were done before a checkpoint."""
+    """Runs the epochs of one rank.
+
+    ``resumed_batches`` is the number of batches of the first epoch that were done before a checkpoint.
+    """
 
     def __init__(
         self, role: Role, watch: ScriptWatch, checkpoints: Checkpoints | None, resumed_batches: int
     ) -> None:
-        self.has_data = False
+        self.has_data = False  # whether the latest epoch has yielded a batch
         self.in_body = False
-        self.in_epoch = False
+        self.in_epoch = False  # stays True after the script has left the loop, until all ranks are done
         self._role = role
         self._progress = role.progress
         self._watch = watch
         self._checkpoints = checkpoints
         self._resumed_batches = resumed_batches
         self._first_step: int | None = None  # of the running epoch
-        self._left_at: Position | None = None  # if the script has left its last loop early
-        self._must_tell_leave = False
-        self._ended_at: Position | None = None  # after the last epoch, if it had steps
+        self._exit_position: Position | None = None  # if the script has left its last loop early
+        self._must_report_exit = False  # whether the peers have yet to learn that it has left
+        self._end_position: Position | None = None  # after the last epoch, if it had steps
         self._break_batch: int | None = None  # at which the script has last left a loop
-        self._break_ends_epoch = False
+        self._break_ends_epoch = False  # whether that was on purpose, so that the epoch counts as complete
         if checkpoints is not None:
             checkpoints.save_on_sigterm(self.save_networks)
 
     @property
     def epoch(self) -> int:
         """The number of loops that the script has ended or left."""
-        return self._progress.epoch + self._must_tell_leave
+        if self._must_report_exit:  # the epoch that it has left is not counted yet
+            return self._progress.epoch + 1
+        return self._progress.epoch
 
     def run(self, loader: Iterable[_T], length: int | None, weight: float) -> Generator[_T, None, None]:
-        """Yields the batches of an epoch."""
+        """Yields the batches of an epoch, and saves the networks if the loader or the communication fails.
+
+        ``length`` is that of the loader, if it has one. ``weight`` is this rank's share, and 0 without data.
+        """
         try:
             self.finish()
             if self._checkpoints is not None:
-                self._checkpoints.begin(self._locate())
+                self._checkpoints.begin_training(self._get_position())
             self._save_epoch()  # again, since the script has stepped its schedulers and drawn samples
-            until = self._begin(length, weight)
-            if until is not None:
-                yield from self._run_epoch(loader, length, until)
+            until_step = self._begin_epoch(length, weight)
+            if until_step is not None:
+                yield from self._run_epoch(loader, length, until_step)
         except (Exception, KeyboardInterrupt):
             self.save_networks()
             raise
 
-    def _begin(self, length: int | None, weight: float) -> int | None:
-        """Returns the step up to which the epoch lasts at least, or None if it is over for this rank."""
+    def _begin_epoch(self, length: int | None, weight: float) -> int | None:
+        """Begins an epoch with the other ranks.
+
+        It returns the step up to which the epoch lasts at least, or None if the epoch is already over: this
+        rank has skipped it, or has spent it on running the generator for the sites.
+        """
         self.has_data = False
-        self._ended_at = None
+        self._end_position = None
         self._first_step = self._progress.step - self._resumed_batches
-        remaining = max(1, length - self._resumed_batches) if length else 0
+        remaining_batches = max(1, length - self._resumed_batches) if length else 0
         self._resumed_batches = 0
-        is_skipped = self._progress.epoch < self._role.run_epoch
-        if not is_skipped:
+        if not self._role.is_behind_run:
             self._watch.idle_epochs.check(self._progress.step)
         first_step = self._progress.step
         try:
-            until = self._role.begin(remaining, weight)
+            until_step = self._role.begin_epoch(remaining_batches, weight)
         except PeerError:
-            if not weight and self._progress.step == first_step > 0:
+            has_stopped_between_epochs = first_step > 0 and self._progress.step == first_step
+            if weight == 0 and has_stopped_between_epochs:
                 LOG.error(f"dance.gan: the scripts of the sites may have ended. {COUNT_STEPS}")
             raise
-        if until is None:
+        if until_step is None:
             self._explain_skipping()
             self._end_epoch()
         else:
             self.in_epoch = True
-            self._watch.begin_epoch(length, until - self._first_step)
-        return until
+            self._watch.begin_epoch(length, until_step - self._first_step)
+        return until_step
 
     def _explain_skipping(self) -> None:
+        """Tells a script that starts at epoch 0 in a more advanced run why its first loops yield nothing."""
         if self.epoch == 0 and self._role.run_epoch > 0:
             LOG.warning(
                 f"dance.gan: this rank has joined a run in epoch {self._role.run_epoch}, so as many "
@@ -91,81 +118,94 @@ class Loop:
                 "skipped twice; loop over range(gan.epoch, epochs) instead"
             )
 
-    def _run_epoch(self, loader: Iterable[_T], length: int | None, until: int) -> Generator[_T, None, None]:
+    def _run_epoch(
+        self, loader: Iterable[_T], length: int | None, until_step: int
+    ) -> Generator[_T, None, None]:
+        """Yields batches until every rank has reached ``until_step`` and has read its whole loader."""
         progress = self._progress
         epoch = progress.epoch
-        source = _repeat(loader)
-        is_read = length is not None  # a length tells when all has been read
+        batches = _repeat(loader)
+        # A loader without a length is read one batch ahead, until its first pass ends.
+        must_find_end = length is None
         while True:
-            batch = _NOTHING
-            if not is_read:
-                batch = next(source)
-                is_read = batch is _NOTHING
-            is_done = length == 0 or (is_read and progress.step >= until)
-            if self._role.is_over(is_done):
+            batch: _T | _Marker = _Marker.NO_BATCH
+            if must_find_end:
+                batch = next(batches)
+                must_find_end = batch is not _Marker.NO_BATCH
+            is_done = length == 0 or (not must_find_end and progress.step >= until_step)
+            if self._role.advance(is_done):
                 self._end_epoch()
                 return
             self.save_if_due()
-            if batch is _NOTHING:
-                batch = next(source)
-            if batch is _NOTHING:  # that was the end of a pass
-                batch = next(source)
-            if batch is not _NOTHING:
+            if batch is _Marker.NO_BATCH:
+                batch = _read_batch(batches)
+            if batch is not _Marker.NO_BATCH:
                 self._enter_body(batch)
                 try:
                     yield batch
-                except GeneratorExit:
+                except GeneratorExit:  # the script has left its loop
                     if self.in_body and progress.epoch == epoch:
                         self._leave_loop(is_sized=length is not None)
                     raise
-                if progress.epoch != epoch:
+                if progress.epoch != epoch:  # a newer loop has ended the epoch of this iterator
                     return
-                self.in_body = False
-                self._watch.leave_body()
+                self._leave_body()
             progress.step += 1
 
     def _enter_body(self, batch: object) -> None:
+        """Records that the script is about to train on ``batch``."""
         self.in_body = True
         self.has_data = True
         self._watch.enter_body(batch)
 
-    def _leave_loop(self, *, is_sized: bool) -> None:
-        """Follows a `break` or an exception. If the other sites go on, `finish` follows them later."""
-        self.save_networks()
-        self._left_at = self._locate()
-        # A `break` looks like a caught Ctrl-C, unless it recurs or the loader may be endless.
-        self._break_ends_epoch = not is_sized or self._left_at.batch == self._break_batch
-        self._break_batch = self._left_at.batch
+    def _leave_body(self) -> None:
+        """Records that the script has finished with its batch."""
         self.in_body = False
         self._watch.leave_body()
+
+    def _leave_loop(self, *, is_sized: bool) -> None:
+        """Saves, and tells the peers that the script has left its loop by ``break`` or an exception.
+
+        If the other sites go on, or the role cannot tell them now (it returns None), `finish` does the rest
+        later.
+        """
+        self.save_networks()
+        self._exit_position = self._get_position()
+        # A `break` looks like a caught Ctrl-C, unless it recurs or the loader may be endless.
+        self._break_ends_epoch = not is_sized or self._exit_position.batch == self._break_batch
+        self._break_batch = self._exit_position.batch
+        self._leave_body()
         self._progress.step += 1
         with suppress(PeerError), self._watch.announce_leaving():
-            is_over = self._role.leave()
-            self._must_tell_leave = is_over is None
+            is_over = self._role.leave_epoch()
+            self._must_report_exit = is_over is None
             if is_over:
                 self._end_epoch()
 
     def _end_epoch(self) -> None:
+        """Counts the epoch, and saves it unless the script has left it early."""
         self.in_epoch = False
         had_steps = self._progress.step != self._first_step
         self._first_step = None
         self._progress.epoch += 1
         if had_steps:
-            self._ended_at = Position(self._progress.epoch, self._progress.step, has_data=self.has_data)
-        if self._left_at is None:
+            self._end_position = Position(self._progress.epoch, self._progress.step, has_data=self.has_data)
+        if self._exit_position is None:
             self._save_epoch()
 
     def close(self, *, failed: bool) -> None:
+        """Saves for the last time. Unless the script has ``failed``, it first completes a running epoch."""
         try:
             if failed:
                 self.save_networks()
                 return
-            is_unfinished = self._left_at is not None and not self._break_ends_epoch
+            # An interrupted epoch keeps its checkpoint from the middle, so that a resumed run completes it.
+            is_unfinished = self._exit_position is not None and not self._break_ends_epoch
             if self.in_epoch:
                 with self._watch.announce_leaving():
                     self.finish()
             if not is_unfinished:
-                self._save_objects()
+                self._save_script_state()
         finally:
             if self._checkpoints is not None:
                 self._checkpoints.close()
@@ -173,48 +213,64 @@ class Loop:
     def finish(self) -> None:
         """Follows the other sites to the end of an epoch that this one has left."""
         if self.in_body:  # the script holds an iterator that it has not exhausted
-            self.in_body = False
-            self._watch.leave_body()
+            self._leave_body()
         while self.in_epoch:
-            if not self._must_tell_leave:
+            if not self._must_report_exit:  # otherwise `_leave_loop` has counted this step
                 self._progress.step += 1
-            self._must_tell_leave = False
-            if self._role.is_over(True):
+            self._must_report_exit = False
+            if self._role.advance(is_done=True):
                 self._end_epoch()
-        self._left_at = None
+        self._exit_position = None
 
-    def _locate(self) -> Position:
-        if self._left_at is not None:
-            return self._left_at
+    def _get_position(self) -> Position:
+        """Returns the position to resume from: where the script has left its loop, or where it is now."""
+        if self._exit_position is not None:
+            return self._exit_position
         step = self._progress.step
         batch = self._resumed_batches if self._first_step is None else step - self._first_step
-        return Position(self._progress.epoch, step, batch, self.in_body, self.has_data)
+        return Position(
+            self._progress.epoch, step, batch, is_interrupted=self.in_body, has_data=self.has_data
+        )
 
     def _save_epoch(self) -> None:
-        if self._checkpoints is not None and self._ended_at is not None:
-            self._checkpoints.save(self._role, self._ended_at, is_exact=True)
+        """Saves a checkpoint that resumes bit for bit, if an epoch with steps has just ended."""
+        if self._checkpoints is not None and self._end_position is not None:
+            self._checkpoints.save(self._role, self._end_position, is_exact=True)
 
-    def _save_objects(self) -> None:
-        """After its last epoch a script may change the networks for export, so the saved ones stay."""
-        if self._checkpoints is not None and self._ended_at is not None:
-            self._checkpoints.update(self._ended_at)
+    def _save_script_state(self) -> None:
+        """Updates the schedulers and other state of the script in the checkpoint of the last epoch.
+
+        The saved networks stay, because after its last epoch a script may change them for export.
+        """
+        if self._checkpoints is not None and self._end_position is not None:
+            self._checkpoints.update_script_state(self._end_position)
 
     def save_networks(self) -> None:
-        """Saves at any time."""
+        """Saves the progress since the last checkpoint. It needs no peer, so it can be called at any time."""
         if self._checkpoints is None:
             return
-        if self._first_step is None and self._left_at is None:
-            self._save_objects()
-        elif self._locate().step > self._checkpoints.position.step:
-            self._checkpoints.save(self._role, self._locate(), is_exact=False)
+        is_between_epochs = self._first_step is None and self._exit_position is None
+        if is_between_epochs:
+            self._save_script_state()
+        elif self._get_position().step > self._checkpoints.position.step:
+            self._checkpoints.save(self._role, self._get_position(), is_exact=False)
 
     def save_if_due(self) -> None:
+        """Saves if the interval between two checkpoints has passed."""
         if self._checkpoints is not None and self._checkpoints.is_due():
             self.save_networks()
 
 
-def _repeat(loader: Iterable[_T]) -> Iterator[_T]:
-    """Yields the batches of ``loader`` again and again, with `_NOTHING` after each pass."""
+def _repeat(loader: Iterable[_T]) -> Iterator[_T | _Marker]:
+    """Yields the batches of ``loader`` again and again, with `NO_BATCH` after each pass."""
     while True:
         yield from loader
-        yield _NOTHING
+        yield _Marker.NO_BATCH
+
+
+def _read_batch(batches: Iterator[_T | _Marker]) -> _T | _Marker:
+    """Returns the next batch of `_repeat`, starting a new pass if needed; `NO_BATCH` if that is empty."""
+    batch = next(batches)
+    if batch is _Marker.NO_BATCH:
+        return next(batches)
+    return batch

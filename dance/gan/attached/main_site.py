@@ -1,67 +1,81 @@
-"""Rank 0 of the model parallel layout with ``main_has_data``: a site whose requests drive the G-Node."""
+"""Rank 0 of the model parallel layout with ``main_has_data``: a site whose requests drive the G-Node.
+
+A site is a rank with data, which sends requests for the generator's calls and steps. The G-Node executes the
+requests of all sites in a fixed order. Here both are in one process, so the script's thread does the G-Node's
+work whenever it makes a request. In between, the G-Node's standby thread answers validation calls.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from typing import TypeVar
 
 from dance.distributed.recovery import Roster
+from dance.gan.attached.arguments import Options
 from dance.gan.attached.g_node import GNode
 from dance.gan.attached.hosted import HostedGenerator
 from dance.gan.attached.links import Links
-from dance.gan.attached.network import Network
+from dance.gan.attached.model_set import ModelSet
+from dance.gan.attached.network import Cluster, MainStatus
 from dance.gan.attached.protocol import Envelope, Header
-from dance.gan.attached.role import Progress, Side
-from dance.gan.attached.site import Site, SiteOptions
+from dance.gan.attached.role import Progress
+from dance.gan.attached.site import Site
 
 _T = TypeVar("_T")
 
 
 class MainSite(Site):
-    """``g_node`` shares the network and the links, but counts its own progress."""
+    """The site at rank 0. Its ``g_node`` shares its connections, but counts its own progress."""
 
     _generator_class = HostedGenerator
     _generator: HostedGenerator
 
     def __init__(
         self,
-        generator: Side,
-        discriminator: Side,
+        generator: ModelSet,
+        discriminator: ModelSet,
         progress: Progress,
-        network: Network,
+        cluster: Cluster,
         links: Links,
         *,
-        options: SiteOptions,
+        options: Options,
         g_node: GNode,
     ) -> None:
-        super().__init__(generator, discriminator, progress, network, links, options=options)
-        self.side = generator + discriminator
+        super().__init__(generator, discriminator, progress, cluster, links, options=options)
+        self.models = generator + discriminator
         self.site_waits = g_node.site_waits
         self._g_node = g_node
 
-    def _run(self, work: Callable[[], _T]) -> _T:
+    def _run_with_retries(self, work: Callable[[], _T]) -> _T:
+        """Runs ``work`` as any site does, while the standby thread keeps off the connections."""
         with self._g_node.standby.pause():
-            return super()._run(work)
+            return super()._run_with_retries(work)
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
+        """Hands requests to the local G-Node instead of sending them, and returns its answers."""
         # The other sites wait while the generator runs, so that time does not make rank 0 the slowest.
-        header = replace(header, wait_ms=round(1000 * (self._links.wait_s + self._g_node.busy_s)))
+        wait_s = self._links.wait_s + self._g_node.busy_s
+        header = replace(header, wait_ms=round(1000 * wait_s))
         with self._generator.lend():
             return self._g_node.serve_main(header, envelopes)
 
-    def begin(self, length: int, weight: float) -> int | None:
-        if self.progress.epoch >= self.run_epoch:
+    def begin_epoch(self, length: int, weight: float) -> int | None:
+        """Moves the G-Node to this site's epoch and step, and then begins the epoch as any site does."""
+        if not self.is_behind_run:
             self._g_node.move_to(self.progress)
-        return super().begin(length, weight)
+        return super().begin_epoch(length, weight)
 
-    def status(self) -> Mapping[str, int]:
+    def status(self) -> MainStatus:
+        """Returns the step and the epoch that the other ranks adopt after a rank was lost or has joined."""
         epoch = max(self._g_node.status()["epoch"], self.progress.epoch)
         return {"round": self.progress.step, "epoch": epoch}
 
     def _connect(self, roster: Roster, neighbours: Sequence[int]) -> None:
+        """Lets the G-Node connect to all sites of a new group, which include this site's ``neighbours``."""
         self._g_node.rebuild(roster)
 
     def close(self, *, failed: bool) -> None:
+        """Restores the plain generator, and lets the G-Node serve the last requests and leave the run."""
         self._end_loop()
         self._g_node.close(failed=failed)

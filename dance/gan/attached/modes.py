@@ -1,19 +1,26 @@
-"""What a script sets on its generator and its optimizer, and so has to reach the G-Node with each request."""
+"""Carries a script's settings of the generator and its optimizer to the rank that runs them.
+
+The script runs at a site, a rank with data, and calls ``generator.eval()`` or changes a learning rate there.
+The real generator is at the G-Node, rank 0. So each request includes these settings, here called modes. Only
+plain values can travel: numbers, strings, booleans and None.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
-from typing import NoReturn
+from typing import NoReturn, TypeAlias
 
 import torch
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
-from dance.gan.attached.role import OTHER_LAYOUT
+from dance.gan.attached.role import USE_DATA_PARALLEL
 from dance.gan.attached.tensors import DTYPES
-from dance.gan.attached.trees import PLAIN
+from dance.gan.attached.trees import PLAIN_TYPES
+
+Hyperparameters: TypeAlias = list[dict[str, object]]  # an optimizer's `param_groups` without the parameters
 
 
 @dataclass(frozen=True)
@@ -60,12 +67,14 @@ class Modes:
         )
 
     def _read_changed_attributes(self) -> list[tuple[int, str, object]]:
+        """Returns the module index, name and value of every public attribute that was set since `attach`."""
         attributes = []
         for index, module in enumerate(self._modules):
+            initial_attributes = self._initial_attributes[index]
             for name, value in vars(module).items():
-                if value is self._initial_attributes[index].get(name) or not _is_setting(name):
+                if value is initial_attributes.get(name) or not _is_setting(name):
                     continue
-                if type(value) not in PLAIN:
+                if type(value) not in PLAIN_TYPES:
                     _refuse_replacement(f"the attribute {name!r}")
                 attributes.append((index, name, value))
         return attributes
@@ -75,7 +84,7 @@ class Modes:
         attributes = []
         for index, name, value in modes.attributes:
             current_value = vars(self._modules[index]).get(name)
-            if type(current_value) in PLAIN and type(value) in PLAIN and value != current_value:
+            if _is_plain_change(current_value, value):
                 attributes.append((index, name, value))
         return replace(modes, attributes=attributes)
 
@@ -86,7 +95,7 @@ class Modes:
 
     @contextmanager
     def apply(self, modes: CallModes) -> Iterator[None]:
-        """Gives the generator at the G-Node the other modes of a site, within a block."""
+        """Gives the generator a site's training mode, attributes, autocast and grad mode, within a block."""
         with ExitStack() as stack:
             for module, training in zip(self._modules, modes.training, strict=True):
                 _override_attribute(module, "training", training, stack)
@@ -99,39 +108,62 @@ class Modes:
             yield
 
 
-def read_hyperparameters(optimizer: Optimizer) -> list[dict[str, object]]:
+def read_hyperparameters(optimizer: Optimizer) -> Hyperparameters:
     """Returns the learning rates and other numbers of each group, which a site's schedulers set."""
-    return [
-        {name: value for name, value in group.items() if _is_hyperparameter(value)}
-        for group in optimizer.param_groups
-    ]
+    groups = []
+    for group in optimizer.param_groups:
+        hyperparameters = {name: value for name, value in group.items() if _is_hyperparameter(value)}
+        groups.append(hyperparameters)
+    return groups
+
+
+def set_hyperparameters(optimizer: Optimizer, new_groups: Hyperparameters) -> None:
+    """Updates each group of ``optimizer`` from the matching one of ``new_groups``, except its parameters."""
+    for group, new_group in zip(optimizer.param_groups, new_groups, strict=True):
+        group.update(drop_params(new_group))
+
+
+def drop_params(group: dict[str, object]) -> dict[str, object]:
+    """Returns a copy of an optimizer's group without its list of parameters."""
+    return {name: value for name, value in group.items() if name != "params"}
 
 
 def _is_hyperparameter(value: object) -> bool:
+    """Returns whether ``value`` is plain, a tensor, or a tuple of those, such as Adam's betas."""
     if isinstance(value, tuple):
         return all(map(_is_hyperparameter, value))
-    return isinstance(value, (*PLAIN, Tensor))
+    return isinstance(value, (*PLAIN_TYPES, Tensor))
 
 
 def _override_attribute(module: nn.Module, name: str, value: object, stack: ExitStack) -> None:
     """Sets a plain attribute until ``stack`` closes."""
     attributes = vars(module)
     old_value = attributes.get(name)
-    if type(old_value) in PLAIN and type(value) in PLAIN and value != old_value:
+    if _is_plain_change(old_value, value):
         stack.callback(attributes.__setitem__, name, old_value)
         attributes[name] = value
 
 
+def _is_plain_change(old_value: object, new_value: object) -> bool:
+    """Returns whether both values are plain, and differ. A site may not replace anything else."""
+    return type(old_value) in PLAIN_TYPES and type(new_value) in PLAIN_TYPES and new_value != old_value
+
+
 def _is_setting(name: str) -> bool:
+    """Returns whether an attribute is the user's.
+
+    "training" travels separately, and `attach` sets "forward".
+    """
     return name not in ("training", "forward") and not name.startswith("_")
 
 
 def _list_parts(generator: nn.Module) -> list[object]:
+    """Returns the layers and tensors of ``generator``, whose identities reveal a replacement."""
     return [*generator.modules(), *generator.parameters(), *generator.buffers()]
 
 
 def _refuse_replacement(part: str) -> NoReturn:
     raise RuntimeError(
         f"attach: this site has replaced {part} of the generator, but only numbers and strings reach the "
-        f"G-Node; do that before attach, or {OTHER_LAYOUT}"
+        f"G-Node; do that before attach, or {USE_DATA_PARALLEL}"
     )

@@ -1,10 +1,16 @@
-"""The process group of the model parallel layout: a fixed one, or one that follows lost and new sites."""
+"""The process groups of `attach`: a fixed one, or one that is formed anew when ranks are lost or return.
+
+A run is fault tolerant if it has `Members`, which tracks the live ranks (nodes) by heartbeats. After a change
+`Recovery` forms a new group, and passes its `Roster` (the nodes and their progress) to the ``rebuild`` method
+of a `Replica`. Here that replica is the G-Node, rank 0 with the generator, or a site, a rank with data.
+"""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import TypeVar
+from typing import TypedDict, TypeVar
 
 import torch.distributed as dist
 from torch.distributed.rendezvous import rendezvous
@@ -14,24 +20,37 @@ from dance.distributed.members import Group, Members, agree_on_interface
 from dance.distributed.recovery import AbortError, Recovery, Replica, Roster
 from dance.distributed.torch_internals import PrefixStore, store_of
 from dance.errors import PeerError
-from dance.gan.attached.role import LOG, MAIN
+from dance.gan.attached.role import LOG, MAIN_RANK
 
 _WAIT_S = 600.0  # for sites to start, and for one to return if none is left
+_HEARTBEAT_MARGIN = 2.0  # a heartbeat may take this many times as long as the last message
 _T = TypeVar("_T")
 
 
-class Network:
-    """Gives a replica its groups, and repeats work that a lost site has interrupted."""
+class SiteStatus(TypedDict):
+    """The progress that a site reports when a new group forms."""
+
+    round: int  # the step, under the name that `Recovery` reads
+
+
+class MainStatus(SiteStatus):
+    """The progress that rank 0 reports; sites that join take their epoch from it."""
+
+    epoch: int
+
+
+class Cluster:
+    """Connects a rank of the model parallel layout, and repeats work that a lost site has interrupted."""
 
     def __init__(self, members: Members | None, settings: Mapping[str, object]) -> None:
-        self.node = dist.get_rank() if members is None else members.node
+        self.node = get_rank(members)
         self._group: dist.ProcessGroup | None = None  # without members
         self._recovery = None
         if members is not None:
             # A G-Node without data needs a site. Any other site that is left alone has lost the G-Node.
-            least = 2 if self.node == MAIN and not settings["main_has_data"] else 1
+            min_nodes = 2 if self.node == MAIN_RANK and not settings["main_has_data"] else 1
             self._recovery = Recovery(
-                members, "attach", settings, least=least, wait_s=_WAIT_S, report=LOG.warning
+                members, "attach", settings, least=min_nodes, wait_s=_WAIT_S, report=LOG.warning
             )
 
     def start(self, replica: Replica) -> None:
@@ -51,12 +70,12 @@ class Network:
             return work()
         return self._recovery.run(work)
 
-    def allow(self, waited_s: float) -> None:
-        """Lets heartbeats be as late as the last message was: they share its link."""
+    def allow_heartbeat_delay(self, wait_s: float) -> None:
+        """Extends the timeout of heartbeats after a message took ``wait_s``, since they share its link."""
         if self._recovery is not None:
-            self._recovery.members.allow(2.0 * waited_s)
+            self._recovery.members.allow(_HEARTBEAT_MARGIN * wait_s)
 
-    def check(self) -> None:
+    def check_membership(self) -> None:
         """Raises PeerError if a node is lost or asks to join."""
         if self._recovery is not None and self._recovery.changed():
             raise PeerError("attach: the nodes have changed")
@@ -64,8 +83,34 @@ class Network:
     def close(self) -> None:
         if self._recovery is not None:
             self._recovery.members.close()
-        release(self._group)
+        destroy_group(self._group)
         self._group = None
+
+
+def connect_from_environment() -> Members | None:
+    """Connects to the ranks that a launcher has named in the environment, unless the script has done so.
+
+    Returns:
+        The members of a fault-tolerant run, or None if this process uses the default group or runs alone.
+    """
+    if dist.is_initialized() or int(os.environ.get("WORLD_SIZE", "1")) <= 1:
+        return None
+    if dist.is_torchelastic_launched():  # torchrun ends all ranks when one fails
+        init_default_group()
+        return None
+    return Members.from_env()
+
+
+def runs_alone(members: Members | None) -> bool:
+    """Returns whether this process is the only rank of the run."""
+    if members is not None:
+        return False
+    return not dist.is_initialized() or dist.get_world_size() == 1
+
+
+def get_rank(members: Members | None) -> int:
+    """Returns the rank that this process was started with, which stays the same when others are lost."""
+    return dist.get_rank() if members is None else members.node
 
 
 def init_default_group() -> None:
@@ -87,17 +132,18 @@ def new_gloo_group() -> dist.ProcessGroup:
     return group
 
 
-def release(group: dist.ProcessGroup | None) -> None:
+def destroy_group(group: dist.ProcessGroup | None) -> None:
     """Frees a group that `attach` has made, unless the script has destroyed all groups."""
     if group is not None and dist.is_initialized():
         with suppress(ValueError):
             dist.destroy_process_group(group)
 
 
-def check_main(roster: Roster) -> None:
+def check_main_is_present(roster: Roster) -> None:
     """Raises AbortError if the G-Node is lost, or was restarted without the generator of a running run."""
     has_begun = any(status["round"] for status in roster.statuses.values())
-    if MAIN not in roster.nodes or (has_begun and MAIN not in roster.statuses):
+    was_restarted = has_begun and MAIN_RANK not in roster.statuses  # a new process has no status yet
+    if MAIN_RANK not in roster.nodes or was_restarted:
         raise AbortError(
             "attach: the G-Node (rank 0) was lost, and the generator with it; start all ranks again, and "
             "resume with checkpoints=FOLDER or gan.load_state_dict"

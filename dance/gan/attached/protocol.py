@@ -3,6 +3,10 @@
 A site's message is a `Header`, and then two parts per request: its position, name and fields, which travel
 exactly, and the tensors that may be compressed. The G-Node's reply has one part per request. A dataclass
 travels as the list of its fields, and the receiver checks them against their annotations.
+
+A site is a rank with data, and the G-Node is rank 0, which runs the generator for all sites. Feedback is the
+gradient of a site's loss at the generator's outputs. Parameters and modules are named by their index in
+``generator.parameters()`` and ``generator.modules()``.
 """
 
 from __future__ import annotations
@@ -11,21 +15,25 @@ import math
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, fields, is_dataclass
+from enum import IntEnum
 from functools import cache
 from types import UnionType
-from typing import TypeAlias, TypeVar, cast, get_args, get_origin, get_type_hints
+from typing import NamedTuple, Protocol, TypeAlias, TypeVar, cast, get_args, get_origin, get_type_hints
 
 from torch import Tensor
 
 from dance.errors import PeerError
 from dance.gan.attached.links import Part
-from dance.gan.attached.modes import CallModes
-from dance.gan.attached.role import MAIN
+from dance.gan.attached.modes import CallModes, Hyperparameters
+from dance.gan.attached.role import MAIN_RANK
 from dance.gan.attached.stand_ins import CHANGES
 from dance.gan.attached.tensors import DTYPES
 
 OUTSIDE_LOOP = -1  # the step of a request that is made between two epochs
 Inputs: TypeAlias = tuple[list[object], dict[str, object]]  # positional and keyword arguments
+# These are plain tuples because that is how they travel.
+OutputId: TypeAlias = tuple[int, int]  # the number of a call, and the index of a tensor in its output
+GradOperation: TypeAlias = tuple[int, str, list[float | None]]  # a parameter's index, a method, its arguments
 _T = TypeVar("_T")
 
 
@@ -34,9 +42,9 @@ class Begin:
     """Begins an epoch. The answer is an `EpochPlan`, or None if the script of rank 0 has ended."""
 
     loader_length: int
-    weight: float
+    weight: float  # the site's share in the result; 0 without data
     step: int
-    noise_digest: int
+    noise_digest: int  # a hash of its random state, which reveals equal seeds
 
 
 @dataclass(frozen=True)
@@ -50,7 +58,7 @@ class Done:
 class Call:
     """Runs the generator's forward pass. The answer is a `CallResult`."""
 
-    number: int
+    number: int  # counts the calls of one site
     modes: CallModes
     random_state: dict[str, object] | None
     inputs: Inputs
@@ -60,8 +68,8 @@ class Call:
 class Gradients:
     """Backpropagates feedback. The answer is whether the gradients of the weights are finite."""
 
-    outputs: list[list[tuple[int, int]]]  # per backward pass: the call's number and the output's index
-    zero_grad: bool
+    outputs: list[list[OutputId]]  # one list per backward pass
+    zero_grad: bool  # whether to discard the earlier gradients first
     inverse_scale: float  # of a GradScaler
     parameters_with_grad: list[int]
     feedback: list[list[Tensor]]  # the gradients at ``outputs``
@@ -78,14 +86,14 @@ class Norms:
 class Change:
     """Scales or clamps gradients in place."""
 
-    operations: list[tuple[int, str, list[float | None]]]  # the parameter's index, the method, its arguments
+    operations: list[GradOperation]
 
 
 @dataclass(frozen=True)
 class Step:
     """Steps the generator's optimizer. A message that ends with it gets no reply."""
 
-    param_groups: list[dict[str, object]]
+    param_groups: Hyperparameters
     steps_taken: int
     parameters_with_grad: list[int]
 
@@ -103,6 +111,40 @@ _ORDER: tuple[type[Request], ...] = (Done, Call, Gradients, Norms, Change, Step,
 _REQUEST_TYPES = {request_type.__name__: request_type for request_type in _ORDER}
 
 
+class RequestQueue(Protocol):
+    """The queue in which a site collects requests, so that several share one message."""
+
+    @property
+    def is_exact(self) -> bool:
+        """Whether results must equal those of the plain script: one site, and no compression."""
+
+    def enqueue(self, request: Request) -> None:
+        """Queues a request whose answer is not needed."""
+
+    def enqueue_step(self, request: Step) -> None:
+        """Queues a step, and sends the queue if rank 0 waits for it."""
+
+    def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
+        """Sends the queue and ``requests``, and returns the answers to the latter."""
+
+
+class _CallStage(IntEnum):
+    """Validation and previews come first, so that they never take the place of a site's training call."""
+
+    EVALUATION = 0
+    WITHOUT_GRAD = 1
+    WITH_GRAD = 2
+
+
+class RequestPosition(NamedTuple):
+    """The place of a request in the G-Node's order. Requests of equal position are executed together."""
+
+    epoch: int
+    step: int
+    type_index: int  # in `_ORDER`
+    call_stage: _CallStage  # the first stage for requests that are no calls
+
+
 @dataclass(frozen=True)
 class Envelope:
     """A request, and the batch in which a site has made it."""
@@ -112,13 +154,15 @@ class Envelope:
     request: Request
 
     @property
-    def position(self) -> tuple[int, int, int, int]:
+    def position(self) -> RequestPosition:
         """The key by which the G-Node orders the requests of all sites."""
-        # Previews and validation come first, so that they never take the place of a site's training call.
-        stage = 0
-        if isinstance(self.request, Call) and not self.is_evaluation:
-            stage = 1 + self.request.modes.is_grad_enabled
-        return self.epoch, self.step, _ORDER.index(type(self.request)), stage
+        if not isinstance(self.request, Call) or self.is_evaluation:
+            stage = _CallStage.EVALUATION
+        elif self.request.modes.is_grad_enabled:
+            stage = _CallStage.WITH_GRAD
+        else:
+            stage = _CallStage.WITHOUT_GRAD
+        return RequestPosition(self.epoch, self.step, _ORDER.index(type(self.request)), stage)
 
     @property
     def is_evaluation(self) -> bool:
@@ -131,7 +175,7 @@ class Envelope:
 
 @dataclass(frozen=True)
 class Header:
-    """What a site reports with every message."""
+    """The counters that a site reports with every message."""
 
     live_calls: list[int]  # the numbers of the calls that it can still send feedback for
     traffic_nbytes: int  # sent and received so far
@@ -153,7 +197,7 @@ class CallResult:
     """The answer to `Call`."""
 
     output: object
-    differentiable: list[int]  # the indices of the output's tensors that require gradients
+    differentiable_indices: list[int]  # the indices of the output's tensors that require gradients
     random_state: dict[str, object] | None
 
 
@@ -173,6 +217,7 @@ def encode_requests(header: Header, envelopes: Iterable[Envelope]) -> list[Part]
     parts = [Part(_list_fields(header))]
     for envelope in envelopes:
         values = _list_fields(envelope.request)
+        # The last field of a `Call` or of `Gradients` has the large tensors, and becomes the payload.
         match envelope.request:
             case Call() if envelope.is_evaluation:
                 payload = Part(values.pop())
@@ -192,12 +237,14 @@ def decode_requests(
     site: int, message: Sequence[object], size: GeneratorSize
 ) -> tuple[Header, list[Envelope]]:
     """Inverts `encode_requests`. Raises PeerError if the message of ``site`` is invalid."""
-    with _blame(site):
+    with _blame_sender(site):
         if len(message) < 3 or len(message) % 2 == 0:
             raise ValueError("expected a header, and two parts per request")
         header = _decode_as(Header, message[0])
         envelopes = []
-        for description, payload in zip(message[1::2], message[2::2], strict=True):
+        descriptions = message[1::2]
+        payloads = message[2::2]
+        for description, payload in zip(descriptions, payloads, strict=True):
             envelope = _decode_envelope(description, payload)
             _check_request(envelope.request, size)
             envelopes.append(envelope)
@@ -205,6 +252,7 @@ def decode_requests(
 
 
 def encode_answer(envelope: Envelope, answer: Answer) -> Part:
+    """Returns the part of a reply that answers ``envelope``. Only samples for training may be compressed."""
     match answer:
         case CallResult() if not envelope.is_evaluation:
             return Part(_list_fields(answer), "sample")
@@ -216,12 +264,13 @@ def encode_answer(envelope: Envelope, answer: Answer) -> Part:
 
 def decode_answer(answer_type: type[_T], value: object) -> _T:
     """Inverts `encode_answer`. Raises PeerError if ``value`` is not of ``answer_type``."""
-    with _blame(MAIN):
+    with _blame_sender(MAIN_RANK):
         return _decode_as(answer_type, value)
 
 
 @contextmanager
-def _blame(node: int) -> Iterator[None]:
+def _blame_sender(node: int) -> Iterator[None]:
+    """Turns a decoding error in the block into a PeerError that names the sender, ``node``."""
     try:
         yield
     except (ValueError, OverflowError) as error:
@@ -229,6 +278,7 @@ def _blame(node: int) -> Iterator[None]:
 
 
 def _list_fields(record: Request | Header | CallModes | EpochPlan | CallResult) -> list[object]:
+    """Returns the values of the fields of ``record`` in order, with nested `CallModes` as a list too."""
     values = []
     for field in fields(record):
         value = getattr(record, field.name)
@@ -239,6 +289,7 @@ def _list_fields(record: Request | Header | CallModes | EpochPlan | CallResult) 
 
 
 def _decode_envelope(description: object, payload: object) -> Envelope:
+    """Rebuilds a request from its two parts; ``payload``, if any, is its last field. Raises ValueError."""
     match description:
         case [int(epoch), int(step), str(name), *values] if name in _REQUEST_TYPES:
             if epoch < 0 or step < OUTSIDE_LOOP:
@@ -252,6 +303,7 @@ def _decode_envelope(description: object, payload: object) -> Envelope:
 
 
 def _decode_as(value_type: type[_T], value: object) -> _T:
+    """Calls `_decode`, and tells type checkers the type of the result."""
     return cast(_T, _decode(value_type, value))
 
 
@@ -280,6 +332,7 @@ def _decode(annotation: object, value: object) -> object:
 
 
 def _decode_fields(annotations: Sequence[object], values: Sequence[object]) -> tuple[object, ...]:
+    """Decodes the fields of a tuple or a dataclass, each as its own annotation."""
     if len(values) != len(annotations):
         raise ValueError(f"expected {len(annotations)} fields, got {len(values)}")
     return tuple(map(_decode, annotations, values))
@@ -287,6 +340,7 @@ def _decode_fields(annotations: Sequence[object], values: Sequence[object]) -> t
 
 @cache
 def _get_field_types(record_type: object) -> tuple[object, ...]:
+    """Returns the annotations of the fields of a dataclass, in order."""
     return tuple(get_type_hints(record_type).values())
 
 
@@ -312,6 +366,7 @@ def _check_request(request: Request, size: GeneratorSize) -> None:
 
 
 def _check_modes(modes: CallModes, size: GeneratorSize) -> None:
+    """Raises ValueError if ``modes`` do not fit the generator, or name an unknown dtype."""
     if len(modes.training) != size.modules or len(modes.requires_grad) != size.parameters:
         raise ValueError(f"expected a generator of {size.modules} modules and {size.parameters} parameters")
     _check_indices([index for index, _, _ in modes.attributes], size.modules)

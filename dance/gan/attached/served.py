@@ -1,11 +1,16 @@
-"""The generator at the G-Node: it executes the sites' calls, backward passes and steps, for all at once."""
+"""The generator at the G-Node: it executes the sites' calls, backward passes and steps, for all at once.
+
+The G-Node is rank 0, and the sites are the ranks with data. The outputs of a call are kept with their
+autograd graph until the site sends feedback, the gradient of its loss at those outputs. The modes of a call
+are the settings of the site's script, such as ``eval()``, autocast and frozen parameters.
+"""
 
 from __future__ import annotations
 
 from collections import defaultdict
 from collections.abc import Iterable, Mapping
 from copy import deepcopy
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 import torch
 from torch import Tensor, nn
@@ -15,15 +20,24 @@ from torch.optim import Optimizer
 from dance.distributed.pcie import are_finite
 from dance.errors import PeerError
 from dance.gan.attached import trees
-from dance.gan.attached.modes import Modes
+from dance.gan.attached.modes import Modes, set_hyperparameters
 from dance.gan.attached.protocol import Call, CallResult, Change, GeneratorSize, Gradients, Norms, Step
-from dance.gan.attached.role import LOG, OTHER_LAYOUT, random_state, set_random_state
+from dance.gan.attached.rng import get_random_state, set_random_state
+from dance.gan.attached.role import LOG, USE_DATA_PARALLEL
 
-_BackwardPass: TypeAlias = list[tuple[Tensor, Tensor]]  # outputs, and the gradients at them
+
+class _Feedback(NamedTuple):
+    """An output tensor of the generator, and a site's gradient at it."""
+
+    output: Tensor
+    grad: Tensor
+
+
+_BackwardPass: TypeAlias = list[_Feedback]
 
 
 class ServedGenerator:
-    """Its methods take the requests of one type, by site."""
+    """Runs the real generator and its optimizer. Most methods take one request per site, by rank."""
 
     def __init__(self, generator: nn.Module, optimizer: Optimizer) -> None:
         self._generator = generator
@@ -43,18 +57,24 @@ class ServedGenerator:
             del self._outputs[site][number]
 
     def forward(self, calls: Mapping[int, Call]) -> dict[int, CallResult]:
+        """Runs one call per site, and returns the results by site."""
         outputs: dict[int, object] = {}
         for group in _group_joinable_calls(calls, self._modes):
-            self._modes.freeze(next(iter(group.values())).modes)
+            first_call = next(iter(group.values()))
+            self._modes.freeze(first_call.modes)
             outputs.update(self._forward_group(group))
         return {site: self._record_output(site, call, outputs[site]) for site, call in calls.items()}
 
     def forward_on_copy(self, site: int, call: Call) -> CallResult:
         """Runs a call while the script of rank 0 may use the generator, or change its training mode."""
-        twin = ServedGenerator(_copy_modules(self._generator), self._optimizer)
-        return self._record_output(site, call, twin.forward_alone(call))
+        generator_copy = ServedGenerator(_copy_modules(self._generator), self._optimizer)
+        return self._record_output(site, call, generator_copy.forward_alone(call))
 
     def _forward_group(self, calls: Mapping[int, Call]) -> dict[int, object]:
+        """Returns the outputs of compatible calls, from one joint batch if the generator has BatchNorm.
+
+        If a joint batch fails, the calls run one by one from then on.
+        """
         if self._joins_batches and len(calls) > 1:
             try:
                 return self._forward_jointly(calls)
@@ -63,10 +83,10 @@ class ServedGenerator:
         return {site: self.forward_alone(call) for site, call in calls.items()}
 
     def _forward_jointly(self, calls: Mapping[int, Call]) -> dict[int, object]:
-        """Runs the calls as one batch."""
+        """Concatenates the inputs of the calls, runs them as one batch, and splits the output by site."""
         first_call = next(iter(calls.values()))
         input_structure, _ = trees.split(first_call.inputs)
-        site_inputs = [_list_tensors(call.inputs) for call in calls.values()]
+        site_inputs = [trees.list_tensors(call.inputs) for call in calls.values()]
         batch_sizes = [len(inputs[0]) for inputs in site_inputs]
         joint_inputs = [torch.cat(tensors) for tensors in zip(*site_inputs, strict=True)]
         args, kwargs = trees.join(input_structure, joint_inputs)
@@ -80,46 +100,54 @@ class ServedGenerator:
         return outputs
 
     def forward_alone(self, call: Call) -> object:
+        """Returns the output of one call.
+
+        If a site's NaN or infinity reaches the output, it must not spoil the generator for all. The buffers,
+        such as running statistics, are then restored, and the output is cut off from the graph.
+        """
         if call.random_state is not None:
             set_random_state(call.random_state, self.device)
-        if _are_finite(_list_tensors(call.inputs)):
+        if _are_finite(trees.list_tensors(call.inputs)):
             return self._run_generator(call)
         saved_buffers = [buffer.clone() for buffer in self._generator.buffers()]
         output = self._run_generator(call)
-        if _are_finite(_list_tensors(output)):  # masks hold infinities, and do no harm
+        if _are_finite(trees.list_tensors(output)):  # masks hold infinities, and do no harm
             return output
         for buffer, saved_buffer in zip(self._generator.buffers(), saved_buffers, strict=True):
             buffer.data.copy_(saved_buffer)
-        return trees.mapped(lambda tensor: tensor.detach().requires_grad_(tensor.requires_grad), output)
+        return trees.map_tensors(_detach_as_leaf, output)
 
     def _run_generator(self, call: Call) -> object:
+        """Runs the forward pass in the modes of the calling site."""
         args, kwargs = call.inputs
         with self._modes.apply(call.modes):
             # The hooks of the module itself run at the site.
             return self._generator.forward(*args, **kwargs)
 
     def _record_output(self, site: int, call: Call, output: object) -> CallResult:
+        """Keeps the tensors of ``output`` for a later backward pass, and returns the answer to ``call``."""
         try:
-            tensors = _list_tensors(output)
+            tensors = trees.list_tensors(output)
         except ValueError as error:
             raise RuntimeError(
                 f"attach: the generator returned {error}, which cannot travel to a site; return tensors, "
-                f"numbers and strings in lists, tuples, dicts or dataclasses, or {OTHER_LAYOUT}"
+                f"numbers and strings in lists, tuples, dicts or dataclasses, or {USE_DATA_PARALLEL}"
             ) from None
         self._outputs[site][call.number] = tensors
-        differentiable = [index for index, tensor in enumerate(tensors) if tensor.requires_grad]
-        state = None if call.random_state is None else random_state(self.device)
-        return CallResult(output, differentiable, state)
+        differentiable_indices = [index for index, tensor in enumerate(tensors) if tensor.requires_grad]
+        state = None if call.random_state is None else get_random_state(self.device)
+        return CallResult(output, differentiable_indices, state)
 
-    def backward(self, requests: Mapping[int, Gradients], weights: Mapping[int, float]) -> bool:
+    def backward(self, requests: Mapping[int, Gradients], site_weights: Mapping[int, float]) -> bool:
         """Backpropagates the weighted mean of the sites' feedback; returns whether the result is finite."""
         if any(request.zero_grad for request in requests.values()):
             self._generator.zero_grad()
-        passes, inverse_scale = self._merge_feedback(requests, weights)
+        passes, inverse_scale = self._merge_feedback(requests, site_weights)
         for index in _collect_parameters_with_grad(requests.values()):
-            self._parameters[index].requires_grad_(True)
+            self._parameters[index].requires_grad_(True)  # a later call may have frozen it
         for backward_pass in passes:
-            outputs, output_grads = zip(*backward_pass, strict=True)
+            outputs = [feedback.output for feedback in backward_pass]
+            output_grads = [feedback.grad for feedback in backward_pass]
             torch.autograd.backward(outputs, output_grads, retain_graph=True)
         grads = [parameter.grad for parameter in self._parameters if parameter.grad is not None]
         if inverse_scale != 1.0:
@@ -133,44 +161,52 @@ class ServedGenerator:
         return False
 
     def _merge_feedback(
-        self, requests: Mapping[int, Gradients], weights: Mapping[int, float]
+        self, requests: Mapping[int, Gradients], site_weights: Mapping[int, float]
     ) -> tuple[list[_BackwardPass], float]:
-        """Returns the weighted passes at the smallest loss scale of any site, and that scale's inverse."""
+        """Merges the n-th backward passes of all sites into one, scaling each site's gradients by its share.
+
+        The sites' GradScalers may differ, so all gradients are brought to the smallest loss scale. The result
+        is the passes, and the inverse of that scale.
+        """
         site_passes = {}
         for site, request in requests.items():
             passes = self._match_feedback(site, request)
             if passes:
                 site_passes[site] = passes
-        total_weight = sum(weights.get(site, 0.0) for site in site_passes)
+        total_weight = sum(site_weights.get(site, 0.0) for site in site_passes)
         inverse_scale = max((requests[site].inverse_scale for site in site_passes), default=1.0)
         merged_passes: dict[int, _BackwardPass] = defaultdict(list)
         for site, passes in site_passes.items():
-            share = weights.get(site, 0.0) / total_weight if total_weight else 1.0 / len(site_passes)
+            share = 1.0 / len(site_passes)  # before the first epoch no weights are known
+            if total_weight > 0:
+                share = site_weights.get(site, 0.0) / total_weight
             share *= requests[site].inverse_scale / inverse_scale
             for index, backward_pass in enumerate(passes):
                 for output, grad in backward_pass:
-                    merged_passes[index].append((output, grad.to(output.device) * share))
+                    weighted_grad = grad.to(output.device) * share
+                    merged_passes[index].append(_Feedback(output, weighted_grad))
         return list(merged_passes.values()), inverse_scale
 
     def _match_feedback(self, site: int, request: Gradients) -> list[_BackwardPass]:
         """Pairs a site's feedback with its outputs; returns no pass if the feedback is not finite."""
         passes = []
-        for references, grads in zip(request.outputs, request.feedback, strict=True):
+        for output_ids, grads in zip(request.outputs, request.feedback, strict=True):
             backward_pass = []
-            for (number, index), grad in zip(references, grads, strict=True):
+            for (number, index), grad in zip(output_ids, grads, strict=True):
                 outputs = self._outputs[site].get(number)
-                if outputs is None:  # a regrouping has voided the call
+                if outputs is None:  # the graph was freed when a rank was lost or joined
                     continue
                 if not 0 <= index < len(outputs) or grad.shape != outputs[index].shape:
                     raise PeerError(f"node {site} sent an invalid message: its feedback fits no output")
                 if not _are_finite([grad]):
                     return []
-                backward_pass.append((outputs[index], grad))
+                backward_pass.append(_Feedback(outputs[index], grad))
             if backward_pass:
                 passes.append(backward_pass)
         return passes
 
     def compute_norms(self, requests: Mapping[int, Norms]) -> dict[int, list[float]]:
+        """Returns for each site the gradient norms of all parameters, of the order that it has asked for."""
         norms = {}
         for order in {request.order for request in requests.values()}:
             norms[order] = [_compute_grad_norm(parameter, order) for parameter in self._parameters]
@@ -190,9 +226,7 @@ class ServedGenerator:
         Among equals, the site whose schedulers have run longest decides.
         """
         leader = max(requests, key=lambda site: (loader_lengths.get(site, 0), requests[site].steps_taken))
-        site_groups = requests[leader].param_groups
-        for group, site_group in zip(self._optimizer.param_groups, site_groups, strict=True):
-            group.update({name: value for name, value in site_group.items() if name != "params"})
+        set_hyperparameters(self._optimizer, requests[leader].param_groups)
         parameters_with_grad = _collect_parameters_with_grad(requests.values())
         for index, parameter in enumerate(self._parameters):
             if index not in parameters_with_grad:
@@ -205,7 +239,8 @@ def _copy_modules(generator: nn.Module) -> nn.Module:
     """Returns a copy that shares all tensors with ``generator``."""
     tensors: list[Tensor] = [*generator.parameters(), *generator.buffers()]
     for module in generator.modules():
-        tensors.extend(value for value in list(vars(module).values()) if isinstance(value, Tensor))
+        attributes = list(vars(module).values())  # a snapshot, as the script's thread may change them
+        tensors.extend(value for value in attributes if isinstance(value, Tensor))
     return deepcopy(generator, memo={id(tensor): tensor for tensor in tensors})
 
 
@@ -218,18 +253,25 @@ def _group_joinable_calls(calls: Mapping[int, Call], modes: Modes) -> list[dict[
             row_types = [(tensor.shape[1:], tensor.dtype, tensor.device) for tensor in inputs]
             key = str((structure, row_types, modes.drop_current_attributes(call.modes)))
         else:
-            key = str(site)
+            key = str(site)  # a group of its own
         groups[key][site] = call
     return list(groups.values())
 
 
 def _is_batch(inputs: list[Tensor]) -> bool:
-    batch_sizes = {tensor.shape[:1] for tensor in inputs}
-    return len(batch_sizes) == 1 and inputs[0].dim() > 0
+    """Returns whether there are inputs, and all have a first dimension of the same size."""
+    if any(tensor.dim() == 0 for tensor in inputs):
+        return False
+    batch_sizes = {len(tensor) for tensor in inputs}
+    return len(batch_sizes) == 1
 
 
 def _collect_parameters_with_grad(requests: Iterable[Gradients | Step]) -> set[int]:
-    return {index for request in requests for index in request.parameters_with_grad}
+    """Returns the indices of the parameters that have a gradient at any site."""
+    indices: set[int] = set()
+    for request in requests:
+        indices.update(request.parameters_with_grad)
+    return indices
 
 
 def _compute_grad_norm(parameter: Tensor, order: float) -> float:
@@ -238,9 +280,9 @@ def _compute_grad_norm(parameter: Tensor, order: float) -> float:
     return float(torch.linalg.vector_norm(parameter.grad, order))
 
 
-def _list_tensors(tree: object) -> list[Tensor]:
-    _, tensors = trees.split(tree)
-    return tensors
+def _detach_as_leaf(tensor: Tensor) -> Tensor:
+    """Detaches ``tensor`` but keeps ``requires_grad``, so that a backward pass runs and reaches no weight."""
+    return tensor.detach().requires_grad_(tensor.requires_grad)
 
 
 def _are_finite(tensors: list[Tensor]) -> bool:

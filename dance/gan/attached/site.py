@@ -1,12 +1,20 @@
-"""A site of the model parallel layout: it has data and a discriminator, and asks the G-Node for samples."""
+"""A site of the model parallel layout: it has data and a discriminator, and asks the G-Node for samples.
+
+The G-Node is rank 0, which runs the generator. The script's calls and steps of the generator become requests,
+each in an `Envelope` with its epoch and step. They wait in a queue until one of them needs an answer. Between
+batches the sites gossip: they exchange discriminators with their neighbours on a ring. A site that uses
+`AttachedGan.randn` has its own sector of the noise, and by default keeps its own discriminator instead.
+
+When a rank is lost or joins, `Cluster` forms a new process group, calls `Site.rebuild`, and repeats the
+interrupted work. A site that has joined skips its epochs up to ``run_epoch``, the epoch of the others.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
-from typing import Any, TypeVar
+from typing import TypedDict, TypeVar, cast
 from weakref import WeakSet
 
 import torch
@@ -15,10 +23,13 @@ from torch.optim import Optimizer
 from dance.distributed.recovery import Roster
 from dance.errors import PeerError
 from dance.gan.attached import trees
-from dance.gan.attached.advice import noise_digest
-from dance.gan.attached.discriminators import Discriminators
+from dance.gan.attached.advice import hash_random_state
+from dance.gan.attached.arguments import Options
+from dance.gan.attached.discriminators import DiscriminatorGossip, GossipState
 from dance.gan.attached.links import Links
-from dance.gan.attached.network import Network, check_main
+from dance.gan.attached.model_set import ModelSet, ModelState
+from dance.gan.attached.modes import Hyperparameters, drop_params, set_hyperparameters
+from dance.gan.attached.network import Cluster, SiteStatus, check_main_is_present
 from dance.gan.attached.protocol import (
     OUTSIDE_LOOP,
     Begin,
@@ -34,76 +45,89 @@ from dance.gan.attached.protocol import (
     encode_requests,
 )
 from dance.gan.attached.remote import RemoteGenerator
-from dance.gan.attached.role import LOG, MAIN, OTHER_LAYOUT, Progress, Role, Side
+from dance.gan.attached.role import LOG, MAIN_RANK, USE_DATA_PARALLEL, Progress, Role
+from dance.gan.attached.stats import RankStats
 
-_IN_EPOCH: WeakSet[Site] = WeakSet()  # rank 0 serves only the generator whose loop it is in
+# The sites of this process whose loop is running. A script may call `attach` several times, but rank 0 serves
+# only the generator whose loop it is in.
+_SITES_IN_LOOP: WeakSet[Site] = WeakSet()
 _T = TypeVar("_T")
 
 
-@dataclass(frozen=True, kw_only=True)
-class SiteOptions:
-    """Arguments of `attach`."""
+class _GeneratorState(TypedDict):
+    """The part of the generator's optimizer that lives at a site."""
 
-    every: int | None
-    noise_only: bool
-    main_has_data: bool
+    groups: Hyperparameters
+    steps: int
+
+
+class SiteState(ModelState):
+    """The saved state of a `Site`."""
+
+    gossip: GossipState | None
+    generator: _GeneratorState
 
 
 class Site(Role):
-    """It implements `remote.Requests`, and is the replica that `Recovery` rebuilds."""
+    """The role of a rank with data. It is also the `RequestQueue` of its remote generator."""
 
     _generator_class = RemoteGenerator
 
     def __init__(
         self,
-        generator: Side,
-        discriminator: Side,
+        generator: ModelSet,
+        discriminator: ModelSet,
         progress: Progress,
-        network: Network,
+        cluster: Cluster,
         links: Links,
         *,
-        options: SiteOptions,
+        options: Options,
     ) -> None:
         super().__init__(discriminator, progress)
         self._discriminator = discriminator
-        self._network = network
+        self._cluster = cluster
         self._links = links
         self._g_optimizer = generator.optimizers[0]
         self._generator = self._generator_class(
             generator.modules[0], self._g_optimizer, self, self.sectors, options.noise_only
         )
-        self._gossip = Discriminators(discriminator, links, options.every, self.sectors)
+        self._gossip = DiscriminatorGossip(discriminator, links, options.every, self.sectors)
         self._queue: list[Envelope] = []
         self._nodes: tuple[int, ...] = ()
-        self._has_begun = False  # an epoch
+        self._has_begun_training = False
         self._has_main_ended = False
-        self._has_asked = False  # in this batch
-        self._is_waiting = False  # for a reply
+        self._has_answer_in_batch = False
+        self._awaits_reply = False
         self._main_has_data = options.main_has_data
 
     @property
     def is_exact(self) -> bool:
+        """Whether results must equal those of the plain script: one site, and no compression."""
         return len(self._nodes) == 2 and not self._main_has_data and self._links.codecs.is_exact
 
-    def tell(self, request: Request) -> None:
-        step = self.progress.step if self in _IN_EPOCH else OUTSIDE_LOOP
+    def enqueue(self, request: Request) -> None:
+        """Queues ``request`` with the current epoch and step, for the next message."""
+        step = self.progress.step if self in _SITES_IN_LOOP else OUTSIDE_LOOP
         self._queue.append(Envelope(self.progress.epoch, step, request))
 
-    def step(self, request: Step) -> None:
-        self.tell(request)
+    def enqueue_step(self, request: Step) -> None:
+        """Queues a step of the generator's optimizer, and sends it at once if rank 0 is a site too."""
+        self.enqueue(request)
         if self._main_has_data:  # the script of rank 0 waits in its own step
-            self._run(self._exchange)
+            self._run_with_retries(self._exchange)
 
-    def _run(self, work: Callable[[], _T]) -> _T:
-        return self._network.run(work)
+    def _run_with_retries(self, work: Callable[[], _T]) -> _T:
+        """Returns the result of ``work``, which is repeated in a new group if the ranks change meanwhile."""
+        return self._cluster.run(work)
 
     def ask(self, answer_type: type[_T], *requests: Request) -> list[_T]:
-        if _IN_EPOCH and self not in _IN_EPOCH:
+        """Sends the queue and ``requests``, and returns the answers to the latter as ``answer_type``."""
+        if _SITES_IN_LOOP and self not in _SITES_IN_LOOP:
             raise RuntimeError(
                 "attach: this loop calls the generator of another attach, but the G-Node serves one "
-                f"generator; list both in one call, and {OTHER_LAYOUT}"
+                f"generator; list both in one call, and {USE_DATA_PARALLEL}"
             )
-        answers = self._run(partial(self._exchange, *requests))
+        answers = self._run_with_retries(partial(self._exchange, *requests))
         return [decode_answer(answer_type, answer) for answer in answers]
 
     def _exchange(self, *requests: Request) -> list[object]:
@@ -112,7 +136,7 @@ class Site(Role):
         After a failure only ``requests`` are repeated: the G-Node may have executed the queued ones.
         """
         for request in requests:
-            self.tell(request)
+            self.enqueue(request)
         if not self._queue:
             return []
         header = self._make_header()
@@ -120,162 +144,195 @@ class Site(Role):
         self._queue = []
         answers = self._deliver(header, envelopes)
         if len(answers) < len(requests):
-            raise PeerError(f"node {MAIN} sent an invalid message: it lacks an answer")
+            raise PeerError(f"node {MAIN_RANK} sent an invalid message: it lacks an answer")
         if requests and not envelopes[-1].is_evaluation:
-            self._has_asked = True
-        return answers[len(answers) - len(requests) :]
+            self._has_answer_in_batch = True
+        num_queued_answers = len(answers) - len(requests)
+        return answers[num_queued_answers:]
 
     def _deliver(self, header: Header, envelopes: Sequence[Envelope]) -> list[object]:
-        if self._is_waiting:  # the script has caught Ctrl-C, and goes on
-            self._links.receive(MAIN)
-            self._is_waiting = False
+        """Sends one message to the G-Node, and returns its reply.
+
+        A message that ends with a step has none.
+        """
+        if self._awaits_reply:  # the script has caught Ctrl-C; discard the reply that it missed
+            self._links.receive(MAIN_RANK)
+            self._awaits_reply = False
         earlier_wait_s = self._links.wait_s
-        self._links.send({MAIN: encode_requests(header, envelopes)})
+        self._links.send({MAIN_RANK: encode_requests(header, envelopes)})
         if isinstance(envelopes[-1].request, Step):
             return []
-        self._is_waiting = True
-        answers = self._links.receive(MAIN)
-        self._is_waiting = False
-        self._network.allow(self._links.wait_s - earlier_wait_s)
+        self._awaits_reply = True
+        answers = self._links.receive(MAIN_RANK)
+        self._awaits_reply = False
+        self._cluster.allow_heartbeat_delay(self._links.wait_s - earlier_wait_s)
         return answers
 
     def _make_header(self) -> Header:
+        """Returns this site's counters, and the calls whose autograd graphs the G-Node must keep.
+
+        Those are the calls whose outputs the script still has, or whose gradients are in the queue.
+        """
         live_calls = self._generator.get_live_calls()
         for envelope in self._queue:
             if isinstance(envelope.request, Gradients):
                 for outputs in envelope.request.outputs:
                     live_calls.update(number for number, _ in outputs)
-        traffic = self._links.counts.of()
+        traffic = self._links.traffic.of()
         wait_ms = round(1000 * self._links.wait_s)
         return Header(sorted(live_calls), traffic.sent_bytes + traffic.received_bytes, wait_ms)
 
-    def begin(self, length: int, weight: float) -> int | None:
-        plan = self._run(partial(self._ask_for_plan, length, weight))
+    def begin_epoch(self, length: int, weight: float) -> int | None:
+        """Reports the ``length`` of the loader and this site's share, ``weight``, and follows the G-Node's
+        plan.
+
+        It returns the step up to which the epoch lasts at least, or None if this site skips the epoch.
+        """
+        plan = self._run_with_retries(partial(self._ask_for_plan, length, weight))
         if plan is None:
             return None
-        if plan.resume_at is not None:
+        if plan.resume_at is not None:  # the ranks have resumed from different checkpoints
             self.run_epoch, self.progress.step = plan.resume_at
             self._gossip.forget_copies()
-            if self.progress.epoch < self.run_epoch:
+            if self.is_behind_run:
                 return None
-        self._gossip.factor = weight / plan.max_weight if plan.max_weight else 1.0
+        self._gossip.change_scale = weight / plan.max_weight if plan.max_weight else 1.0
         self.sectors.set_weights(plan.weights)
-        self._has_begun = True
-        _IN_EPOCH.add(self)
+        self._has_begun_training = True
+        _SITES_IN_LOOP.add(self)
         return plan.until_step
 
     def _ask_for_plan(self, length: int, weight: float) -> EpochPlan | None:
-        if self.progress.epoch < self.run_epoch or self._has_main_ended:
+        """Returns the G-Node's plan for the epoch, or None if the epoch is past or rank 0 has ended."""
+        if self.is_behind_run or self._has_main_ended:
             return None
-        [answer] = self._exchange(Begin(length, float(weight), self.progress.step, noise_digest()))
+        [answer] = self._exchange(Begin(length, float(weight), self.progress.step, hash_random_state()))
         if answer is None:
             LOG.warning("dance.gan: the script of rank 0 has ended, so gan.batches yields nothing more")
             self._has_main_ended = True
             return None
         return decode_answer(EpochPlan, answer)
 
-    def is_over(self, done: bool) -> bool:
-        _IN_EPOCH.add(self)
-        return self._run(partial(self._prepare_batch, done))
+    def advance(self, is_done: bool) -> bool:
+        """Prepares the next batch, and returns whether the epoch is over because all sites are done."""
+        _SITES_IN_LOOP.add(self)
+        return self._run_with_retries(partial(self._prepare_batch, is_done))
 
-    def leave(self) -> bool | None:
-        if MAIN in self.sectors.weights:  # after an exception here, the others may be in a collective
+    def leave_epoch(self) -> bool | None:
+        """Reports that the script has left its loop, and returns whether the epoch is over.
+
+        If rank 0 is a site too, it returns None instead, and the report is left to the next `advance`.
+        """
+        if self.is_main_a_site:  # after an exception here, the others may be in a collective
             self._end_loop()
             return None
-        if self._is_waiting:
+        if self._awaits_reply:
             raise PeerError("attach: a request to the G-Node was interrupted")
-        return self._prepare_batch(done=True)
+        return self._prepare_batch(is_done=True)
 
-    def _prepare_batch(self, done: bool) -> bool:
+    def _prepare_batch(self, is_done: bool) -> bool:
         """Gossips before the next batch, or ends the epoch; returns whether it has ended."""
-        if self._ask_if_over(done):
+        if self._ask_if_over(is_done):
             self.run_epoch = max(self.run_epoch, self.progress.epoch + 1)
-            self._gossip.finish()
+            self._gossip.finish_round()
             self._end_loop()
         else:
             self._gossip.step(self.progress.step)
             self._generator.start_batch()
-        self._has_asked = False
-        return self not in _IN_EPOCH
+        self._has_answer_in_batch = False
+        return self not in _SITES_IN_LOOP  # `_end_loop` removes it
 
     def _end_loop(self) -> None:
-        _IN_EPOCH.discard(self)
+        """Marks further requests as made outside of the loop over batches."""
+        _SITES_IN_LOOP.discard(self)
         self._generator.end_loop()
 
-    def _ask_if_over(self, done: bool) -> bool:
-        if self.progress.epoch < self.run_epoch:
+    def _ask_if_over(self, is_done: bool) -> bool:
+        """Returns whether the epoch is over, and asks the G-Node only if necessary."""
+        if self.is_behind_run:
             return True
-        # An answer shows that all sites have reached the last batch, and so have sent their gossip.
-        if self._has_asked and not done:
+        # The epoch cannot end before this site is done. But gossip needs one answer per batch, which shows
+        # that all sites have reached that batch, and so have sent their packets.
+        if self._has_answer_in_batch and not is_done:
             return False
-        [answer] = self._exchange(Done(done))
+        [answer] = self._exchange(Done(is_done))
         return decode_answer(bool, answer)
 
-    def notice(self, optimizer: Optimizer) -> None:
+    def handle_unknown_optimizer(self, optimizer: Optimizer) -> None:
+        """Refuses an optimizer that the script steps in its loop, but has not passed to `attach`."""
         raise RuntimeError(
             f"attach: this site steps a third optimizer ({type(optimizer).__name__}), whose parameters "
             "nobody shares. If it trains another discriminator, pass attach lists of discriminators and of "
             "their optimizers. If it trains a second generator or an encoder, list that with the generator, "
-            f"and {OTHER_LAYOUT}"
+            f"and {USE_DATA_PARALLEL}"
         )
 
-    def status(self) -> Mapping[str, int]:
+    def status(self) -> SiteStatus:
+        """Returns this site's step, which all ranks compare when a new group forms."""
         return {"round": self.progress.step}
 
     def rebuild(self, roster: Roster) -> None:
+        """Continues in a new process group: it restarts gossip, drops queued requests, and connects again.
+
+        ``roster`` lists the ranks, with rank 0 first, and the `status` of those that have trained. A site
+        that has joined adopts their progress.
+        """
         self._links.close()
-        check_main(roster)
+        check_main_is_present(roster)
         latest_step = max((status["round"] for status in roster.statuses.values()), default=0)
         first_gossip_step = latest_step + 1 if roster.statuses else 0
         sites = roster.nodes if self._main_has_data else roster.nodes[1:]
         neighbours = self._gossip.restart(roster, sites, first_gossip_step)
-        if MAIN in roster.statuses:
-            self.run_epoch = roster.statuses[MAIN]["epoch"]
-        if self._links.node in roster.joined and latest_step:
+        if MAIN_RANK in roster.statuses:
+            self.run_epoch = roster.statuses[MAIN_RANK]["epoch"]
+        if self._links.node in roster.joined and latest_step > 0:
             self.progress.step = latest_step
             self.has_joined = True
         self._nodes = roster.nodes
         self._queue = []
-        self._is_waiting = False
+        self._awaits_reply = False
         self._connect(roster, neighbours)
 
     def _connect(self, roster: Roster, neighbours: Sequence[int]) -> None:
-        self._links.connect(roster.group.process_group, roster.nodes, {MAIN, *neighbours})
+        """Opens the links to the G-Node and to the ``neighbours`` on the ring."""
+        self._links.connect(roster.group.process_group, roster.nodes, {MAIN_RANK, *neighbours})
 
-    def restore_discriminator(self, state: Mapping[str, Any]) -> None:
+    def restore_discriminator(self, state: ModelState) -> None:
         """Takes back a trained discriminator, in place of the one that a peer has sent at the start."""
         self._discriminator.load_state_dict(state)
         self._gossip.load_state_dict(None)
 
-    def state_dict(self) -> dict[str, Any]:
-        groups = [
-            {name: value for name, value in group.items() if name != "params"}
-            for group in self._g_optimizer.param_groups
-        ]
-        state = super().state_dict()
-        state["gossip"] = self._gossip.state_dict()
-        state["generator"] = {"groups": trees.mapped(torch.clone, groups), "steps": self._generator.steps}
-        return state
+    def state_dict(self) -> SiteState:
+        """Returns the state of the local networks and of gossip, and the generator's hyperparameters."""
+        groups = [drop_params(group) for group in self._g_optimizer.param_groups]
+        generator_state = _GeneratorState(
+            groups=trees.map_tensors(torch.clone, groups), steps=self._generator.gradients.steps
+        )
+        return {**super().state_dict(), "gossip": self._gossip.state_dict(), "generator": generator_state}
 
-    def load_state_dict(self, state: Mapping[str, Any]) -> None:
+    def load_state_dict(self, state: ModelState) -> None:
+        """Loads a `SiteState`. A site that has joined a run keeps what is newer from its peers."""
+        site_state = cast(SiteState, state)
         # With sectors a returning site's discriminator suits its data, and that of a peer does not.
-        self.side.load_state_dict(state, weights=self.sectors.is_used or not self.has_joined)
-        saved_groups = state["generator"]["groups"]
-        for group, saved_group in zip(self._g_optimizer.param_groups, saved_groups, strict=True):
-            group.update(saved_group)
-        self._generator.steps = state["generator"]["steps"]
+        self.models.load_state_dict(site_state, load_weights=self.sectors.is_used or not self.has_joined)
+        set_hyperparameters(self._g_optimizer, site_state["generator"]["groups"])
+        self._generator.gradients.steps = site_state["generator"]["steps"]
         if not self.has_joined:
-            self._gossip.load_state_dict(state["gossip"])
+            self._gossip.load_state_dict(site_state["gossip"])
 
-    def stats(self) -> dict[str, object]:
-        return {**self._links.stats(), "nodes": self._nodes}
+    def stats(self) -> RankStats:
+        return self._links.stats(self._nodes)
 
     def close(self, *, failed: bool) -> None:
-        _IN_EPOCH.discard(self)
+        """Leaves the run.
+
+        After a clean end it first sends its queue, and waits until rank 0 has ended too.
+        """
+        _SITES_IN_LOOP.discard(self)
         # The neighbours of a site that has joined wait for its gossip, until it trains or hangs up.
-        is_awaited = self.has_joined and not self._has_begun
-        if not failed and not self._is_waiting and not is_awaited:
+        is_awaited = self.has_joined and not self._has_begun_training
+        if not failed and not self._awaits_reply and not is_awaited:
             with suppress(PeerError):
                 self._exchange(Close())
         self._links.close()
-        self._network.close()
+        self._cluster.close()

@@ -2,6 +2,9 @@
 
 A rank without data never runs the loop's body. A rank that has left the loop, perhaps by an exception, waits
 for the last round of the data parallel layout before it goes on.
+
+The body is the script's code inside that loop. Torch counts the operations of the default process group, so a
+count that has grown during the body shows that the script has begun a collective.
 """
 
 from __future__ import annotations
@@ -30,38 +33,41 @@ class _Body:
 
 
 class CollectiveWatch:
-    """Runs at a rank with data."""
+    """A thread at a rank with data that turns such a deadlock into an error with an explanation."""
 
     def __init__(self, *, main_has_data: bool) -> None:
         self._lacks_main = not main_has_data
         self._body: _Body | None = None
-        self._stopped = threading.Event()
+        self._stop_event = threading.Event()
         self._thread = threading.Thread(target=self._poll, name="dance-gan-collectives", daemon=True)
         self._thread.start()
 
     def enter_body(self) -> None:
+        """Starts to watch one execution of the body."""
         self._body = _Body(_count_operations())
 
     def leave_body(self) -> None:
+        """Stops watching until the next batch."""
         if self._body is not None and _count_operations() != self._body.first_count:
-            self._lacks_main = False  # the script's operations complete without rank 0, as messages do
+            self._lacks_main = False  # the operations complete without rank 0, as send and recv do
         self._body = None
 
     @contextmanager
     def announce_leaving(self) -> Iterator[None]:
         """Tells the other ranks that this one joins no collective of the script within a block."""
-        _set_note(str(_count_operations()))
+        _publish_exit_count(str(_count_operations()))
         try:
             yield
         finally:
-            _set_note("")
+            _publish_exit_count("")
 
     def stop(self) -> None:
-        self._stopped.set()
+        self._stop_event.set()
         self._thread.join()
 
     def _poll(self) -> None:
-        while not self._stopped.wait(_POLL_S):
+        """Looks for a deadlock whenever a body still runs `LIMIT_S` after it has begun a collective."""
+        while not self._stop_event.wait(_POLL_S):
             body = self._body
             if body is None or _count_operations() == body.first_count:
                 continue
@@ -69,9 +75,10 @@ class CollectiveWatch:
                 body.collective_since_s = time.monotonic()
             elif time.monotonic() > body.collective_since_s + LIMIT_S:
                 with suppress(ValueError, RuntimeError):  # the group or its store is gone
-                    self._end_if_hopeless()
+                    self._interrupt_if_deadlocked()
 
-    def _end_if_hopeless(self) -> None:
+    def _interrupt_if_deadlocked(self) -> None:
+        """Logs the cause and makes the pending collective fail, if some rank is known never to join it."""
         if self._lacks_main:
             cause = f"rank 0 has no data and never runs it. Move it after the loop, or {GIVE_MAIN_DATA}"
         elif _has_peer_left():
@@ -79,22 +86,27 @@ class CollectiveWatch:
         else:
             return
         LOG.error(f"dance.gan: this rank waits in a collective inside the loop over gan.batches, but {cause}")
-        self._stopped.set()
+        self._stop_event.set()
         interrupt(default_group())
 
 
 def _has_peer_left() -> bool:
+    """Returns whether a rank has left its loop before the collective that this rank has begun."""
     store = store_of()
-    note = store.get(_LEFT_KEY) if store.check([_LEFT_KEY]) else b""
-    return bool(note) and int(note) < _count_operations()
+    if not store.check([_LEFT_KEY]):
+        return False
+    peer_count = store.get(_LEFT_KEY)
+    return peer_count != b"" and int(peer_count) < _count_operations()
 
 
-def _set_note(text: str) -> None:
+def _publish_exit_count(text: str) -> None:
+    """Stores the count of operations at which this rank has left, or "" to withdraw it."""
     with suppress(ValueError, RuntimeError), without_store_logging():
         store_of().set(_LEFT_KEY, text)
 
 
 def _count_operations() -> int:
+    """Returns the number of operations that this rank has begun in the default group."""
     try:
         return collectives_so_far()
     except ValueError:  # the script has destroyed the group

@@ -1,14 +1,19 @@
-"""The meeting of all ranks before a run: they agree where it continues, and whose networks it starts from.
+"""Lets all ranks agree before a run where it continues, and whose networks it starts from.
 
-Ranks may have resumed from different checkpoints, ours or the script's own, and some from none.
+Ranks may have resumed from different checkpoints, those of dance or the script's own, and some from none. A
+site is a rank with data. In the model parallel layout only rank 0 trains the generator, and the sites train
+discriminators; in the data parallel layout all train both. `Members` tracks the live ranks (nodes) of a
+fault-tolerant run, and regroups: it forms a new process group of them. Its flag ``joins`` says that this rank
+has been restarted, or has come late.
 """
 
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from dataclasses import asdict, dataclass
+from typing import NamedTuple
 
 import torch
 import torch.distributed as dist
@@ -18,57 +23,100 @@ from dance.distributed.members import Group, Members
 from dance.distributed.recovery import transfer
 from dance.distributed.settings_check import check_same, gather_over, gather_settings
 from dance.errors import PeerError
-from dance.gan.attached.network import new_gloo_group, release
-from dance.gan.attached.role import LOG, MAIN, Position, Side
+from dance.gan.attached.model_set import ModelSet, ModelState
+from dance.gan.attached.network import destroy_group, new_gloo_group
+from dance.gan.attached.role import LOG, MAIN_RANK, Position
 
 _START_S = 600.0  # for the other ranks to start
 _RESTART_S = 120.0  # after a restart of all; then the run continues without the missing ones
+# These bound the size of the networks and optimizers that a rank accepts from a peer.
+_MAX_STATE_FACTOR = 8  # the bytes of a tensor with its optimizer state, relative to the tensor alone
+_TENSOR_OVERHEAD_NBYTES = 4096
+_STATE_OVERHEAD_NBYTES = 1 << 20
+
+
+class _Age(NamedTuple):
+    """How long a network has been trained. In comparisons the checkpoint counts first."""
+
+    checkpoint_step: int
+    optimizer_steps: int
+
+
+_UNTRAINED = _Age(checkpoint_step=0, optimizer_steps=0)
 
 
 @dataclass(frozen=True)
 class Status:
-    """What a rank has resumed."""
+    """The evidence of earlier training that a rank sends to the others."""
 
-    position: Position
-    exact_nodes: list[int]  # with whom its checkpoint resumes bit for bit; empty if it does not
-    g_steps: int  # of the optimizers, which show that the script has loaded a checkpoint of its own
+    position: Position  # the epoch and step of its checkpoint; zero without one
+    exact_nodes: list[int]  # the ranks with which that checkpoint resumes bit for bit; empty if it does not
+    # The steps of the generator's and the discriminator's optimizers reveal a checkpoint of the script's own.
+    g_steps: int
     d_steps: int
     g_writes: int  # to the generator's weights; `load_state_dict` adds to those of the initialization
+
+    @property
+    def generator_age(self) -> _Age:
+        return _Age(self.position.step, self.g_steps)
+
+    @property
+    def discriminator_age(self) -> _Age:
+        return _Age(self.position.step, self.d_steps)
 
 
 @dataclass(frozen=True)
 class Start:
-    """What the ranks have agreed on."""
+    """The position at which all ranks continue, and whether they resume there bit for bit."""
 
     position: Position
     is_exact: bool
 
 
-def meet(status: Status, g: Side, d: Side, settings: Mapping[str, object], members: Members | None) -> Start:
-    """Gives the trained networks to the ranks that need them. A rank that joins a run keeps its own."""
+def agree_on_start(
+    status: Status,
+    generators: ModelSet,
+    discriminators: ModelSet,
+    settings: Mapping[str, object],
+    members: Members | None,
+) -> Start:
+    """Returns where the run starts, and gives trained networks to the ranks that need them.
+
+    A rank that joins a run in progress has nobody to agree with, and gets the position of its own ``status``.
+    ValueError is raised if the ranks differ in ``settings``.
+    """
     start = Start(status.position, is_exact=False)
-    with _open_group(members) as group:
+    group_context = _open_fixed_group() if members is None else _open_member_group(members)
+    with group_context as group:
         if group is not None:
             if members is None:  # no rank can continue without the others
                 check_same("attach", settings, group.process_group)
             statuses = _gather_statuses(group, status, settings)
             start = _choose_start(statuses)
             if not start.is_exact:
-                _share_networks(group, statuses, g, d, settings)
-                _warn_about_loaded_weights(group.nodes[group.process_group.rank()], statuses)
+                _share_networks(group, statuses, generators, discriminators, settings)
+                rank = group.nodes[group.process_group.rank()]
+                _warn_about_loaded_weights(rank, statuses)
     return start
 
 
 @contextmanager
-def _open_group(members: Members | None) -> Iterator[Group | None]:
-    if members is None:
-        process_group = new_gloo_group()
-        try:
-            yield Group(generation=0, nodes=tuple(range(dist.get_world_size())), process_group=process_group)
-            dist.barrier(process_group)
-        finally:
-            release(process_group)
-        return
+def _open_fixed_group() -> Iterator[Group | None]:
+    """Yields a temporary gloo group of all ranks, and destroys it once all have finished the block."""
+    process_group = new_gloo_group()
+    try:
+        yield Group(generation=0, nodes=tuple(range(dist.get_world_size())), process_group=process_group)
+        dist.barrier(process_group)
+    finally:
+        destroy_group(process_group)
+
+
+@contextmanager
+def _open_member_group(members: Members) -> Iterator[Group | None]:
+    """Yields a group of the live ranks if all of them are starting, and None if some are already training.
+
+    The loss of a peer ends the block without an error. After a ValueError this rank leaves the run.
+    """
     group = _regroup(members)
     if members.joins and group.joined != group.nodes:  # a run is in progress
         yield None
@@ -85,14 +133,19 @@ def _open_group(members: Members | None) -> Iterator[Group | None]:
 
 
 def _wait_for_peers(group: Group) -> None:
+    """Waits until all ranks have finished with ``group``."""
     with suppress(RuntimeError):  # the first rank to regroup ends this group
         group.process_group.barrier().wait()
 
 
 def _regroup(members: Members) -> Group:
-    """The store outlives a run, so without this wait the first rank to restart would begin alone."""
+    """Forms a group of the live ranks. A restarted rank first waits a while for all the others.
+
+    The store outlives a run, so without this wait the first rank to restart would begin alone.
+    """
     if members.joins:
-        ranks = set(range(int(os.environ.get("WORLD_SIZE", "1")))) - withdrawn()
+        world_size = int(os.environ.get("WORLD_SIZE", "1"))
+        ranks = set(range(world_size)) - withdrawn()  # ranks whose invitations were withdrawn will not come
         LOG.warning(
             f"dance.gan: rank {members.node} joins the run, or waits up to {_RESTART_S:g} s for all ranks"
         )
@@ -102,10 +155,13 @@ def _regroup(members: Members) -> Group:
 
 
 def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object]) -> dict[int, Status]:
-    """Returns the statuses of the ranks that have the first one's settings; raises at the others."""
+    """Returns the status of every rank whose settings equal those of the group's first rank.
+
+    It raises ValueError at the ranks whose settings differ.
+    """
     message = {"status": asdict(status), "settings": dict(settings)}
     messages = gather_settings(message, gather_over(group.process_group, torch.device("cpu")))
-    if messages is None:
+    if messages is None:  # all ranks have sent the same
         return dict.fromkeys(group.nodes, status)
     first_settings = messages[0]["settings"]
     for name, value in settings.items():
@@ -124,6 +180,10 @@ def _gather_statuses(group: Group, status: Status, settings: Mapping[str, object
 
 
 def _choose_start(statuses: Mapping[int, Status]) -> Start:
+    """Returns the most advanced position.
+
+    It is exact if these very ranks have all saved that step in full.
+    """
     positions = [status.position for status in statuses.values()]
     is_one_point = len({(position.epoch, position.step) for position in positions}) == 1
     has_same_nodes = all(status.exact_nodes == list(statuses) for status in statuses.values())
@@ -131,32 +191,38 @@ def _choose_start(statuses: Mapping[int, Status]) -> Start:
 
 
 def _share_networks(
-    group: Group, statuses: Mapping[int, Status], g: Side, d: Side, settings: Mapping[str, object]
+    group: Group,
+    statuses: Mapping[int, Status],
+    generators: ModelSet,
+    discriminators: ModelSet,
+    settings: Mapping[str, object],
 ) -> None:
-    """The layouts start from the networks of their first rank, so that rank must have trained ones."""
+    """Sends trained networks to the first rank that uses them, from which the layouts copy them later.
 
-    def g_progress(rank: int) -> tuple[int, int]:
-        return statuses[rank].position.step, statuses[rank].g_steps
-
-    def d_progress(rank: int) -> tuple[int, int]:
-        return statuses[rank].position.step, statuses[rank].d_steps
-
+    In the model parallel layout, a rank whose network has been trained at all keeps it.
+    """
+    generator_ages = {rank: status.generator_age for rank, status in statuses.items()}
     if settings["layout"] == "data-parallel":
-        _send_most_trained(group, list(statuses), g_progress, g + d, "networks")
+        _send_most_trained(group, generator_ages, generators + discriminators, "networks")
         return
-    if MAIN in statuses and not any(g_progress(MAIN)):
+    if generator_ages.get(MAIN_RANK) == _UNTRAINED:
         _check_generator_exists(statuses)
-        _send_most_trained(group, list(statuses), g_progress, g, "generator")
-    sites = [rank for rank in statuses if rank != MAIN or settings["main_has_data"]]
-    if sites and not any(d_progress(sites[0])):
-        _send_most_trained(group, sites, d_progress, d, "discriminator")
+        _send_most_trained(group, generator_ages, generators, "generator")
+    sites = [rank for rank in statuses if rank != MAIN_RANK or settings["main_has_data"]]
+    discriminator_ages = {site: statuses[site].discriminator_age for site in sites}
+    if sites and discriminator_ages[sites[0]] == _UNTRAINED:
+        _send_most_trained(group, discriminator_ages, discriminators, "discriminator")
 
 
 def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> None:
-    """Weights without an optimizer's state give only a hint that they are trained."""
-    if MAIN not in statuses or any(status.g_steps or status.position.step for status in statuses.values()):
+    """Warns if this ``rank`` seems to have loaded generator weights that those of rank 0 will replace.
+
+    Without an optimizer's state, the only hint is that they were written more often, which is too weak to act
+    on.
+    """
+    if MAIN_RANK not in statuses or any(status.generator_age != _UNTRAINED for status in statuses.values()):
         return
-    if statuses[rank].g_writes > statuses[MAIN].g_writes:
+    if statuses[rank].g_writes > statuses[MAIN_RANK].g_writes:
         LOG.warning(
             f"dance.gan: rank {rank} seems to have loaded weights that rank 0 has not, but the run starts "
             "from those of rank 0. To resume from them, stop now, and load them there too"
@@ -164,6 +230,7 @@ def _warn_about_loaded_weights(rank: int, statuses: Mapping[int, Status]) -> Non
 
 
 def _check_generator_exists(statuses: Mapping[int, Status]) -> None:
+    """Raises ValueError if a site has a checkpoint, given that the generator of rank 0 is untrained."""
     step = max(status.position.step for status in statuses.values())
     if step:
         raise ValueError(
@@ -172,20 +239,27 @@ def _check_generator_exists(statuses: Mapping[int, Status]) -> None:
         )
 
 
-def _send_most_trained(
-    group: Group, ranks: list[int], progress: Callable[[int], tuple[int, int]], side: Side, name: str
-) -> None:
-    """Copies ``side``, with its optimizers, from the most advanced of ``ranks`` to the first one."""
-    donor = max(ranks, key=progress)
-    if donor == ranks[0]:
+def _send_most_trained(group: Group, ages: Mapping[int, _Age], models: ModelSet, name: str) -> None:
+    """Copies ``models``, with the optimizers, from the most trained rank in ``ages`` to the first one.
+
+    All ranks of ``group`` call it. ``name`` describes the networks in the log.
+    """
+    receiver = next(iter(ages))
+    donor = max(ages, key=lambda rank: ages[rank])
+    if donor == receiver:
         return
-    max_nbytes = sum(8 * tensor.nbytes + 4096 for tensor in side.tensors()) + (1 << 20)
-    state = transfer(group.process_group, group.nodes, {ranks[0]: donor}, side.state_dict, max_nbytes)
-    if state is None:
+    max_nbytes = _STATE_OVERHEAD_NBYTES
+    for tensor in models.tensors():
+        max_nbytes += _MAX_STATE_FACTOR * tensor.nbytes + _TENSOR_OVERHEAD_NBYTES
+    state: ModelState | None = transfer(
+        group.process_group, group.nodes, {receiver: donor}, models.state_dict, max_nbytes
+    )
+    if state is None:  # this rank is not the receiver
         return
-    for saved, optimizer in zip(state["optimizers"], side.optimizers, strict=True):
-        saved["param_groups"] = optimizer.state_dict()["param_groups"]  # they belong to the local schedulers
-    side.load_state_dict(state)
+    for optimizer_state, optimizer in zip(state["optimizers"], models.optimizers, strict=True):
+        # The hyperparameters belong to the local schedulers.
+        optimizer_state["param_groups"] = optimizer.state_dict()["param_groups"]
+    models.load_state_dict(state)
     LOG.warning(
-        f"dance.gan: rank {ranks[0]} takes the {name} of rank {donor}, which resumed from a later step"
+        f"dance.gan: rank {receiver} takes the {name} of rank {donor}, which resumed from a later step"
     )

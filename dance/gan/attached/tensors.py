@@ -3,6 +3,9 @@
 Codecs round relative to the largest value of a block, which would erase a table's small columns. After
 scaling, the error of each column is a fixed share of that column's own range. A CUDA tensor is scaled,
 encoded and decoded on its GPU.
+
+A codec is a lossy compression format, and a packet is its output. A tensor's kind is its purpose: the
+generator's "input", its output ("sample" or "image"), or the gradient at that output ("feedback").
 """
 
 from __future__ import annotations
@@ -21,11 +24,13 @@ from dance.codecs.packet import Packet
 from dance.distributed.device_packets import coding_device
 from dance.distributed.pcie import Downloads, move_packet, upload_tensor
 
-_NAMES = "float64 float32 float16 bfloat16 int64 int32 int16 int8 uint8 bool complex64 complex128"
-DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _NAMES.split()}
-MOST_DIMENSIONS = 16
-_LEAST_NUMEL = 256  # smaller tensors travel exactly
-_LEAST_SCALE = 1e-37
+_DTYPE_NAMES = "float64 float32 float16 bfloat16 int64 int32 int16 int8 uint8 bool complex64 complex128"
+DTYPES: dict[str, torch.dtype] = {name: getattr(torch, name) for name in _DTYPE_NAMES.split()}
+MAX_DIMENSIONS = 16
+_MIN_NUMEL = 256  # smaller tensors travel exactly
+_MIN_SCALE = 1e-37  # avoids a division by zero in a constant column
+_MIN_IMAGE_DIMENSIONS = 4  # batch, channel, height and width
+_WITHIN_COLUMN = (0, 2)  # the dimensions to reduce in a tensor of shape (before, columns, after)
 
 # "raw" and "int8" are exact. A packet is "scaled" by the largest magnitude of each column, or "ranged"
 # between the column's minimum and maximum.
@@ -34,7 +39,7 @@ _SCALES_PER_COLUMN = {"scaled": 1, "ranged": 2}
 
 
 class Header(TypedDict):
-    """What a receiver needs beside the bytes of a tensor, in JSON values."""
+    """The description that a receiver needs beside the bytes of a tensor, in JSON values."""
 
     dtype: str
     shape: list[int]
@@ -43,16 +48,19 @@ class Header(TypedDict):
     form: Form
 
 
-def kind_of(tensor: Tensor, kind: str) -> str:
+def refine_kind(tensor: Tensor, kind: str) -> str:
     """Returns "image" for samples with two or more spatial dimensions, and otherwise ``kind``."""
-    if kind == "sample" and tensor.dim() >= 4 and min(tensor.shape[-2:]) > 1:
+    if kind == "sample" and tensor.dim() >= _MIN_IMAGE_DIMENSIONS and min(tensor.shape[-2:]) > 1:
         return "image"
     return kind
 
 
 @dataclass(frozen=True)
 class _Body:
-    """What travels of a tensor: ``exact_bytes``, which are its values, or the scales of its ``packet``."""
+    """An encoded tensor.
+
+    ``exact_bytes`` has its values, or the scales of its columns if it has a ``packet``.
+    """
 
     form: Form
     exact_bytes: Tensor
@@ -68,7 +76,7 @@ class Outgoing:
 
     def __init__(self, tensor: Tensor, kind: str, codec: Codec | None, seed: int) -> None:
         dtype = str(tensor.dtype).removeprefix("torch.")
-        if dtype not in DTYPES or tensor.layout != torch.strided or tensor.dim() > MOST_DIMENSIONS:
+        if dtype not in DTYPES or tensor.layout != torch.strided or tensor.dim() > MAX_DIMENSIONS:
             raise ValueError(f"a {tensor.layout} tensor of {tensor.dtype} and {tensor.dim()} dimensions")
         order = list(tensor.dim_order())
         self.header = Header(
@@ -77,33 +85,37 @@ class Outgoing:
         self.checks: dict[Form, Tensor] = {}
         """Whether the values allow each compressed form, in order of preference."""
         self._tensor = tensor.detach().to(coding_device(tensor.device))
-        self._codec = codec or Uncompressed()
+        self._codec = Uncompressed() if codec is None else codec
         self._seed = seed
-        is_compressible = tensor.numel() >= _LEAST_NUMEL and not tensor.is_complex()
+        is_compressible = tensor.numel() >= _MIN_NUMEL and not tensor.is_complex()
         if is_compressible and not isinstance(self._codec, Uncompressed):
             self._start_checks(kind)
 
     def _start_checks(self, kind: str) -> None:
+        """Normalizes the columns, and fills `checks` with boolean scalars on the tensor's device."""
         tensor = self._tensor
-        if kind == "input":  # labels and masks
+        if kind == "input":  # labels and masks often fit into int8 exactly
             self.checks["int8"] = (tensor.to(torch.int8) == tensor).all()
         if not tensor.is_floating_point():
             return
         columns = tensor.float().reshape(_fold_shape(tensor.shape))
         form: Form = "scaled" if kind == "feedback" else "ranged"
-        self._normalized, self._scales = _normalize_columns(columns, form)
-        self.checks[form] = self._normalized.sum().isfinite()
+        self._normalized_columns, self._scales = _normalize_columns(columns, form)
+        self.checks[form] = self._normalized_columns.sum().isfinite()
         if kind == "input":  # labels beside noise must not be rounded
             self.checks[form] &= ~_has_integer_column(columns)
 
-    def encode(self, results: Downloads) -> _Body:
-        """Returns the tensor in the first form that the ``results`` of its checks allow, on its device."""
+    def encode(self, check_results: Downloads) -> _Body:
+        """Returns the tensor in the first form that passes its check and saves bytes, on its device.
+
+        ``check_results`` has the host's copies of the `checks`.
+        """
         for form, check in self.checks.items():
-            if not results.get_tensor(check):
+            if not check_results.get_tensor(check):
                 continue
             if form == "int8":
                 return _Body(form, _view_bytes(self._tensor.to(torch.int8)))
-            packet = encode(self._normalized.flatten(), self._codec, seed=self._seed)
+            packet = encode(self._normalized_columns.flatten(), self._codec, seed=self._seed)
             if self._scales.nbytes + packet.nbytes < self._tensor.nbytes:
                 return _Body(form, _view_bytes(self._scales), packet)
         return _Body("raw", _view_bytes(self._tensor.permute(self.header["order"])))
@@ -111,39 +123,43 @@ class Outgoing:
 
 def to_bytes(tensors: Sequence[Outgoing]) -> list[tuple[Header, bytes]]:
     """Returns the header and the bytes of each tensor. It waits twice for a GPU, however many there are."""
-    results = Downloads(tensors=[check for tensor in tensors for check in tensor.checks.values()])
-    bodies = [tensor.encode(results) for tensor in tensors]
+    checks: list[Tensor] = []
+    for tensor in tensors:
+        checks.extend(tensor.checks.values())
+    check_results = Downloads(tensors=checks)
+    bodies = [tensor.encode(check_results) for tensor in tensors]
     packets = [body.packet for body in bodies if body.packet is not None]
     downloads = Downloads(packets, [body.exact_bytes for body in bodies])
-    encoded: list[tuple[Header, bytes]] = []
+    encodings: list[tuple[Header, bytes]] = []
     for tensor, body in zip(tensors, bodies, strict=True):
         data = downloads.get_tensor(body.exact_bytes).numpy().tobytes()
         if body.packet is not None:
             data += downloads.get_packet(body.packet).to_bytes()
-        encoded.append(({**tensor.header, "form": body.form}, data))
-    return encoded
+        header: Header = {**tensor.header, "form": body.form}
+        encodings.append((header, data))
+    return encodings
 
 
 def from_bytes(
-    header: Header, data: memoryview, admit: Callable[[int], None], device: torch.device
+    header: Header, data: memoryview, check_numel: Callable[[int], None], device: torch.device
 ) -> Tensor:
     """Returns a tensor of `to_bytes` on ``device``, without waiting for a GPU.
 
-    ``header`` and ``data`` are untrusted; ``admit`` gets the number of elements before they are allocated.
+    ``header`` and ``data`` are untrusted, so ``check_numel`` may refuse the size before it is allocated.
     """
     dtype = DTYPES[header["dtype"]]
     shape = header["shape"]
     form = header["form"]
-    if len(shape) > MOST_DIMENSIONS or not all(type(size) is int and size >= 0 for size in shape):
-        raise ValueError(f"a tensor has more than {MOST_DIMENSIONS} dimensions, or an invalid shape")
-    admit(math.prod(max(1, size) for size in shape))
+    if len(shape) > MAX_DIMENSIONS or not all(type(size) is int and size >= 0 for size in shape):
+        raise ValueError(f"a tensor has more than {MAX_DIMENSIONS} dimensions, or an invalid shape")
+    check_numel(math.prod(max(1, size) for size in shape))  # an empty dimension must not hide a huge one
     tensor = torch.empty_permuted(shape, header["order"], dtype=dtype, device=coding_device(device))
     if form == "raw":
         memory = tensor.permute(header["order"])
-        values = _read(data, dtype).view(memory.shape)
+        values = _read_tensor(data, dtype).view(memory.shape)
         memory.copy_(upload_tensor(values, tensor.device))
     elif form == "int8":
-        values = _read(data, torch.int8).view(shape)
+        values = _read_tensor(data, torch.int8).view(shape)
         tensor.copy_(upload_tensor(values, tensor.device))
     else:
         tensor.copy_(_decode_columns(data, form, tensor.shape, tensor.device))
@@ -151,59 +167,71 @@ def from_bytes(
 
 
 def _has_integer_column(columns: Tensor) -> Tensor:
+    """Returns, as a scalar, whether a column of a (before, columns, after) tensor has only whole numbers."""
     is_integer = columns == columns.round()
-    return is_integer.all(2).all(0).any()
+    return is_integer.all(dim=2).all(dim=0).any()
 
 
 def _normalize_columns(columns: Tensor, form: Form) -> tuple[Tensor, Tensor]:
     """Returns ``columns`` mapped into [-1, 1], and the scales that undo this."""
     if form == "scaled":
-        magnitude = columns.abs().amax((0, 2), keepdim=True)
-        return columns / magnitude.clamp_min(_LEAST_SCALE), magnitude
-    minimum = columns.amin((0, 2), keepdim=True)
-    maximum = columns.amax((0, 2), keepdim=True)
-    width = (maximum - minimum).clamp_min(_LEAST_SCALE)
+        magnitude = columns.abs().amax(_WITHIN_COLUMN, keepdim=True)
+        return columns / magnitude.clamp_min(_MIN_SCALE), magnitude
+    minimum = columns.amin(_WITHIN_COLUMN, keepdim=True)
+    maximum = columns.amax(_WITHIN_COLUMN, keepdim=True)
+    width = (maximum - minimum).clamp_min(_MIN_SCALE)
     fraction = (columns - minimum).div_(width)
     return fraction.mul_(2).sub_(1), torch.stack([minimum, maximum])
 
 
 def _decode_columns(data: memoryview, form: Form, shape: torch.Size, device: torch.device) -> Tensor:
     """Returns the float32 tensor whose scales and packet are in ``data``."""
-    before, column_count, after = _fold_shape(shape)
+    leading_size, column_count, trailing_size = _fold_shape(shape)
     scales_nbytes = torch.float32.itemsize * column_count * _SCALES_PER_COLUMN[form]
-    scales = _read(data[:scales_nbytes], torch.float32).view(-1, 1, column_count, 1)
-    packet = Packet.from_bytes(data[scales_nbytes:], (None, (shape.numel(),), "float32"))
+    scales = _read_tensor(data[:scales_nbytes], torch.float32).view(-1, 1, column_count, 1)
+    expected_format = (None, (shape.numel(),), "float32")  # any codec, but this shape and dtype
+    packet = Packet.from_bytes(data[scales_nbytes:], expected_format)
     scales = upload_tensor(scales, device)
     packet = move_packet(packet, device)
     buffer = torch.empty(shape.numel(), dtype=torch.float32, device=device)
-    normalized: Tensor = decode(packet, out=buffer).view(before, column_count, after)
+    normalized_columns: Tensor = decode(packet, out=buffer).view(leading_size, column_count, trailing_size)
     if form == "scaled":
-        return normalized.mul_(scales[0]).view(shape)
+        (magnitude,) = scales
+        return normalized_columns.mul_(magnitude).view(shape)
     # The ends of a range are exact, so that the output of a sigmoid stays a probability.
     minimum, maximum = scales
-    fraction = normalized.clamp_(-1, 1).add_(1).mul_(0.5)
+    fraction = normalized_columns.clamp_(-1, 1).add_(1).mul_(0.5)
     return torch.lerp(minimum, maximum, fraction).view(shape)
 
 
 def _fold_shape(shape: torch.Size) -> tuple[int, int, int]:
-    """Returns ``shape`` as (before, columns, after); the columns are the second or the last dimension."""
+    """Returns ``shape`` folded into three dimensions, (before, columns, after).
+
+    The columns are the features of a table, or the channels of a signal or an image. The channels are taken
+    to be the second or the last dimension, whichever is smaller.
+    """
     if len(shape) <= 1:
         return math.prod(shape), 1, 1
-    if len(shape) <= 3 and math.prod(shape[1:]) in shape[1:]:  # a table, perhaps with a dimension of size 1
-        return shape[0], math.prod(shape[1:]), 1
+    sample_shape = shape[1:]
+    sample_numel = math.prod(sample_shape)
+    if len(sample_shape) <= 2 and sample_numel in sample_shape:  # a table: (n,), (1, n) or (n, 1) per sample
+        return shape[0], sample_numel, 1
     if shape[1] <= shape[-1]:
         return shape[0], shape[1], math.prod(shape[2:])
     return math.prod(shape[:-1]), shape[-1], 1
 
 
 def _view_bytes(tensor: Tensor) -> Tensor:
+    """Returns the elements of ``tensor`` as a flat uint8 tensor, which shares their memory if possible."""
     if not tensor.numel():
         return torch.empty(0, dtype=torch.uint8, device="cpu")
-    flat = tensor.resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
-    return flat.view(torch.uint8)
+    # Viewing another dtype needs a stride of 1, which `contiguous` does not ensure for a single element.
+    vector = tensor.resolve_conj().contiguous().as_strided((tensor.numel(),), (1,))
+    return vector.view(torch.uint8)
 
 
-def _read(data: memoryview, dtype: torch.dtype) -> Tensor:
+def _read_tensor(data: memoryview, dtype: torch.dtype) -> Tensor:
+    """Copies ``data`` into a flat CPU tensor of ``dtype``."""
     if not len(data):
         return torch.empty(0, dtype=dtype, device="cpu")
     if dtype is torch.bool:  # a peer may send bytes other than 0 and 1

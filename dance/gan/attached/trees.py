@@ -1,7 +1,7 @@
-"""Nested arguments and results of a generator: their leaves, and their structure as JSON.
+"""Splits a tree, a nested value such as the arguments of a generator, into its tensors and its structure.
 
-A structure is a plain value, ["tensor"], ["list", items], ["tuple", items], ["dict", values, keys], or, for a
-dataclass or a named tuple, ["record", values, module, class name].
+The structure can be written as JSON. It is a plain value, ["tensor"], ["list", items], ["tuple", items],
+["dict", values, keys], or, for a dataclass or a named tuple, ["record", values, module, class name].
 """
 
 from __future__ import annotations
@@ -14,15 +14,21 @@ from typing import Any
 import numpy as np
 from torch import Tensor
 
-MOST_DEPTH = 32
-PLAIN = (bool, int, float, str, type(None))
+MAX_DEPTH = 32
+PLAIN_TYPES = (bool, int, float, str, type(None))
 
 
-def split(tree: object) -> tuple[Any, list[Tensor]]:
+def split(tree: object) -> tuple[object, list[Tensor]]:
     """Returns the structure of ``tree`` as JSON, and its tensors. Raises ValueError for other types."""
     tensors: list[Tensor] = []
     structure = _describe(tree, tensors, depth=0)
     return structure, tensors
+
+
+def list_tensors(tree: object) -> list[Tensor]:
+    """Returns the tensors of ``tree``, in the order of `split`."""
+    _, tensors = split(tree)
+    return tensors
 
 
 def join(structure: object, tensors: Iterable[Tensor]) -> Any:
@@ -30,16 +36,19 @@ def join(structure: object, tensors: Iterable[Tensor]) -> Any:
     return _build(structure, iter(tensors), depth=0)
 
 
-def mapped(function: Callable[[Tensor], Tensor], tree: object) -> Any:
+def map_tensors(function: Callable[[Tensor], Tensor], tree: object) -> Any:
     """Returns a copy of ``tree`` with ``function`` applied to its tensors."""
     structure, tensors = split(tree)
     return join(structure, map(function, tensors))
 
 
 def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:
-    """Returns the structure of ``tree``, and appends its tensors to ``tensors``."""
-    if depth > MOST_DEPTH:
-        raise ValueError(f"a value that is nested more than {MOST_DEPTH} levels deep")
+    """Returns the structure of ``tree``, and appends its tensors to ``tensors``.
+
+    The message of a ValueError is a noun phrase, which callers put into their own sentence.
+    """
+    if depth > MAX_DEPTH:
+        raise ValueError(f"a value that is nested more than {MAX_DEPTH} levels deep")
 
     def describe_all(children: Iterable[object]) -> list[object]:
         return [_describe(child, tensors, depth + 1) for child in children]
@@ -50,9 +59,10 @@ def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:
         return ["tensor"]
     if isinstance(tree, np.generic):
         return tree.item()
-    if cls in PLAIN:
+    if cls in PLAIN_TYPES:
         return tree
     field_names = _list_fields(cls)
+    # The receiver must be able to find the class by its name.
     if field_names is not None and _find_class(cls.__module__, cls.__qualname__) is cls:
         values = describe_all(getattr(tree, name) for name in field_names)
         return ["record", values, cls.__module__, cls.__qualname__]
@@ -66,9 +76,10 @@ def _describe(tree: object, tensors: list[Tensor], depth: int) -> object:
 
 
 def _build(structure: object, tensors: Iterator[Tensor], depth: int) -> object:
-    if depth > MOST_DEPTH:
-        raise ValueError(f"a value is nested more than {MOST_DEPTH} levels deep")
-    if type(structure) in PLAIN:
+    """Returns the value that ``structure`` describes, taking its tensors from ``tensors`` in order."""
+    if depth > MAX_DEPTH:
+        raise ValueError(f"a value is nested more than {MAX_DEPTH} levels deep")
+    if type(structure) in PLAIN_TYPES:
         return structure
 
     def build_all(children: Iterable[object]) -> list[object]:
@@ -90,6 +101,10 @@ def _build(structure: object, tensors: Iterator[Tensor], depth: int) -> object:
 
 
 def _build_record(cls: Any, values: list[object]) -> object:
+    """Returns a dataclass or named tuple with these field ``values``, without calling its ``__init__``.
+
+    A peer has named ``cls``, so it may be any object; anything else raises ValueError.
+    """
     field_names = _list_fields(cls)
     if not field_names or len(field_names) != len(values):
         raise ValueError("a record is of a class that this script does not define")

@@ -1,0 +1,194 @@
+"""Builds the role of this rank for `attach`, and moves it to the point at which the run continues.
+
+A role is the job of a rank. In the model parallel layout, rank 0 is the `GNode`, which runs the generator,
+and every other rank is a `Site` with data and a discriminator; a `MainSite` is a rank 0 that is both. In the
+data parallel layout every rank is a `Worker`. A process that runs alone has the plain `Role`.
+
+`Members` tracks the live ranks of a fault-tolerant run. With it, a restarted rank can join a run in progress.
+"""
+
+from __future__ import annotations
+
+import os
+import warnings
+from functools import partial
+
+from dance.distributed.members import Members
+from dance.gan.attached.advice import estimate_averaging_nbytes
+from dance.gan.attached.arguments import Options, describe_settings
+from dance.gan.attached.checkpoint_files import CheckpointFiles
+from dance.gan.attached.checkpoints import Checkpoints
+from dance.gan.attached.data_parallel import Worker
+from dance.gan.attached.g_node import GNode
+from dance.gan.attached.habits import InputWatch
+from dance.gan.attached.links import Links
+from dance.gan.attached.main_site import MainSite
+from dance.gan.attached.model_set import ModelSet, ModelState
+from dance.gan.attached.network import Cluster, get_rank, runs_alone
+from dance.gan.attached.role import LOG, MAIN_RANK, Position, Progress, Role
+from dance.gan.attached.site import Site
+from dance.gan.attached.start import Start, Status, agree_on_start
+from dance.gan.attached.watch import ScriptWatch
+
+
+class RoleBuilder:
+    """Call `load_checkpoint` if there is a folder, then `agree_with_peers`, `make_role` and `resume`."""
+
+    def __init__(
+        self, generators: ModelSet, discriminators: ModelSet, options: Options, members: Members | None
+    ) -> None:
+        self.is_alone = runs_alone(members)
+        self.rank = MAIN_RANK if self.is_alone else get_rank(members)
+        self.checkpoints: Checkpoints | None = None
+        self._generators = generators
+        self._discriminators = discriminators
+        self._all_models = generators + discriminators
+        self._options = options
+        self._members = members
+        self._settings = describe_settings(options, self._all_models)
+        self._discriminator_backup: ModelState | None = None
+
+    def load_checkpoint(self, folder: str | os.PathLike[str]) -> None:
+        """Opens ``folder``, and loads this rank's networks from its newest checkpoint, if there is one."""
+        files = CheckpointFiles(folder, self.rank)
+        models = self._select_trained_models()
+        self.checkpoints = Checkpoints(files, models, self._all_models.optimizers, self._settings)
+
+    def _select_trained_models(self) -> ModelSet:
+        """Returns the networks that this rank trains, and therefore saves."""
+        if not self._options.is_model_parallel:
+            return self._all_models
+        if self.rank != MAIN_RANK:
+            return self._discriminators
+        if self._options.main_has_data:
+            return self._all_models
+        return self._generators
+
+    def agree_with_peers(self) -> Start:
+        """Returns the point at which all ranks start, after they have compared their checkpoints."""
+        status = self._make_status()
+        if self.is_alone:
+            start = Start(status.position, is_exact=False)
+        else:
+            start = agree_on_start(
+                status, self._generators, self._discriminators, self._settings, self._members
+            )
+        has_trained = status.d_steps > 0 or status.position.step > 0
+        if self._options.is_model_parallel and has_trained:
+            # A new site receives the discriminator of a peer, which `resume` may have to undo.
+            self._discriminator_backup = self._discriminators.state_dict()
+        return start
+
+    def _make_status(self) -> Status:
+        """Returns the evidence of how far this rank's networks have been trained before `attach`."""
+        position = Position()
+        exact_nodes = []
+        if self.checkpoints is not None:
+            position = self.checkpoints.position
+            exact_nodes = self.checkpoints.exact_nodes
+        return Status(
+            position=position,
+            exact_nodes=exact_nodes,
+            g_steps=self._generators.count_steps(),
+            d_steps=self._discriminators.count_steps(),
+            # Autograd counts the in-place writes to a tensor in `_version`.
+            g_writes=sum(parameter._version for parameter in self._generators.trained_parameters()),
+        )
+
+    def make_role(self) -> Role:
+        """Returns the role of this rank, connected to its peers."""
+        if self.is_alone:
+            return Role(self._all_models, Progress())
+        if self._options.is_model_parallel:
+            return self._make_model_parallel_role()
+        return Worker(self._generators, self._discriminators, Progress(), self._members, self._options)
+
+    def _make_model_parallel_role(self) -> Role:
+        """Returns a connected `Site`, or at rank 0 a `GNode` or a `MainSite`."""
+        generators = self._generators
+        discriminators = self._discriminators
+        options = self._options
+        progress = Progress()
+        cluster = Cluster(self._members, self._settings)
+        device = next(generators.modules[0].parameters()).device
+        links = Links(self.rank, options.codecs, progress, device)
+        if self.rank != MAIN_RANK:
+            site = Site(generators, discriminators, progress, cluster, links, options=options)
+            cluster.start(site)
+            return site
+
+        estimate_nbytes = partial(estimate_averaging_nbytes, self._all_models, options.codecs)
+        role: GNode | MainSite
+        if options.main_has_data:
+            g_node = GNode(generators, Progress(), cluster, links, estimate_nbytes)
+            role = MainSite(
+                generators, discriminators, progress, cluster, links, options=options, g_node=g_node
+            )
+        else:
+            g_node = GNode(generators, progress, cluster, links, estimate_nbytes)
+            role = g_node
+            for module in discriminators.modules:
+                module.register_state_dict_pre_hook(_warn_untrained)  # type: ignore[no-untyped-call]
+        with g_node.standby.pause():  # its background thread must not use the links while they are set up
+            cluster.start(role)
+        return role
+
+    def resume(self, role: Role, start: Start) -> None:
+        """Moves a new role to ``start``, or to the epoch of the run in progress that it has joined."""
+        if not role.has_joined:
+            role.progress.epoch = start.position.epoch
+            role.progress.step = start.position.step
+        if self.checkpoints is not None:
+            saved_step = self.checkpoints.position.step
+            if role.has_joined:
+                self._check_not_ahead(role, saved_step)
+                role.progress.epoch = role.run_epoch
+            _warn_if_generator_is_behind(role, saved_step)
+            self.checkpoints.load_role(role, is_exact=start.is_exact)
+        if isinstance(role, Site) and not start.is_exact:  # an exact resume has loaded the discriminator
+            self._restore_discriminator(role)
+
+    def _check_not_ahead(self, role: Role, saved_step: int) -> None:
+        """Leaves the run and raises ValueError if joining it would discard a more advanced checkpoint."""
+        if saved_step > role.progress.step + self._options.steps_per_round:
+            role.close(failed=True)
+            raise ValueError(
+                f"attach: this rank has a checkpoint of step {saved_step}, but the others "
+                f"began without it and are at step {role.progress.step}; stop them, and start all together"
+            )
+
+    def _restore_discriminator(self, site: Site) -> None:
+        """Gives a site back the trained discriminator that it had before it connected, if that is better."""
+        if self._discriminator_backup is None:
+            return
+        # Sites share one discriminator unless they use `gan.randn`, and that of a run in progress is newer.
+        if site.has_joined and not site.sectors.is_used:
+            return
+        site.restore_discriminator(self._discriminator_backup)
+
+    def make_watch(self, role: Role) -> ScriptWatch:
+        """Returns the observer that warns about mistakes in the script's loop."""
+        input_watch = None
+        if self._options.is_model_parallel and self.rank != MAIN_RANK:
+            input_watch = InputWatch(self._generators.modules[0])
+        # With members, the messages of dance itself may travel in the default group.
+        owns_default_group = self._members is None and not self.is_alone
+        return ScriptWatch(role, input_watch, owns_default_group=owns_default_group)
+
+
+def _warn_if_generator_is_behind(role: Role, saved_step: int) -> None:
+    """Warns if the only checkpoint of the generator, that of rank 0, is older than those of the sites."""
+    if isinstance(role, (GNode, MainSite)) and saved_step < role.progress.step - 1:
+        LOG.warning(
+            f"dance.gan: the generator was last saved at step {saved_step}; the run continues "
+            f"at step {role.progress.step}, which the sites had reached"
+        )
+
+
+def _warn_untrained(*_: object) -> None:
+    """Warns when the script calls ``state_dict`` on the unused discriminator of the G-Node."""
+    warnings.warn(
+        "attach: the discriminator of the G-Node is never trained; save it at the sites, or save "
+        "gan.state_dict() at every rank",
+        stacklevel=3,
+    )

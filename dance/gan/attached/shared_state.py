@@ -1,0 +1,127 @@
+"""The tensors that the data parallel layout averages over all ranks in one round.
+
+`LocalSGD` averages the parameters and buffers of a module. It gets `SharedState` in place of the networks.
+Beside the weights, that module has a table with one `Row` per rank, in which the rank reports its progress.
+So all that the ranks must agree on arrives with the round or not at all, and a returning rank gets it too.
+
+A rank fills its own row and leaves the others zero, so the mean of the tables has all rows, each divided by
+the number of ranks. Every row includes a marker of 1, whose mean tells that divisor.
+
+A site is a rank with data. Its weight is its share in the average, and in the noise of `AttachedGan.randn`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from dataclasses import astuple, dataclass, fields
+
+import torch
+from torch import Tensor, nn
+
+from dance.gan.attached import weights
+from dance.gan.attached.advice import SkewMeter
+
+# A number is stored as two digits in this base, which are small enough to survive a mean in float32.
+_BASE = 4096
+_DIGITS = 2
+# A row of the table is a header of two values, and then the digits of each field of `Row`.
+_HEADER = 0
+_FIRST_FIELD = 1
+_SITE_WEIGHT = 0  # in the header: the weight of the row's site, which every sender fills in
+_MARKER = 1  # in the header: 1 in the sender's own row
+
+
+@dataclass(frozen=True, kw_only=True)
+class Row:
+    """The progress that a rank reports to the others in a round."""
+
+    epoch: int
+    step: int
+    until_step: int  # the epoch lasts at least up to this step
+    is_done: bool  # whether the rank needs no more batches in this epoch
+    model_parallel_nbytes: int  # its estimate of the traffic per step in the other layout
+    weight: float  # 0 at a rank without data
+    digest_or_wait_ms: int  # in an epoch's first round a hash of its random state, later its total wait
+
+
+class SharedState(nn.Module):
+    """The module that `LocalSGD` averages. Weights and statistics stay on a GPU; the tables do not.
+
+    Attributes:
+        weights: The trained parameters of all networks, as one vector.
+        statistics: Their floating-point buffers, such as the running means of BatchNorm, as one vector.
+        rows: The table of each rank's `Row`.
+        sketches: The table in which `SkewMeter` compares the directions of the sites' updates.
+        paces: Only with extra steps: the batches that each rank trains on per counted step.
+    """
+
+    statistics: Tensor
+    rows: Tensor
+    sketches: Tensor
+    paces: Tensor
+
+    def __init__(
+        self,
+        parameters: list[Tensor],
+        statistics: list[Tensor],
+        constants: list[Tensor],
+        world_size: int,
+        *,
+        has_paces: bool,
+    ) -> None:
+        super().__init__()
+        self.weights = nn.Parameter(weights.flatten(parameters))
+        self.register_buffer("statistics", weights.flatten(statistics, self.weights.device))
+        row_length = _FIRST_FIELD + len(fields(Row))
+        self.register_buffer("rows", self.weights.new_zeros(world_size, row_length, _DIGITS, device="cpu"))
+        self.register_buffer("sketches", self.weights.new_zeros(world_size, SkewMeter.WIDTH, device="cpu"))
+        for index, constant in enumerate(constants):  # `LocalSGD` copies these from rank 0, once
+            self.register_buffer(f"constant_{index}", constant.detach().cpu(), persistent=False)
+        if has_paces:
+            self.register_buffer("paces", self.rows.new_zeros(world_size))
+
+    def copy_constants_to(self, constants: list[Tensor]) -> None:
+        """Gives the ``constants`` of the constructor, such as frozen parameters, the values of rank 0."""
+        for index, constant in enumerate(constants):
+            constant.data.copy_(self.get_buffer(f"constant_{index}"))
+
+    def write_row(self, rank: int, row: Row, site_weights: Mapping[int, float]) -> None:
+        """Enters the ``row`` of this ``rank``, and the weights of all sites it knows, into a zeroed table."""
+        digits = [divmod(number, _BASE) for number in astuple(row)]
+        self.rows[rank, _FIRST_FIELD:] = torch.tensor(digits, dtype=self.rows.dtype, device="cpu")
+        self.rows[rank, _HEADER, _MARKER] = 1.0
+        for site, weight in site_weights.items():
+            self.rows[site, _HEADER, _SITE_WEIGHT] = weight
+
+    def read_rows(self) -> dict[int, Row]:
+        """Returns the rows of all ranks that sent one in the last round."""
+        rows = {}
+        for rank, mean_row in enumerate(self.rows.double()):
+            marker = mean_row[_HEADER, _MARKER]
+            if marker != 0:
+                rows[rank] = _decode_row(mean_row[_FIRST_FIELD:] / marker)
+        return rows
+
+    def read_sender_fraction(self) -> Tensor:
+        """Returns the fraction of the ranks that sent a row in the last round, as a scalar."""
+        return self.rows[:, _HEADER, _MARKER].sum()
+
+    def read_site_weights(self) -> dict[int, float]:
+        """Returns the weights that the senders of the last round knew, including those of lost sites."""
+        site_weights = self.rows[:, _HEADER, _SITE_WEIGHT] / self.read_sender_fraction()
+        return dict(enumerate(site_weights.tolist()))
+
+
+def _decode_row(digits: Tensor) -> Row:
+    """Returns the row whose fields have these pairs of digits. Rounding removes the error of the mean."""
+    numbers = [round(high_digit) * _BASE + low_digit for high_digit, low_digit in digits.tolist()]
+    epoch, step, until_step, is_done, model_parallel_nbytes, weight, digest_or_wait_ms = numbers
+    return Row(
+        epoch=round(epoch),
+        step=round(step),
+        until_step=round(until_step),
+        is_done=bool(round(is_done)),
+        model_parallel_nbytes=round(model_parallel_nbytes),
+        weight=weight,
+        digest_or_wait_ms=round(digest_or_wait_ms),
+    )

@@ -1,0 +1,32 @@
+"""The counters that a rank reports in `AttachedGan.stats`."""
+
+from __future__ import annotations
+
+from typing import TypedDict
+
+
+class LinkStats(TypedDict):
+    """The estimated rate of the link to one peer, and the last codec on it for each kind of tensor."""
+
+    mbps: float | None
+    codecs: dict[str, str]
+
+
+class _CommonStats(TypedDict):
+    bytes_sent: int
+    raw_bytes: int  # the same without compression
+    wait_s: float  # the time spent waiting for peers
+    codecs: dict[str, str]  # the last codec for each kind of tensor
+    nodes: tuple[int, ...]  # the ranks that take part
+
+
+class RankStats(_CommonStats, total=False):
+    """The counters of all layouts, and those that only one layout has."""
+
+    # The model parallel layout:
+    bytes_received: int
+    messages_sent: int
+    links: dict[int, LinkStats]
+    # The data parallel layout:
+    extra_steps: int
+    skew: float | None
