@@ -1,4 +1,10 @@
-"""Compressed gossip of a model's parameters over a process group: one line in a training loop."""
+"""Compressed gossip of a model's parameters over a process group: one line in a training loop.
+
+A `GossipNode` does the arithmetic on theta, a flat copy of the parameters. It keeps public copies, the
+approximations of theta that neighbours have of each other, and guards, which detect divergence. The exchange
+carries its packets. If the run can survive lost ranks, a `GossipReplica` runs the rounds, and replaces the
+node and the exchange whenever the ranks change.
+"""
 
 from __future__ import annotations
 
@@ -69,11 +75,10 @@ class ChocoGossip(HasRankState):
     ) -> None:
         self._model = ModelTensors.of("gossip", parameters)
         self._parameters = self._model.trained
-        for name, parameter in self._parameters.items():
-            if parameter.dtype != torch.float32 or parameter.is_meta:
-                place = f"{parameter.dtype} on {parameter.device}"
-                raise ValueError(f"gossip: expected float32 values, got {place} for {name!r}; cast first")
-        options = replace(options or GossipOptions(), codec=codec, step_size=step_size)
+        _check_float32(self._parameters)
+        if options is None:
+            options = GossipOptions()
+        options = replace(options, codec=codec, step_size=step_size)
         # Unequal step sizes would move the mean, and "auto" derives the step size from codec and graph.
         settings = {
             "topology": str(topology),
@@ -92,15 +97,15 @@ class ChocoGossip(HasRankState):
         with self._model.inference_mode():
             numel = sum(parameter.numel() for parameter in self._parameters.values())
             theta = torch.empty(numel, dtype=torch.float32, device=self._choose_device())
-            self._views = self._split(theta)
-            self._read_parameters(options, first=True)
+            self._views = self._split_by_parameter(theta)
+            self._read_parameters(options, at_start=True)
             if self._replica is None:
                 self._group = group
                 self.exchange = ProcessGroupExchange(group)
                 self._node = self._make_first_node(theta, topology, options, settings)
             else:
                 self._start_replica(self._replica, theta, topology, options, settings)
-                self._follow(self._replica)
+                self._adopt_replica_state(self._replica)
 
     def _choose_device(self) -> torch.device:
         """Returns the device of the gossip state. That of a model on several GPUs might not fit on one."""
@@ -118,7 +123,7 @@ class ChocoGossip(HasRankState):
         settings: Mapping[str, object],
     ) -> None:
         """Begins a run together with all nodes, or else joins the one in progress."""
-        while replica.begins:
+        while replica.starts_together:
             self.exchange = replica.exchange
             try:
                 replica.begin(self._make_first_node(theta, topology, options, settings))
@@ -137,29 +142,33 @@ class ChocoGossip(HasRankState):
             )
         group = self.exchange.group
         host_theta = theta.cpu()
-        on_host = replace(self._model, trained=self._split(host_theta))
+        host_model = replace(self._model, trained=self._split_by_parameter(host_theta))
         check_same("gossip", settings, group)
-        on_host.synchronize(on_host.frozen, on_host.buffers, group=group)
+        host_model.synchronize(host_model.frozen, host_model.buffers, group=group)  # copies them from rank 0
         # The public copies start from the weights if all nodes have the same ones, as usual, else from zero.
-        digest = {"theta": blake2b(host_theta.numpy().data, digest_size=16).hexdigest()}
-        equal = gather_settings(digest, gather_over(group, host_theta.device)) is None
-        reference = theta if equal else torch.zeros_like(theta)
-        return GossipNode(theta, topology, self.exchange.nodes[0], options, reference=reference)
+        reference = theta if _is_equal_at_all_ranks(host_theta, group) else torch.zeros_like(theta)
+        rank = self.exchange.nodes[0]  # the only node of this process
+        return GossipNode(theta, topology, rank, options, reference=reference)
 
-    def __getstate__(self) -> dict[str, Any]:
+    def __getstate__(self) -> dict[str, object]:
+        """Returns the attributes to pickle or copy, without the replica and the views of theta."""
         state = {name: value for name, value in vars(self).items() if name != "_views"}
         if self._replica is None:
             return state
         return {**state, "_replica": None, "_group": None, "exchange": None}  # a copy is not fault-tolerant
 
-    def __setstate__(self, state: Mapping[str, Any]) -> None:
-        vars(self).update(state, _replica=None)
-        vars(self).pop("_crew", None)  # its name in earlier versions
-        self.exchange = self.exchange or ProcessGroupExchange()
-        self._views = self._split(self._node.theta)
+    def __setstate__(self, state: Mapping[str, object]) -> None:
+        """Restores a pickle or a copy. One that was fault tolerant continues in the default group."""
+        vars(self).update(state)
+        self._replica = None
+        vars(self).pop("_crew", None)  # the name of `_replica` in earlier versions
+        if state["exchange"] is None:
+            self.exchange = ProcessGroupExchange()
+        self._views = self._split_by_parameter(self._node.theta)
 
     @property
     def codec(self) -> Codec:
+        """The codec of the next packet. Setting it also changes an automatic step size."""
         return self._node.codec
 
     @codec.setter
@@ -168,16 +177,20 @@ class ChocoGossip(HasRankState):
 
     @property
     def step_size(self) -> float:
+        """The current step size, which is halved whenever the ranks detect divergence."""
         return self._node.step_size
 
     @property
     def round(self) -> int:
+        """The number of rounds of gossip so far."""
         return self._node.round
 
     @property
     def members(self) -> Members | None:
         """The ``members`` passed to the constructor."""
-        return self._replica.members if self._replica is not None and self._replica.is_explicit else None
+        if self._replica is None or not self._replica.has_user_members:
+            return None
+        return self._replica.members
 
     def step(self) -> None:
         """Exchanges packets with the neighbours and moves the parameters, in place. All ranks call it.
@@ -191,20 +204,20 @@ class ChocoGossip(HasRankState):
         """
         self._model.check_frozen()
         replica = self._replica
-        if replica is not None and replica.skips_round():
+        if replica is not None and replica.should_skip_round():
             return
         with self._model.inference_mode():
             self._read_parameters(self._node.options)
             if replica is None:
-                received = self.exchange.deliver(self._node.messages(), self._node.expected())
-                self._node.receive({message.source: message.packet for message in received})
+                inbox = self.exchange.deliver(self._node.messages(), self._node.expected())
+                self._node.receive({message.source: message.packet for message in inbox})
                 self._write_parameters()
                 agree_on_halving(self._node, self.exchange)
             else:
                 replica.recovery.run(replica.run_round)
-                self._follow(replica)
+                self._adopt_replica_state(replica)
 
-    def _follow(self, replica: GossipReplica) -> None:
+    def _adopt_replica_state(self, replica: GossipReplica) -> None:
         """Adopts the node and the group of ``replica``, which change when nodes are lost or join."""
         self._node = replica.node
         self._group = replica.exchange.group
@@ -222,14 +235,14 @@ class ChocoGossip(HasRankState):
             is_usable = self._read_parameters(self._node.options)
             saved_round = int(restored(state)["round"]) if is_usable else 0
             self._replica.rejoin(saved_round)
-            self._follow(self._replica)
+            self._adopt_replica_state(self._replica)
 
     def state_dict(self) -> dict[str, Any]:
         """Returns a snapshot on the CPU, by parameter name. The module saves the parameters themselves."""
         state = self._node.state_dict()
-        for key, vector in self._select_vectors(state).items():
+        for key, vector in _select_vectors(state).items():
             del state[key]
-            for name, view in self._split(vector).items():
+            for name, view in self._split_by_parameter(vector).items():
                 state[f"{key}/{name}"] = view.to("cpu", copy=True)
         for key, value in state.items():
             if isinstance(value, torch.Tensor):  # the guards' samples
@@ -237,57 +250,79 @@ class ChocoGossip(HasRankState):
         return with_whole(state)
 
     def _state_group(self) -> dist.ProcessGroup | None:
+        """Returns the group over which `full_state_dict` gathers the snapshots of all ranks."""
         return self._group
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads this rank's part of a snapshot. Raises ValueError for another graph or model."""
-        if "ranks" in state:
-            rank, world = rank_and_world(self._group)
-            if len(state["ranks"]) != world:
+        if "ranks" in state:  # a `full_state_dict`
+            rank, world_size = rank_and_world(self._group)
+            if len(state["ranks"]) != world_size:
                 raise ValueError(
-                    f"gossip: the snapshot is of {len(state['ranks'])} ranks, not {world}, so neighbours "
-                    "differ; load the parameters only, and gossip starts from them"
+                    f"gossip: the snapshot is of {len(state['ranks'])} ranks, not {world_size}, so "
+                    "neighbours differ; load the parameters only, and gossip starts from them"
                 )
             state = state["ranks"][rank]
         check_rank(state, "gossip")
         state = restored(state)
         node_state = {key: value for key, value in state.items() if "/" not in key}
-        for key, value in self._select_vectors(self._node.state_dict()).items():
-            for name, view in self._split(value).items():
-                stored = state.get(f"{key}/{name}")
-                if stored is None or stored.shape != view.shape:
-                    raise ValueError(
-                        f"gossip: the state has no {key} of {name!r} with shape {tuple(view.shape)}"
-                    )
-                view.copy_(stored)
-            node_state[key] = value
+        # A snapshot of the current node supplies vectors of the right names and sizes to fill.
+        for key, vector in _select_vectors(self._node.state_dict()).items():
+            self._load_vector(key, vector, state)
+            node_state[key] = vector
         self._node.load_state_dict(node_state)
 
-    def _select_vectors(self, state: Mapping[str, Any]) -> dict[str, torch.Tensor]:
-        """Returns the vectors of a node's snapshot that have one element per model weight."""
-        tensors = {key: value for key, value in state.items() if isinstance(value, torch.Tensor)}
-        return {key: tensor for key, tensor in tensors.items() if not key.startswith("guard.")}
+    def _load_vector(self, key: str, vector: torch.Tensor, state: Mapping[str, torch.Tensor]) -> None:
+        """Fills the public copy ``vector`` from the entries "KEY/PARAMETER" of a snapshot."""
+        for name, view in self._split_by_parameter(vector).items():
+            saved_tensor = state.get(f"{key}/{name}")
+            if saved_tensor is None or saved_tensor.shape != view.shape:
+                raise ValueError(f"gossip: the state has no {key} of {name!r} with shape {tuple(view.shape)}")
+            view.copy_(saved_tensor)
 
-    def _split(self, flat: torch.Tensor) -> dict[str, torch.Tensor]:
-        """Returns views of ``flat`` with the names and shapes of the parameters."""
+    def _split_by_parameter(self, vector: torch.Tensor) -> dict[str, torch.Tensor]:
+        """Returns views of ``vector`` with the names and shapes of the parameters."""
         views = {}
         start = 0
         for name, parameter in self._parameters.items():
-            views[name] = flat[start : start + parameter.numel()].view(parameter.shape)
+            views[name] = vector[start : start + parameter.numel()].view(parameter.shape)
             start += parameter.numel()
         return views
 
     @torch.no_grad()
     def _write_parameters(self) -> None:
+        """Copies theta into the parameters."""
         for name, parameter in self._parameters.items():
             parameter.copy_(self._views[name])
 
     @torch.no_grad()
-    def _read_parameters(self, options: GossipOptions, *, first: bool = False) -> bool:
+    def _read_parameters(self, options: GossipOptions, *, at_start: bool = False) -> bool:
         """Copies the parameters into theta; returns False if they were dropped as not finite."""
-        replica = self._replica if options.nonfinite == "raise" else None
-        if replica is not None and not replica.admits(self._parameters.values(), first=first):
-            return False
+        if self._replica is not None and options.nonfinite == "raise":
+            is_usable = self._replica.accept_parameters(self._parameters.values(), at_start=at_start)
+            if not is_usable:
+                return False
         for name, parameter in self._parameters.items():
             self._views[name].copy_(parameter)
         return True
+
+
+def _check_float32(parameters: Mapping[str, torch.Tensor]) -> None:
+    """Raises ValueError for a parameter that has another dtype than float32, or no values."""
+    for name, parameter in parameters.items():
+        if parameter.dtype != torch.float32 or parameter.is_meta:
+            description = f"{parameter.dtype} on {parameter.device}"
+            raise ValueError(f"gossip: expected float32 values, got {description} for {name!r}; cast first")
+
+
+def _is_equal_at_all_ranks(host_theta: torch.Tensor, group: dist.ProcessGroup) -> bool:
+    """Returns whether all ranks have the same weights, by comparing hashes. All ranks call it."""
+    digest = blake2b(host_theta.numpy().data, digest_size=16).hexdigest()
+    differing_digests = gather_settings({"theta": digest}, gather_over(group, host_theta.device))
+    return differing_digests is None
+
+
+def _select_vectors(node_state: Mapping[str, object]) -> dict[str, torch.Tensor]:
+    """Returns the public copies in a node's snapshot, which have one element per model weight."""
+    tensors = {key: value for key, value in node_state.items() if isinstance(value, torch.Tensor)}
+    return {key: tensor for key, tensor in tensors.items() if not key.startswith("guard.")}

@@ -4,6 +4,9 @@
     relay:  m = mean of theta_hat_i;  p = C(m - m_hat);  m_hat += p;  send p to all nodes
     node:   m_hat += p;  theta_i += step_size (m_hat - theta_hat_i)
 
+Here theta_i are the weights of node i, and C compresses a vector into a packet. The relay knows only the
+node's public copy theta_hat_i (``reference``), and the nodes know only m_hat (``relayed``) of the mean m.
+
 A node's own weights never take a quantised value, they are only pulled towards the consensus. The mean of
 theta moves by step_size (m_hat - m) per round and is preserved otherwise. For that the relay keeps the public
 copy of every node: rounding errors of a running sum m += mean of q_i would accumulate.
@@ -12,7 +15,7 @@ copy of every node: rounding errors of a running sum m += mean of q_i would accu
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Any
+from typing import Any, TypedDict, cast
 
 import torch
 
@@ -23,7 +26,14 @@ from dance.codecs.packet import Packet
 from dance.distributed.pieces import divide_exactly
 from dance.gossip.node import NodeBase
 from dance.gossip.step_size import GossipOptions, default_step_size
-from dance.gossip.vectors import Copies, add_packet, encode_change, list_chunks, load_vectors, start_copy
+from dance.gossip.vectors import (
+    Copies,
+    add_packet,
+    choose_initial_copy,
+    encode_change,
+    list_chunks,
+    load_vectors,
+)
 
 
 class HubNode(NodeBase):
@@ -50,12 +60,14 @@ class HubNode(NodeBase):
         *,
         reference: torch.Tensor | None = None,
     ) -> None:
-        start = start_copy(theta, reference)
-        super().__init__(theta, options or GossipOptions(), node, default_step_size, (node,))
+        initial_copy = choose_initial_copy(theta, reference)
+        if options is None:
+            options = GossipOptions()
+        super().__init__(theta, options, node, default_step_size, keys=(node,))
         if self.options.order != "fresh":
             raise ValueError(f"gossip: a hub takes order 'fresh' only, got {self.options.order!r}")
-        self.reference = start.clone()
-        self.relayed = start.clone()  # m_hat, equal at all nodes
+        self.reference = initial_copy.clone()
+        self.relayed = initial_copy.clone()  # m_hat, equal at all nodes
 
     def encode(self) -> Packet:
         """Returns the packet for the relay and adds its values to the public copy, in place.
@@ -69,17 +81,27 @@ class HubNode(NodeBase):
 
     def receive(self, packet: Packet) -> None:
         """Decodes the relay's packet and moves theta, in place. Ends the round."""
-        self._check_sent()
+        self._require_sent_packets()
         add_packet(self.relayed, packet)
-        with self._guarded((self.node,)):
+        with self._guard_mix((self.node,)):
             mix(self.theta, self.relayed, self.reference, self.step_size)
         self._sent = None
         self.round += 1
 
-    out, in_ = encode, receive  # names of version 0.1
+    # The names of version 0.1.
+    out = encode
+    in_ = receive
 
-    def _vectors(self) -> dict[str, torch.Tensor]:
+    def _get_state_vectors(self) -> dict[str, torch.Tensor]:
+        """Returns theta_hat and m_hat, under their names in a snapshot."""
         return {"reference": self.reference, "relayed": self.relayed}
+
+
+class _RelayScalars(TypedDict):
+    """The entries of a relay's snapshot beside its vectors."""
+
+    round: int
+    codec: str
 
 
 class HubRelay:
@@ -101,22 +123,23 @@ class HubRelay:
     def __init__(
         self, reference: torch.Tensor, node: int, num_nodes: int, options: GossipOptions | None = None
     ) -> None:
-        start = start_copy(reference)
+        initial_copy = choose_initial_copy(reference)
         if num_nodes < 1:
             raise ValueError(f"gossip: expected at least 1 node at the hub, got {num_nodes}")
-        self.options = options or GossipOptions()
+        self.options = GossipOptions() if options is None else options
         self.node = node
         self.num_nodes = num_nodes
         self.round = 0
-        self.copies = Copies(start, range(num_nodes))  # theta_hat of each node, in their order
-        self.mean = start.clone()  # m
-        self.relayed = start.clone()  # m_hat
+        self.copies = Copies(initial_copy, range(num_nodes))  # theta_hat of each node, in their order
+        self.mean = initial_copy.clone()  # m
+        self.relayed = initial_copy.clone()  # m_hat
         self._codec = to_codec(self.options.codec)
-        self._packet: Packet | None = None
-        self._received = False
+        self._packet: Packet | None = None  # kept to reuse its memory
+        self._received = False  # True between `receive` and `encode`
 
     @property
     def codec(self) -> Codec:
+        """The codec of the relay's next packet. It may be set before any round."""
         return self._codec
 
     @codec.setter
@@ -130,15 +153,21 @@ class HubRelay:
         if len(packets) != self.num_nodes:
             raise ValueError(f"gossip: expected packets of {self.num_nodes} nodes, got {len(packets)}")
         self.copies.add(dict(enumerate(packets)))
+        self._update_mean()
+        self._received = True
+
+    def _update_mean(self) -> None:
+        """Sets m to the mean of the public copies.
+
+        The sum is in float64, so that the mean of equal copies is that copy: nodes that agree must not move.
+        """
+        first_copy, *other_copies = self.copies.vectors.values()
         for chunk in list_chunks(self.mean):
-            # In float64, so that the mean of equal copies is that copy: nodes that agree must not move.
-            first, *others = self.copies.vectors.values()
-            total = first[chunk].double()
-            for copy in others:
+            total = first_copy[chunk].double()
+            for copy in other_copies:
                 total.add_(copy[chunk])
             divide_exactly(total, self.num_nodes)
             self.mean[chunk] = total
-        self._received = True
 
     def encode(self) -> Packet:
         """Returns the packet for all nodes. Ends the round."""
@@ -158,22 +187,28 @@ class HubRelay:
         self.round += 1
         return self._packet
 
-    out, in_ = encode, receive  # names of version 0.1
+    # The names of version 0.1.
+    out = encode
+    in_ = receive
 
     def state_dict(self) -> dict[str, Any]:
+        """Returns a snapshot of the round, the codec and all copies. Call it between two rounds."""
         if self._received:
             raise ValueError("gossip: a round is under way; save the state between encode and receive")
-        vectors = {name: vector.clone() for name, vector in self._vectors().items()}
-        return {"round": self.round, "codec": str(self._codec), **vectors}
+        vectors = {name: vector.clone() for name, vector in self._get_state_vectors().items()}
+        scalars = _RelayScalars(round=self.round, codec=str(self._codec))
+        return {**scalars, **vectors}
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot; a round that was under way is dropped."""
-        load_vectors(self._vectors(), state)
-        self.round = int(state["round"])
-        self._codec = to_codec(state["codec"])
+        load_vectors(self._get_state_vectors(), state)
+        scalars = cast(_RelayScalars, state)
+        self.round = int(scalars["round"])
+        self._codec = to_codec(scalars["codec"])
         self._received = False
         self._packet = None
 
-    def _vectors(self) -> dict[str, torch.Tensor]:
+    def _get_state_vectors(self) -> dict[str, torch.Tensor]:
+        """Returns the nodes' public copies and m_hat, under their names in a snapshot."""
         copies = {f"received.{position}": vector for position, vector in self.copies.vectors.items()}
         return {**copies, "relayed": self.relayed}

@@ -1,10 +1,21 @@
 """Nodes of compressed gossip: their base class, and a node on a graph (Koloskova et al. 2019).
 
-    q = C(theta - theta_hat);  theta_hat += q;  send q to the neighbours
-    theta += step_size sum_j w_ij (theta_hat_j - theta_hat)
+A node's weights are the vector theta. Its neighbours know only its public copy theta_hat (the ``reference``).
+With a codec C, which compresses a vector into a packet, and the graph's edge weights w_ij, a round is:
 
-On a periodic sequence of graphs (matchings) each edge has its own public copies, and a packet goes to one
-peer.
+    encode:  q = C(theta - theta_hat);  theta_hat += q;  send q to the neighbours
+    mix:     theta += step_size sum_j w_ij (theta_hat_j - theta_hat)
+
+A node has a position, its index in the graph, and an id, its address in messages. Here a ``neighbor`` is a
+position and a ``peer`` is an id. On a fixed graph a node has one public copy, whose key is its own position.
+On a periodic sequence of graphs (matchings) it has one per edge, whose key is the neighbour's position, and a
+packet goes to one peer.
+
+A node keeps either the `Copies` of all neighbours or, to save memory, their weighted sum (`Sums`). That sum
+gathers rounding errors, so a rebuild round now and then computes it anew from uncompressed copies. A guard
+watches a public copy, and raises an alarm if the step size is too large.
+
+Nodes are pickled, so the names of their attributes are part of a stored format.
 """
 
 from __future__ import annotations
@@ -14,7 +25,7 @@ import math
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
-from typing import Any, ClassVar
+from typing import Any, ClassVar, TypedDict, cast
 
 import torch
 
@@ -29,25 +40,35 @@ from dance.gossip.vectors import (
     Copies,
     Sums,
     check_finite,
+    choose_initial_copy,
+    derive_packet_seed,
     encode_change,
     load_vectors,
-    packet_seed,
-    start_copy,
 )
 from dance.topology import Topology
 
-_COPIES_NBYTES = 1 << 30
+_COPIES_NBYTES = 1 << 30  # beyond this size of all copies, memory="auto" keeps their sum
 _LOG = logging.getLogger("dance.gossip")
+
+
+class _NodeScalars(TypedDict):
+    """The fixed keys of a node's snapshot. It also has the public copies, and "guard.KEY.NAME" entries."""
+
+    round: int
+    codec: str
+    full_step: float  # the step size before any halving
+    backoff: float
+    alarm: bool
 
 
 class NodeBase(Copyable):
     """Base class of `GossipNode` and `HubNode`: theta, codec, step size, guards and snapshots of one node.
 
-    ``default`` returns a codec's step size if that of ``options`` is "auto". ``keys`` name the public copies
-    that get a `DivergenceGuard`.
+    ``node`` is the node's id. ``choose_step_size`` returns a codec's step size if that of ``options`` is
+    "auto". ``keys`` name the public copies that get a `DivergenceGuard`.
     """
 
-    _recreated: ClassVar = {"_packets": dict}
+    _recreated: ClassVar = {"_packets": dict}  # a copy or a pickle starts without these buffers
 
     alarm = False
     """True if a guard asks for a smaller step: call `halve` at all nodes."""
@@ -57,20 +78,26 @@ class NodeBase(Copyable):
         theta: torch.Tensor,
         options: GossipOptions,
         node: int,
-        default: Callable[[Codec], float],
+        choose_step_size: Callable[[Codec], float],
         keys: Iterable[int],
     ) -> None:
         self.theta = theta
         self.options = options
         self.node = node
         self.round = 0
-        self._default = default if options.step_size == "auto" else None
         self._codec = to_codec(options.codec)
-        self._full_step = default(self._codec) if self._default else float(options.step_size)
+        self._default: Callable[[Codec], float] | None = None  # chooses an automatic step size
+        if options.step_size == "auto":
+            self._default = choose_step_size
+            self._full_step = choose_step_size(self._codec)
+        else:
+            self._full_step = float(options.step_size)
         self._backoff = 1.0  # a power of two: the product of all halvings
-        self._guards = {key: DivergenceGuard() for key in keys if options.guard}
+        self._guards: dict[int, DivergenceGuard] = {}
+        if options.guard:
+            self._guards = {key: DivergenceGuard() for key in keys}
         self._packets: dict[int, Packet] = {}  # kept to reuse their memory
-        self._sent: dict[int, Packet] | None = None  # in this round
+        self._sent: dict[int, Packet] | None = None  # this round's packets by key; None between rounds
 
     @property
     def codec(self) -> Codec:
@@ -90,6 +117,7 @@ class NodeBase(Copyable):
 
     @property
     def step_size(self) -> float:
+        """The current step size, after all halvings."""
         return self._full_step * self._backoff
 
     @property
@@ -117,7 +145,8 @@ class NodeBase(Copyable):
             self.step_size,
         )
 
-    def _check_sent(self) -> dict[int, Packet]:
+    def _require_sent_packets(self) -> dict[int, Packet]:
+        """Returns this round's packets by key. Raises ValueError if `encode` has not been called yet."""
         if self._sent is None:
             raise ValueError(f"gossip: round {self.round} is not sent yet; call encode before receive")
         return self._sent
@@ -149,15 +178,19 @@ class NodeBase(Copyable):
         return self._packets[key]
 
     @contextmanager
-    def _guarded(self, keys: Iterable[int]) -> Iterator[None]:
+    def _guard_mix(self, keys: Iterable[int]) -> Iterator[None]:
         """Lets the guards of ``keys`` measure how the block moves theta; sets the alarm if one fires."""
         guards = [self._guards[key] for key in keys if key in self._guards]
-        before = DivergenceGuard.sample(self.theta) if guards else self.theta
+        if not guards:
+            yield
+            return
+        old_sample = DivergenceGuard.sample(self.theta)
         yield
         for guard in guards:
-            self.alarm |= guard.mixed(before, self.theta)
+            is_diverging = guard.mixed(old_sample, self.theta)
+            self.alarm = self.alarm or is_diverging
 
-    def _vectors(self) -> dict[str, torch.Tensor]:
+    def _get_state_vectors(self) -> dict[str, torch.Tensor]:
         """Returns the vectors of a snapshot."""
         raise NotImplementedError
 
@@ -165,33 +198,34 @@ class NodeBase(Copyable):
         """Returns a snapshot of everything but theta, which belongs to the caller."""
         if self._sent is not None:
             raise ValueError("gossip: a round is under way; save the state between receive and encode")
-        state: dict[str, Any] = {
+        scalars: _NodeScalars = {
             "round": self.round,
             "codec": str(self._codec),
             "full_step": self._full_step,
             "backoff": self._backoff,
             "alarm": self.alarm,
         }
+        state = dict(scalars)
         for key, guard in self._guards.items():
             for name, value in guard.state_dict().items():
                 state[f"guard.{key}.{name}"] = value
-        for name, vector in self._vectors().items():
+        for name, vector in self._get_state_vectors().items():
             state[name] = vector.clone()
         return state
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
         """Loads a snapshot; a round that was under way is dropped."""
-        load_vectors(self._vectors(), state)
-        self._codec = to_codec(state["codec"])
-        self._full_step = float(state["full_step"])
-        self._backoff = float(state["backoff"])
-        self.alarm = bool(state["alarm"])
+        load_vectors(self._get_state_vectors(), state)
+        scalars = cast(_NodeScalars, state)
+        self._codec = to_codec(scalars["codec"])
+        self._full_step = float(scalars["full_step"])
+        self._backoff = float(scalars["backoff"])
+        self.alarm = bool(scalars["alarm"])
         for key, guard in self._guards.items():
             prefix = f"guard.{key}."
-            guard.load_state_dict(
-                {name.removeprefix(prefix): state[name] for name in state if name.startswith(prefix)}
-            )
-        self.round = int(state["round"])
+            guard_names = [name for name in state if name.startswith(prefix)]
+            guard.load_state_dict({name.removeprefix(prefix): state[name] for name in guard_names})
+        self.round = int(scalars["round"])
         self._sent = None
         self._packets.clear()
 
@@ -231,7 +265,7 @@ class GossipNode(NodeBase):
         reference: torch.Tensor | None = None,
         ids: Sequence[int] | None = None,
     ) -> None:
-        start = start_copy(theta, reference)
+        initial_copy = choose_initial_copy(theta, reference)
         if not topology.symmetric:
             raise ValueError(
                 f"gossip: {topology} is directed, which does not preserve the mean of public copies; "
@@ -242,17 +276,29 @@ class GossipNode(NodeBase):
         self.ids = tuple(range(topology.num_nodes)) if ids is None else tuple(ids)
         if len(self.ids) != topology.num_nodes:
             raise ValueError(f"gossip: expected {topology.num_nodes} ids for {topology}, got {len(self.ids)}")
-        self._fixed = topology.period == 1
-        edges = topology.distinct_neighbors(position)
+        self._fixed = topology.period == 1  # whether every round has the same graph
+        all_neighbors = topology.distinct_neighbors(position)
         # This node's public copies: one on a fixed graph, one per edge of a sequence.
-        self._own = {key: start.clone() for key in self._copy_keys(edges)}
-        default = partial(default_step_size, topology=topology)
-        super().__init__(theta, options or GossipOptions(), self.ids[position], default, self._own)
+        self._own = {key: initial_copy.clone() for key in self._get_copy_keys(all_neighbors)}
+        choose_step_size = partial(default_step_size, topology=topology)
+        if options is None:
+            options = GossipOptions()
+        super().__init__(theta, options, self.ids[position], choose_step_size, self._public_copies)
         self._theirs: Copies | Sums  # the public copies of its neighbours
-        if self._chooses_sums():
-            self._theirs = Sums(start, position, topology.weights()[position])
+        if self._should_keep_sums():
+            self._theirs = Sums(initial_copy, position, topology.weights()[position])
         else:
-            self._theirs = Copies(start, edges)
+            self._theirs = Copies(initial_copy, all_neighbors)
+
+    @property
+    def _public_copies(self) -> dict[int, torch.Tensor]:
+        """This node's public copies, by key. Pickles store them as ``_own``."""
+        return self._own
+
+    @property
+    def _neighbor_copies(self) -> Copies | Sums:
+        """The neighbours' public copies, or their sum. Pickles store them as ``_theirs``."""
+        return self._theirs
 
     @property
     def packet_codec(self) -> Codec:
@@ -264,30 +310,30 @@ class GossipNode(NodeBase):
         """The public copy theta_hat of this node, on a fixed graph."""
         if not self._fixed:
             raise ValueError(f"gossip: on {self.topology} every edge has its own copy; use sent_to")
-        return self._own[self.position]
+        return self._public_copies[self.position]
 
     def sent_to(self, peer: int) -> torch.Tensor:
         """Returns this node's public copy as ``peer`` (its id) holds it."""
-        return self._own[self._copy_key(self.ids.index(peer))]
+        return self._public_copies[self._get_copy_key(self.ids.index(peer))]
 
     def received_from(self, peer: int) -> torch.Tensor:
         """Returns the public copy of ``peer`` (its id); ValueError with memory="sum"."""
-        if isinstance(self._theirs, Sums):
+        if isinstance(self._neighbor_copies, Sums):
             raise ValueError("gossip: memory='sum' keeps no copies of other nodes; use memory='copies'")
-        return self._theirs.vectors[self.ids.index(peer)]
+        return self._neighbor_copies.vectors[self.ids.index(peer)]
 
     @property
     def keeps_sums(self) -> bool:
         """Whether this node keeps the weighted sum of its neighbours' public copies in place of each."""
-        return isinstance(self._theirs, Sums)
+        return isinstance(self._neighbor_copies, Sums)
 
     def rebuild_sum(self, copies: Mapping[int, Packet]) -> None:
-        """Computes that sum again from the whole public ``copies`` of all neighbours, by id."""
-        if not isinstance(self._theirs, Sums):
+        """Computes the weighted sum anew from the whole public ``copies`` of all neighbours, by id."""
+        if not isinstance(self._neighbor_copies, Sums):
             raise ValueError("gossip: memory='copies' keeps no sum; write to received_from(peer) instead")
         packets = {self.ids.index(peer): packet for peer, packet in copies.items()}
         packets[self.position] = encode(self.reference, Uncompressed())
-        self._theirs.add(packets, rebuild=True)
+        self._neighbor_copies.add(packets, rebuild=True)
 
     def keep_packet(self, spare: Packet | None = None) -> Packet:
         """Returns the packet of `encode` on a fixed graph, and leaves it intact so that it can be resent.
@@ -298,14 +344,14 @@ class GossipNode(NodeBase):
             raise ValueError(
                 f"gossip: on {self.topology} every peer has its own packet; copy those of encode"
             )
-        packet = self._check_sent()[self.position]
+        packet = self._require_sent_packets()[self.position]
         self._packets = {} if spare is None else {self.position: spare}
         return packet
 
     @property
     def peers(self) -> tuple[int, ...]:
         """The ids of the nodes to exchange packets with in this round."""
-        return tuple(self.ids[neighbor] for neighbor in self._neighbors())
+        return tuple(self.ids[neighbor] for neighbor in self._get_neighbors())
 
     def encode(self) -> dict[int, Packet]:
         """Returns the packet for each peer (its id) and adds its values to the public copy, in place.
@@ -315,14 +361,31 @@ class GossipNode(NodeBase):
         """
         self._check_unsent()
         if self.options.order == "overlap" and self.round > 0:
-            self._mix(self.round - 1)
-        neighbors = self._neighbors()
-        self._sent = {key: self._encode_copy(key) for key in self._copy_keys(neighbors)}
-        return {self.ids[neighbor]: self._sent[self._copy_key(neighbor)] for neighbor in neighbors}
+            self._mix(self.round - 1)  # this order postpones the mix of a round to the start of the next
+        neighbors = self._get_neighbors()
+        self._sent = {key: self._encode_copy(key) for key in self._get_copy_keys(neighbors)}
+        return {self.ids[neighbor]: self._sent[self._get_copy_key(neighbor)] for neighbor in neighbors}
 
     def receive(self, packets: Mapping[int, Packet]) -> None:
         """Decodes the packets of all `peers`, by id, and moves theta, in place. Ends the round."""
-        sent = self._check_sent()
+        sent_packets = self._require_sent_packets()
+        self._check_packets(packets)
+        neighbor_packets = {neighbor: packets[self.ids[neighbor]] for neighbor in self._get_neighbors()}
+        if isinstance(self._neighbor_copies, Sums):
+            self._neighbor_copies.add({**sent_packets, **neighbor_packets}, rebuild=self._is_rebuild_round())
+        else:
+            self._neighbor_copies.add(neighbor_packets)
+        self._sent = None
+        if self.options.order == "fresh":
+            self._mix(self.round)
+        self.round += 1
+
+    # The names of version 0.1.
+    out = encode
+    in_ = receive
+
+    def _check_packets(self, packets: Mapping[int, Packet]) -> None:
+        """Raises ValueError unless there is exactly one packet per peer, of the size of theta."""
         if set(packets) != set(self.peers):
             raise ValueError(
                 f"gossip: expected packets from nodes {list(self.peers)} in round {self.round}, "
@@ -333,17 +396,6 @@ class GossipNode(NodeBase):
                 raise ValueError(
                     f"gossip: expected {self.theta.numel()} elements from node {peer}, got {packet.numel}"
                 )
-        arrived = {neighbor: packets[self.ids[neighbor]] for neighbor in self._neighbors()}
-        if isinstance(self._theirs, Sums):
-            self._theirs.add({**sent, **arrived}, rebuild=self._is_rebuild_round())
-        else:
-            self._theirs.add(arrived)
-        self._sent = None
-        if self.options.order == "fresh":
-            self._mix(self.round)
-        self.round += 1
-
-    out, in_ = encode, receive  # names of version 0.1
 
     def messages(self, kind: str = "gossip") -> list[Message]:
         """Returns the packets of `encode` as messages for an `Exchange`."""
@@ -369,55 +421,72 @@ class GossipNode(NodeBase):
             for peer in self.peers
         ]
 
-    def _chooses_sums(self) -> bool:
+    def _should_keep_sums(self) -> bool:
+        """Returns whether the option ``memory`` calls for a sum in place of a copy of each neighbour."""
         memory = self.options.memory
         if memory == "auto":
             # For the node with most neighbours: all nodes must choose the same, because all rebuild together.
             positions = range(self.topology.num_nodes)
-            copies = 1 + max(len(self.topology.distinct_neighbors(position)) for position in positions)
-            return self._fixed and 4 * self.theta.numel() * copies > _COPIES_NBYTES
+            max_degree = max(len(self.topology.distinct_neighbors(position)) for position in positions)
+            copies_nbytes = (1 + max_degree) * self.theta.nbytes
+            return self._fixed and copies_nbytes > _COPIES_NBYTES
         if memory == "sum" and not self._fixed:
             raise ValueError(f"gossip: sums need a fixed graph, {self.topology} changes; use memory='copies'")
         return memory == "sum"
 
-    def _neighbors(self) -> tuple[int, ...]:
+    def _get_neighbors(self) -> tuple[int, ...]:
+        """Returns the positions of this round's neighbours."""
         return self.topology.neighbors(self.position, self.round)
 
-    def _copy_key(self, neighbor: int) -> int:
+    def _get_copy_key(self, neighbor: int) -> int:
         """Returns the key of this node's public copy at the position ``neighbor``."""
         return self.position if self._fixed else neighbor
 
-    def _copy_keys(self, neighbors: Sequence[int]) -> Sequence[int]:
+    def _get_copy_keys(self, neighbors: Sequence[int]) -> Sequence[int]:
         """Returns the keys of this node's public copies at ``neighbors``, who share one on a fixed graph."""
         return (self.position,) if self._fixed else neighbors
 
     def _is_rebuild_round(self) -> bool:
-        every = self.options.rebuild_every
-        return isinstance(self._theirs, Sums) and every > 0 and self.round > 0 and self.round % every == 0
+        """Returns whether the nodes send their whole public copies in this round, to rebuild the sums."""
+        interval = self.options.rebuild_every
+        if not self.keeps_sums or interval == 0:
+            return False
+        return self.round > 0 and self.round % interval == 0
 
     def _encode_copy(self, key: int) -> Packet:
-        reference = self._own[key]
+        """Returns this round's packet for the public copy ``key``: its change, or all of it for a rebuild."""
+        reference = self._public_copies[key]
         if not self._is_rebuild_round():
-            return self._encode_change(key, reference, "" if self._fixed else f"/{self.ids[key]}")
-        # Send the public copy itself. Restarting the copies from theta would make sign diverge at its usual
-        # step size: the remaining difference is then sparse, and sign spreads it over the block.
+            seed_suffix = "" if self._fixed else f"/{self.ids[key]}"
+            return self._encode_change(key, reference, seed_suffix)
+        # Send the public copy itself. Restarting the copies from theta would make the codec "sign" diverge at
+        # its usual step size: the remaining difference is then sparse, and is spread over a whole block.
         self._probe(key, reference)
-        packet = encode(reference, Uncompressed(), seed=packet_seed(self.options, self.round, self.node))
+        packet = encode(
+            reference, Uncompressed(), seed=derive_packet_seed(self.options, self.round, self.node)
+        )
         packet.round = self.round
         packet.sender = self.node
         return packet
 
     def _mix(self, round_: int) -> None:
+        """Moves theta towards the public copies of the neighbours that this node has in ``round_``."""
         neighbors = self.topology.neighbors(self.position, round_)
-        with self._guarded(self._copy_keys(neighbors)):
-            if isinstance(self._theirs, Sums):
-                self._theirs.mix(self.theta, self.reference, self.step_size)
+        with self._guard_mix(self._get_copy_keys(neighbors)):
+            if isinstance(self._neighbor_copies, Sums):
+                self._neighbor_copies.mix(self.theta, self.reference, self.step_size)
             else:
-                sent_copies = {neighbor: self._own[self._copy_key(neighbor)] for neighbor in neighbors}
+                sent_copies = {
+                    neighbor: self._public_copies[self._get_copy_key(neighbor)] for neighbor in neighbors
+                }
                 row = self.topology.weights(round_)[self.position]
-                self._theirs.mix(self.theta, sent_copies, row, self.step_size)
+                self._neighbor_copies.mix(self.theta, sent_copies, row, self.step_size)
 
-    def _vectors(self) -> dict[str, torch.Tensor]:
-        sent = {f"sent.{self.ids[key]}": vector for key, vector in self._own.items()}
-        received = {f"received.{self.ids[key]}": vector for key, vector in self._theirs.vectors.items()}
-        return {**sent, **received}
+    def _get_state_vectors(self) -> dict[str, torch.Tensor]:
+        """Returns the public copies of this node and of its neighbours, under their names in a snapshot."""
+        vectors = {}
+        for key, vector in self._public_copies.items():
+            vectors[f"sent.{self.ids[key]}"] = vector
+        for key, vector in self._neighbor_copies.vectors.items():
+            vectors[f"received.{self.ids[key]}"] = vector
+        return vectors

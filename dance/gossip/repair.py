@@ -1,15 +1,21 @@
-"""Repairs the public copies of gossip after the group has changed.
+"""Repairs the public copies of gossip after nodes were lost or have joined.
+
+A node's weights are the vector theta. Its neighbours keep a public copy of it, to which they add one packet
+per round. On a fixed graph (``period == 1``) all get the same packets; on a sequence of graphs every edge has
+its own. A node may keep the weighted sum of its neighbours' copies in place of each.
 
 Both ends of an edge count its packets. Packets that one end has missed are resent if their sender has kept
-them; otherwise the whole public copy is. So an interrupted round loses nothing.
+them; otherwise the whole public copy is. So an interrupted round loses nothing. A newcomer is a node without
+the current model, and its donor is the node whose theta it copies. The `Roster` lists the nodes of the new
+group, with the `GossipStatus` that each has reported.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Mapping, Sequence
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
-from typing import Any
+from typing import TypedDict
 
 import torch
 
@@ -25,33 +31,67 @@ KEPT_PACKETS = 2  # a node is ahead of its neighbours by one round at most, and 
 _KIND = "copy"
 
 
+class _CountersJson(TypedDict):
+    """`EdgeCounters` as they travel. JSON has only strings as keys."""
+
+    round: int
+    halvings: int
+    sums: bool
+    sent: dict[str, int]
+    held: dict[str, int]
+
+
+class GossipStatus(TypedDict):
+    """The message that a node sends to all others when a new group forms."""
+
+    round: int
+    facts: _CountersJson
+    loaded: bool  # whether it has loaded a checkpoint since the last group formed
+
+
 @dataclass(frozen=True, kw_only=True)
 class EdgeCounters:
-    """The state that a node reports to the others after the group has changed.
+    """The progress of a node, and its counts of packets. An edge without copies has no counts.
 
-    It counts packets by neighbour: ``sent``, those that the neighbour's copy of this node should include;
-    ``held``, those that this node's copy of the neighbour includes. An edge without copies has no entry.
+    Attributes:
+        round: The number of rounds that it has completed.
+        halvings: How often its step size was halved.
+        keeps_sums: Whether it keeps a sum in place of copies.
+        sent_counts: By neighbour, the packets that the neighbour's copy of this node should include.
+        received_counts: By neighbour, the packets that this node's copy of the neighbour includes.
     """
 
     round: int = 0
     halvings: int = 0
-    sums: bool  # whether it keeps a sum in place of copies
-    sent: dict[int, int] = field(default_factory=dict)
-    held: dict[int, int] = field(default_factory=dict)
+    keeps_sums: bool
+    sent_counts: dict[int, int] = field(default_factory=dict)
+    received_counts: dict[int, int] = field(default_factory=dict)
+
+    def to_json(self) -> _CountersJson:
+        """Returns the counters in the form in which they travel."""
+        return {
+            "round": self.round,
+            "halvings": self.halvings,
+            "sums": self.keeps_sums,
+            "sent": {str(peer): count for peer, count in self.sent_counts.items()},
+            "held": {str(peer): count for peer, count in self.received_counts.items()},
+        }
 
     @classmethod
-    def from_json(cls, values: Mapping[str, Any]) -> EdgeCounters:
-        """Inverts `asdict` after JSON has turned the integer keys into strings."""
-        sent = {int(peer): int(count) for peer, count in values["sent"].items()}
-        held = {int(peer): int(count) for peer, count in values["held"].items()}
+    def from_json(cls, message: _CountersJson) -> EdgeCounters:
+        """Inverts `to_json`."""
         return cls(
-            round=values["round"], halvings=values["halvings"], sums=values["sums"], sent=sent, held=held
+            round=message["round"],
+            halvings=message["halvings"],
+            keeps_sums=message["sums"],
+            sent_counts={int(peer): int(count) for peer, count in message["sent"].items()},
+            received_counts={int(peer): int(count) for peer, count in message["held"].items()},
         )
 
 
 @dataclass(frozen=True, kw_only=True)
 class _Resend:
-    """What ``source`` sends to repair the copy that ``target`` holds of ``owner``."""
+    """A transfer from ``source`` that repairs the copy that ``target`` holds of ``owner``."""
 
     owner: int
     source: int
@@ -61,9 +101,9 @@ class _Resend:
 
 
 class Repair:
-    """Moves ``node`` into the group of ``roster``: deliver `messages` and `expected`, and call `resume`.
+    """Moves ``node`` into the group of ``roster``, whose nodes form ``graph``.
 
-    All nodes compute the same plan. ``graph`` is that of the roster's nodes.
+    All nodes compute the same plan. Each sends `make_messages`, receives `list_expected`, and calls `resume`.
     """
 
     def __init__(self, node: GossipNode, graph: Topology, roster: Roster) -> None:
@@ -74,20 +114,24 @@ class Repair:
         self._neighbors = {}
         for position, member in enumerate(roster.nodes):
             self._neighbors[member] = [roster.nodes[index] for index in graph.distinct_neighbors(position)]
-        self.counters = dict.fromkeys(roster.nodes, EdgeCounters(sums=node.keeps_sums))
+        self.counters = dict.fromkeys(roster.nodes, EdgeCounters(keeps_sums=node.keeps_sums))
         for member, status in roster.statuses.items():
             self.counters[member] = EdgeCounters.from_json(status["facts"])
         newcomers = self._find_newcomers(roster)
         for newcomer in newcomers:
-            self.counters[newcomer] = replace(self.counters[newcomer], sent={}, held={})
+            self.counters[newcomer] = replace(self.counters[newcomer], sent_counts={}, received_counts={})
         self.donors = self._choose_donors(newcomers)
         """For each node that lacks the model, the node whose model it copies."""
-        resends = [resend for resend in self._plan_resends() if resend.source != resend.target]
-        self._outgoing = [resend for resend in resends if resend.source == self._id]
-        self._incoming: list[_Resend] = []  # one entry per packet
-        for resend in resends:
-            if resend.target == self._id:
-                self._incoming += [resend] * max(1, resend.missed_packets)
+        self._outgoing_resends: list[_Resend] = []
+        self._incoming_resends: list[_Resend] = []  # one entry per packet
+        for resend in self._plan_resends():
+            if resend.source == resend.target:  # a donor has the theta of its newcomer already
+                continue
+            if resend.source == self._id:
+                self._outgoing_resends.append(resend)
+            elif resend.target == self._id:
+                num_packets = max(1, resend.missed_packets)  # a whole copy is one packet
+                self._incoming_resends.extend([resend] * num_packets)
 
     def _find_newcomers(self, roster: Roster) -> list[int]:
         """Returns the nodes that have joined, or that lack a checkpoint while another has loaded one."""
@@ -96,7 +140,11 @@ class Repair:
         return [node for node in roster.nodes if node in roster.joined or self.counters[node].round == 0]
 
     def _choose_donors(self, newcomers: Sequence[int]) -> dict[int, int]:
-        """Prefers a neighbour. If all nodes are new, the most advanced one has the model."""
+        """Returns the donor of each newcomer: a neighbour that has the model, or else the first node that
+        has.
+
+        If all nodes are new, the most advanced one has the model; among equals, the one with the lowest id.
+        """
         holders = [node for node in self._nodes if node not in newcomers]
         if not holders:
             holders = [max(newcomers, key=lambda node: (self.counters[node].round, -node))]
@@ -104,35 +152,44 @@ class Repair:
         for newcomer in newcomers:
             if newcomer not in holders:
                 nearby_holders = [peer for peer in self._neighbors[newcomer] if peer in holders]
-                donors[newcomer] = (nearby_holders or holders)[0]
+                donors[newcomer] = nearby_holders[0] if nearby_holders else holders[0]
         return donors
 
     def _plan_resends(self) -> list[_Resend]:
         """Returns the transfers of all nodes. A newcomer, and each copy of it, starts from its donor."""
-        uses_sums = any(counters.sums for counters in self.counters.values())
-        kept_packets = KEPT_PACKETS if self._graph.period == 1 else 0
+        uses_sums = any(counters.keeps_sums for counters in self.counters.values())
         resends = [_Resend(owner=node, source=donor, target=node) for node, donor in self.donors.items()]
         for target, neighbors in self._neighbors.items():
             for owner in neighbors:
-                sent = self.counters[owner].sent.get(target)
-                held = self.counters[target].held.get(owner)
-                if uses_sums or sent is None or held is None or sent - held > kept_packets:
-                    resends.append(_Resend(owner=owner, source=self.donors.get(owner, owner), target=target))
-                elif sent > held:
+                num_missed = self._count_missed_packets(owner, target)
+                if uses_sums or num_missed is None:  # the whole copy is needed
+                    source = self.donors.get(owner, owner)
+                    resends.append(_Resend(owner=owner, source=source, target=target))
+                elif num_missed > 0:
                     resends.append(
-                        _Resend(owner=owner, source=owner, target=target, missed_packets=sent - held)
+                        _Resend(owner=owner, source=owner, target=target, missed_packets=num_missed)
                     )
         return resends
 
-    def messages(self, recent_packets: Sequence[Packet]) -> list[Message]:
-        """Returns what this node sends, given the last packets that it has encoded."""
+    def _count_missed_packets(self, owner: int, target: int) -> int | None:
+        """Returns how many packets of ``owner`` the ``target`` lacks, or None if they cannot be resent."""
+        num_sent = self.counters[owner].sent_counts.get(target)
+        num_received = self.counters[target].received_counts.get(owner)
+        if num_sent is None or num_received is None:  # the edge is new
+            return None
+        num_missed = num_sent - num_received
+        num_kept = KEPT_PACKETS if self._graph.period == 1 else 0
+        return num_missed if num_missed <= num_kept else None
+
+    def make_messages(self, recent_packets: Sequence[Packet]) -> list[Message]:
+        """Returns the messages that this node sends, given the last packets that it has encoded."""
         outbox = []
-        for resend in self._outgoing:
+        for resend in self._outgoing_resends:
             if resend.missed_packets:
                 packets = recent_packets[-resend.missed_packets :]
             elif resend.owner == self._id:
                 packets = [encode(self._find_sent_copy(resend.target), Uncompressed())]
-            else:
+            else:  # this node is the owner's donor
                 packets = [encode(self._old_node.theta, Uncompressed())]
             outbox += [
                 Message(source=self._id, target=resend.target, kind=_KIND, packet=packet)
@@ -140,12 +197,16 @@ class Repair:
             ]
         return outbox
 
-    def expected(self) -> list[Expected]:
+    def list_expected(self) -> list[Expected]:
+        """Returns a description of each message that this node receives.
+
+        Resent packets may have any codec.
+        """
         theta = self._old_node.theta
-        expected = []
-        for resend in self._incoming:
+        expected_messages = []
+        for resend in self._incoming_resends:
             codec = None if resend.missed_packets else Uncompressed()
-            expected.append(
+            expected_messages.append(
                 Expected(
                     source=resend.source,
                     target=self._id,
@@ -155,18 +216,19 @@ class Repair:
                     device=theta.device,
                 )
             )
-        return expected
+        return expected_messages
 
     def resume(self, inbox: Sequence[Message]) -> GossipNode:
         """Returns the node that continues on the new graph. The old one must not be used afterwards."""
         whole_copies: dict[int, Packet] = {}
         missed_packets: dict[int, list[Packet]] = defaultdict(list)
-        for resend, message in zip(self._incoming, inbox, strict=True):
+        for resend, message in zip(self._incoming_resends, inbox, strict=True):
             if resend.missed_packets:
                 missed_packets[resend.owner].append(message.packet)
             else:
                 whole_copies[resend.owner] = message.packet
-        node = self._make_node(whole_copies.pop(self._id, None))
+        donated_model = whole_copies.pop(self._id, None)
+        node = self._make_node(donated_model)
         neighbors = self._neighbors[self._id]
         # No copy arrives of a newcomer that starts from this node's theta.
         if node.keeps_sums:
@@ -209,6 +271,12 @@ class Repair:
             return node.sent_to(peer)
         return node.theta
 
+    def _is_ahead(self, peer: int) -> bool:
+        """Returns whether ``peer`` has completed more rounds on their common edge than this node."""
+        peer_count = self.counters[peer].received_counts[self._id]
+        local_count = self.counters[self._id].received_counts[peer]
+        return peer_count > local_count
+
     def _catch_up(self, peer: int, peer_copy: torch.Tensor, packets: Sequence[Packet]) -> None:
         """Adds the missed ``packets`` of ``peer`` to its copy.
 
@@ -218,8 +286,7 @@ class Repair:
         node = self._old_node
         for index, packet in enumerate(packets):
             decode(packet, out=peer_copy, add=True)
-            peer_is_ahead = self.counters[peer].held[self._id] > self.counters[self._id].held[peer]
-            if index == 0 and peer_is_ahead:
+            if index == 0 and self._is_ahead(peer):  # the first packet is that of the interrupted round
                 weight = node.topology.weights()[node.position, node.ids.index(peer)]
                 mix(node.theta, peer_copy, node.reference, node.step_size * float(weight))
 

@@ -1,4 +1,10 @@
-"""The step size of gossip: options, defaults by codec and graph, and the guard that asks to halve it."""
+"""The step size of gossip: options, defaults by codec and graph, and the guard that asks to halve it.
+
+In each round of gossip a node sends a compressed packet that brings its public copy, which is all that its
+neighbours know of it, closer to its weights theta. It then mixes: it moves theta towards their public copies,
+scaled by the step size and the graph's weights w_ij. A codec's contraction bounds the share of the squared
+norm that one packet conveys. The smaller it is, the more the copies lag, and the smaller the step must be.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +13,7 @@ from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import pairwise
-from typing import Any
+from typing import Any, TypedDict, cast
 
 import numpy as np
 import torch
@@ -23,21 +29,21 @@ _ORDERS = ("fresh", "overlap")
 _MEMORIES = ("auto", "copies", "sum")
 
 # Known to work on a ring of 8 with weights 1/3 (d = 2000 and the authors' code); top-k in between by ratio.
-_RING_OF_8 = {"none": 1.0, "fp16": 0.9, "bf16": 0.9, "int8": 0.9, "sign": 0.5}
-_PER_CONTRACTION = 3.0  # top-k: 0.3 at 10 %, 0.03 at 1 %; a codec without an entry as top-k
-_CAP = 0.9
-_HUB = {"sign": 0.95}  # through a hub, for codecs that are coarser than _FINE
-_RING_PULL = 2.0 / 3.0  # 1 - w_ii on that ring
-_FINE = 0.7  # codecs of at least this contraction are stable at their step size on any graph
+_RING_STEP_SIZES = {"none": 1.0, "fp16": 0.9, "bf16": 0.9, "int8": 0.9, "sign": 0.5}
+_STEP_PER_CONTRACTION = 3.0  # top-k: 0.3 at 10 %, 0.03 at 1 %; a codec without an entry as top-k
+_MAX_DERIVED_STEP = 0.9
+_HUB_STEP_SIZES = {"sign": 0.95}  # through a hub, for codecs that are below _FINE_CONTRACTION
+_RING_NEIGHBOR_WEIGHT = 2.0 / 3.0  # 1 - w_ii on that ring
+_FINE_CONTRACTION = 0.7  # codecs of at least this contraction are stable at their step size on any graph
 
-_ROUNDS = 3  # in which the distance must have grown
-_LAG = 32  # a round is compared with those that are at least this much older
-_HISTORY = 64
-_GROWTH = 1.25
-_FLOOR = 1e-5  # relative to the norm of theta: smaller distances are float32 rounding
-_DOMINANCE = 2.0  # of the gossip update over the node's own updates
-_STRETCHES = 16  # contiguous runs of a sample: strided elements would load nearly all cache lines
-_STRETCH = 1 << 10
+_GROWTH_ROUNDS = 3  # in which the distance must have grown
+_LAG_ROUNDS = 32  # a round is compared with those that are at least this much older
+_HISTORY_ROUNDS = 64
+_GROWTH_FACTOR = 1.25
+_NOISE_FLOOR = 1e-5  # relative to the norm of theta: smaller distances are float32 rounding
+_DOMINANCE_FACTOR = 2.0  # of the gossip update over the node's own updates
+_SAMPLE_RUNS = 16  # contiguous runs of a sample: strided elements would load nearly all cache lines
+_RUN_LENGTH = 1 << 10
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -86,7 +92,8 @@ class GossipOptions:
             raise ValueError(f"gossip: expected rebuild_every of at least 0, got {self.rebuild_every}")
         if self.outlier is not None and not self.outlier > 1.0:
             raise ValueError(f"gossip: expected an outlier above 1 or None, got {self.outlier}")
-        if self.step_size != "auto" and (isinstance(self.step_size, str) or not 0.0 < self.step_size <= 1.0):
+        is_in_range = not isinstance(self.step_size, str) and 0.0 < self.step_size <= 1.0
+        if self.step_size != "auto" and not is_in_range:
             raise ValueError(f"gossip: expected a step size in (0, 1] or 'auto', got {self.step_size!r}")
 
 
@@ -121,18 +128,25 @@ def default_step_size(codec: Like, topology: Topology | None = None) -> float:
         raise ValueError(
             f"{topology}: its nodes never agree (spectral gap 0); connect them or lengthen the sequence"
         )
-    ring_step = _RING_OF_8.get(codec.name, min(_CAP, _PER_CONTRACTION * contraction))
-    if contraction >= _FINE:
+    derived_step = min(_MAX_DERIVED_STEP, _STEP_PER_CONTRACTION * contraction)
+    ring_step = _RING_STEP_SIZES.get(codec.name, derived_step)
+    if contraction >= _FINE_CONTRACTION:
         return ring_step
     if topology is None:
-        return _HUB.get(codec.name, ring_step * _RING_PULL**2)
-    pull = 0.0  # the largest total weight of a node's neighbours
-    for step in range(topology.period):
-        self_weights = np.diag(topology.weights(step))
-        pull = max(pull, float(1.0 - self_weights.min()))
-    if pull <= _RING_PULL:
+        return _HUB_STEP_SIZES.get(codec.name, ring_step * _RING_NEIGHBOR_WEIGHT**2)
+    neighbor_weight = _find_max_neighbor_weight(topology)
+    if neighbor_weight <= _RING_NEIGHBOR_WEIGHT:
         return ring_step
-    return ring_step * (_RING_PULL / pull) ** 2
+    return ring_step * (_RING_NEIGHBOR_WEIGHT / neighbor_weight) ** 2
+
+
+def _find_max_neighbor_weight(topology: Topology) -> float:
+    """Returns the largest total weight, 1 - w_ii, that any node gives its neighbours in any round."""
+    max_weight = 0.0
+    for round_index in range(topology.period):
+        self_weights = np.diag(topology.weights(round_index))
+        max_weight = max(max_weight, float(1.0 - self_weights.min()))
+    return max_weight
 
 
 def theory_step_size(codec: Like, topology: Topology) -> float:
@@ -162,6 +176,14 @@ def theory_step_size(codec: Like, topology: Topology) -> float:
     return delta**2 * contraction / divisor
 
 
+class _GuardState(TypedDict, total=False):
+    """The saved state of a `DivergenceGuard`."""
+
+    rows: list[list[float]]  # per round: the distance, the gossip update and the node's own update
+    distance: float | None
+    last: torch.Tensor  # the sample after the last mix; missing before the first
+
+
 class DivergenceGuard:
     """Detects a step size that is too large: the distance of theta to its public copy keeps growing.
 
@@ -176,7 +198,7 @@ class DivergenceGuard:
 
     def __init__(self) -> None:
         # Per round: distance to the public copy, move by gossip, move by the node's own updates.
-        self._rows: deque[tuple[float, float, float]] = deque(maxlen=_HISTORY)
+        self._rows: deque[tuple[float, float, float]] = deque(maxlen=_HISTORY_ROUNDS)
         self._distance: torch.Tensor | float | None = None  # of this round; `mixed` reads it from a GPU
         self._last: torch.Tensor | None = None  # the sample after the last mix
 
@@ -187,7 +209,7 @@ class DivergenceGuard:
 
     def probe(self, theta: torch.Tensor, reference: torch.Tensor) -> None:
         """Measures the distance of this round, after the node's own update and before the encode."""
-        self._distance = _norm(_view_sample(theta) - _view_sample(reference))
+        self._distance = _compute_norm(_view_sample(theta) - _view_sample(reference))
 
     def mixed(self, before: torch.Tensor, theta: torch.Tensor) -> bool:
         """Measures the move from the sample ``before`` the mix; returns whether the step is too large.
@@ -195,22 +217,25 @@ class DivergenceGuard:
         The node's own update is the change of theta between the last mix and ``before``, also with order
         "overlap".
         """
-        previous = self._last
+        previous_sample = self._last
         self._last = self.sample(theta)
         if self._distance is None:
             return False
-        own_update = torch.zeros_like(before) if previous is None else before - previous.to(before.device)
+        if previous_sample is None:
+            local_update = torch.zeros_like(before)
+        else:
+            local_update = before - previous_sample.to(before.device)
         norms = [
             torch.as_tensor(self._distance, dtype=torch.float64, device=theta.device),
-            _norm(self._last - before),
-            _norm(own_update),
-            _norm(self._last),
+            _compute_norm(self._last - before),
+            _compute_norm(local_update),
+            _compute_norm(self._last),
         ]
-        distance, move, update, magnitude = read_scalars(norms)
+        distance, gossip_norm, local_norm, theta_norm = read_scalars(norms)  # waits once for a GPU
         self._distance = None
-        if math.isfinite(distance + move + update):
-            self._rows.append((distance, move, update))
-        if not self._diverges(floor=_FLOOR * magnitude):
+        if math.isfinite(distance + gossip_norm + local_norm):
+            self._rows.append((distance, gossip_norm, local_norm))
+        if not self._diverges(floor=_NOISE_FLOOR * theta_norm):
             return False
         self.reset()
         return True
@@ -221,42 +246,63 @@ class DivergenceGuard:
         self._distance = None
 
     def _diverges(self, floor: float) -> bool:
-        if len(self._rows) <= _LAG + _ROUNDS:
+        """Returns whether the history meets all conditions in the docstring of the class.
+
+        Distances up to ``floor`` are rounding noise.
+        """
+        if len(self._rows) <= _LAG_ROUNDS + _GROWTH_ROUNDS:
             return False
-        distances, moves, updates = zip(*self._rows, strict=True)
+        distances = [distance for distance, _, _ in self._rows]
+        gossip_norms = [gossip_norm for _, gossip_norm, _ in self._rows]
+        local_norms = [local_norm for _, _, local_norm in self._rows]
+        recent_distances = distances[-(_GROWTH_ROUNDS + 1) :]
+        keeps_growing = all(
+            new_distance > old_distance for old_distance, new_distance in pairwise(recent_distances)
+        )
+        if not keeps_growing:
+            return False
+        distance = distances[-1]
+        gossip_norm = gossip_norms[-1]
+        max_old_distance = max(distances[:-_LAG_ROUNDS])
+        max_old_gossip_norm = max(gossip_norms[:-_LAG_ROUNDS])
+        max_recent_local_norm = max(local_norms[-_GROWTH_ROUNDS:])
         return (
-            all(later > earlier for earlier, later in pairwise(distances[-_ROUNDS - 1 :]))
-            and distances[-1] > floor
-            and distances[-1] > _GROWTH * max(distances[:-_LAG])
-            and moves[-1] > _GROWTH * max(moves[:-_LAG])
-            and moves[-1] > _DOMINANCE * max(updates[-_ROUNDS:])
+            distance > floor
+            and distance > _GROWTH_FACTOR * max_old_distance
+            and gossip_norm > _GROWTH_FACTOR * max_old_gossip_norm
+            and gossip_norm > _DOMINANCE_FACTOR * max_recent_local_norm
         )
 
     def state_dict(self) -> dict[str, Any]:
         """Returns the history, the distance of this round and, if there is one, the last sample."""
         distance = None if self._distance is None else float(self._distance)
-        state: dict[str, Any] = {"rows": [list(row) for row in self._rows], "distance": distance}
+        state: _GuardState = {"rows": [list(row) for row in self._rows], "distance": distance}
         if self._last is not None:
             state["last"] = self._last.clone()
-        return state
+        return dict(state)
 
     def load_state_dict(self, state: Mapping[str, Any]) -> None:
+        """Replaces the history by that of a `state_dict`."""
+        guard_state = cast(_GuardState, state)
         self.reset()
-        for distance, move, update in state["rows"]:
-            self._rows.append((float(distance), float(move), float(update)))
-        self._distance = None if state["distance"] is None else float(state["distance"])
-        last = state.get("last")
-        self._last = None if last is None else last.to("cpu", copy=True)
+        for distance, gossip_norm, local_norm in guard_state["rows"]:
+            self._rows.append((float(distance), float(gossip_norm), float(local_norm)))
+        if guard_state["distance"] is not None:
+            self._distance = float(guard_state["distance"])
+        last_sample = guard_state.get("last")
+        self._last = None if last_sample is None else last_sample.to("cpu", copy=True)
 
 
 def _view_sample(theta: torch.Tensor) -> torch.Tensor:
     """Returns a view of evenly spaced runs of ``theta``, or all of a short one."""
-    stride = theta.numel() // _STRETCHES
-    if stride <= _STRETCH:
+    stride = theta.numel() // _SAMPLE_RUNS
+    if stride <= _RUN_LENGTH:
         return theta
-    return theta[: _STRETCHES * stride].view(_STRETCHES, stride)[:, :_STRETCH]
+    segments = theta[: _SAMPLE_RUNS * stride].view(_SAMPLE_RUNS, stride)
+    return segments[:, :_RUN_LENGTH]
 
 
-def _norm(vector: torch.Tensor) -> torch.Tensor:
+def _compute_norm(vector: torch.Tensor) -> torch.Tensor:
+    """Returns the Euclidean norm as a float64 scalar on the device of ``vector``."""
     norm: torch.Tensor = torch.linalg.vector_norm(vector.detach(), dtype=torch.float64)
     return norm

@@ -1,10 +1,15 @@
-"""The flat vectors of gossip: checks, encoding, and two ways to store the neighbours' public copies."""
+"""The flat vectors of gossip: checks, encoding, and two ways to store the neighbours' public copies.
+
+In gossip every node of a graph moves its weights, the vector theta, towards those of its neighbours. They
+know only its public copy theta_hat (the ``reference``), to which it adds one compressed packet per round. To
+mix is to move theta; ``mix(x, a, b, s)`` computes ``x += s * (a - b)``. A position is an index in the graph,
+and w_ij is the weight of the edge between positions i and j.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any
 
 import numpy as np
 import torch
@@ -20,15 +25,16 @@ from dance.topology import Matrix
 
 _CPU_CHUNK = 1 << 16  # elements mixed at a time, so that they stay in cache
 _GPU_CHUNK = 1 << 23  # enough to hide the cost of a launch
+_FIXED_POINT_SCALE = 2.0**24  # float32 has 24 significant bits
 
 
-def _chunk_size(vector: torch.Tensor) -> int:
+def _get_chunk_size(vector: torch.Tensor) -> int:
     return _GPU_CHUNK if vector.is_cuda else _CPU_CHUNK
 
 
 def list_chunks(vector: torch.Tensor) -> list[slice]:
     """Returns the pieces in which to work through ``vector`` on its device."""
-    size = _chunk_size(vector)
+    size = _get_chunk_size(vector)
     return [slice(start, start + size) for start in range(0, len(vector), size)]
 
 
@@ -47,6 +53,7 @@ class Copies:
         self.vectors = {position: start.clone() for position in positions}
 
     def add(self, packets: Mapping[int, Packet]) -> None:
+        """Adds each neighbour's packet to its copy; ``packets`` is by position."""
         for position, packet in packets.items():
             add_packet(self.vectors[position], packet)
 
@@ -58,13 +65,15 @@ class Copies:
         ``sent_copies`` holds this node's copy at each neighbour j, and ``row`` the weights w_ij. The sum
         comes first: theta is rounded once per round.
         """
-        force_buffer, zeros = theta.new_zeros(2, min(len(theta), _chunk_size(theta)))
+        chunk_size = min(len(theta), _get_chunk_size(theta))
+        update_buffer, zeros = theta.new_zeros(2, chunk_size)  # one allocation for both
         for chunk in list_chunks(theta):
-            weights = theta[chunk]
-            force = force_buffer[: len(weights)].zero_()
+            theta_chunk = theta[chunk]
+            numel = len(theta_chunk)
+            update = update_buffer[:numel].zero_()
             for neighbor, sent_copy in sent_copies.items():
-                mix(force, self.vectors[neighbor][chunk], sent_copy[chunk], float(row[neighbor]))
-            mix(weights, force, zeros[: len(weights)], step_size)
+                mix(update, self.vectors[neighbor][chunk], sent_copy[chunk], float(row[neighbor]))
+            mix(theta_chunk, update, zeros[:numel], step_size)
 
 
 class Sums:
@@ -77,7 +86,7 @@ class Sums:
     def __init__(self, start: torch.Tensor, position: int, row: Matrix) -> None:
         self.vectors = {position: start.clone()}
         self._sum = self.vectors[position]
-        self._row = _fixed_point(row, position)
+        self._row = _round_to_fixed_point(row, position)
 
     def add(self, packets: Mapping[int, Packet], *, rebuild: bool) -> None:
         """Adds the packets of the neighbours and the node itself; for a ``rebuild`` they are whole copies."""
@@ -87,21 +96,25 @@ class Sums:
             add_packet(self._sum, packet, weight=float(self._row[position]))
 
     def mix(self, theta: torch.Tensor, reference: torch.Tensor, step_size: float) -> None:
+        """Adds step_size (s - theta_hat) to ``theta``, in place; ``reference`` is this node's theta_hat."""
         mix(theta, self._sum, reference, step_size)
 
 
-def _fixed_point(row: Matrix, position: int) -> Matrix:
+def _round_to_fixed_point(row: Matrix, position: int) -> Matrix:
     """Returns the weights as multiples of 2^-24, which float32 holds exactly, with a sum of 1.
 
     1/3 in float32 is 3e-8 too large: three of them would make theta grow by that in every round.
+
+    The node's own weight, at ``position``, takes up the rounding of the others.
     """
-    weights = np.round(row * 2.0**24) / 2.0**24
+    weights = np.round(row * _FIXED_POINT_SCALE) / _FIXED_POINT_SCALE
     weights[position] = 0.0
     weights[position] = 1.0 - weights.sum()
     return weights
 
 
-def packet_seed(options: GossipOptions, round_: int, sender: int, suffix: str = "") -> int:
+def derive_packet_seed(options: GossipOptions, round_: int, sender: int, suffix: str = "") -> int:
+    """Returns the seed for the stochastic rounding of a packet; ``suffix`` separates those of one round."""
     return derive_seed(options.run_seed, round_, sender, options.key + suffix, "gossip")
 
 
@@ -121,29 +134,24 @@ def encode_change(
     The packet reuses the memory of ``out`` if it fits. ``suffix`` separates the seeds of several packets of
     one sender and round.
     """
-    fits = out is not None and out.codec == codec and out.shape == tuple(x.shape)
-    seed = packet_seed(options, round_, sender, suffix)
-    packet = encode_difference(
-        x, reference, codec, seed=seed, nonfinite=options.nonfinite, out=out if fits else None
-    )
+    if out is not None and (out.codec != codec or out.shape != tuple(x.shape)):
+        out = None
+    seed = derive_packet_seed(options, round_, sender, suffix)
+    packet = encode_difference(x, reference, codec, seed=seed, nonfinite=options.nonfinite, out=out)
     packet.round = round_
     packet.sender = sender
     return packet
 
 
-def start_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:
+def choose_initial_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> torch.Tensor:
     """Checks both vectors and returns the public copy to start from: ``reference``, or else ``theta``."""
     reference = theta if reference is None else reference
-    for vector in (theta, reference):
-        if vector.dtype != torch.float32 or vector.dim() != 1 or not vector.is_contiguous():
-            got = f"{vector.dtype} of shape {tuple(vector.shape)}"
-            raise ValueError(f"gossip: expected one flat contiguous float32 tensor, got {got}")
-        if vector.device.type not in ("cpu", "cuda"):
-            raise ValueError(
-                f"gossip: expected a tensor on CUDA or on the CPU, got one on {vector.device}; move it first"
-            )
-    if theta.is_cuda and (problem := find_kernel_problem(theta.device)):
-        raise ValueError(f"gossip: cannot encode on {theta.device} ({problem}); move theta to the CPU")
+    _check_vector(theta)
+    _check_vector(reference)
+    if theta.is_cuda:
+        problem = find_kernel_problem(theta.device)
+        if problem:
+            raise ValueError(f"gossip: cannot encode on {theta.device} ({problem}); move theta to the CPU")
     if reference.shape != theta.shape:
         raise ValueError(
             f"gossip: expected a reference like theta {tuple(theta.shape)}, got {tuple(reference.shape)}"
@@ -151,18 +159,31 @@ def start_copy(theta: torch.Tensor, reference: torch.Tensor | None = None) -> to
     return reference.detach().to(theta.device)
 
 
-def check_finite(theta: torch.Tensor, node: int, nonfinite: str) -> None:
-    """Raises NonFiniteError before anything is encoded, unless ``nonfinite`` is "zero".
+def _check_vector(vector: torch.Tensor) -> None:
+    """Raises ValueError unless the kernels can work on ``vector`` in place."""
+    if vector.dtype != torch.float32 or vector.dim() != 1 or not vector.is_contiguous():
+        description = f"{vector.dtype} of shape {tuple(vector.shape)}"
+        raise ValueError(f"gossip: expected one flat contiguous float32 tensor, got {description}")
+    if vector.device.type not in ("cpu", "cuda"):
+        raise ValueError(
+            f"gossip: expected a tensor on CUDA or on the CPU, got one on {vector.device}; move it first"
+        )
 
-    An encode that raises has already changed the public copy, and no other node would receive the change.
+
+def check_finite(theta: torch.Tensor, node: int, nonfinite: str) -> None:
+    """Raises NonFiniteError if theta has NaN or infinity, unless ``nonfinite`` is "zero".
+
+    This must be checked first. An encode that raises has already changed the public copy, and no other node
+    would receive the change.
     """
     theta = theta.detach()
     if nonfinite != "raise" or theta.numel() == 0:
         return
-    low, high = read_scalars(torch.aminmax(theta))  # NaN if any is
-    if math.isfinite(low) and math.isfinite(high):
+    minimum, maximum = read_scalars(torch.aminmax(theta))  # both are NaN if any element is
+    if math.isfinite(minimum) and math.isfinite(maximum):
         return
-    index = int(torch.isfinite(theta).logical_not().nonzero()[0])
+    nonfinite_indices = torch.nonzero(~theta.isfinite())
+    index = int(nonfinite_indices[0])
     raise NonFiniteError(
         f"gossip: element {index} of node {node} is {float(theta[index])}; nothing was sent: correct it and "
         "call again, or pass nonfinite='zero'",
@@ -170,7 +191,7 @@ def check_finite(theta: torch.Tensor, node: int, nonfinite: str) -> None:
     )
 
 
-def load_vectors(vectors: Mapping[str, torch.Tensor], state: Mapping[str, Any]) -> None:
+def load_vectors(vectors: Mapping[str, torch.Tensor], state: Mapping[str, torch.Tensor]) -> None:
     """Copies ``state`` into ``vectors``; raises ValueError if one is missing or has another shape."""
     for name, vector in vectors.items():
         if name not in state or state[name].shape != vector.shape:
