@@ -21,9 +21,9 @@ from markdown_it import MarkdownIt
 from dance.base.write_text import visible
 from dance.gan.compare import Finished, parse_methods, report
 from dance.gan.compare.command import print_table
-from dance.gan.compare.contents import Contents, contents_of
+from dance.gan.compare.contents import Contents, build_contents
 from dance.gan.compare.plan import plan
-from dance.gan.compare.running import RunBars
+from dance.gan.compare.progress import RunBars
 from dance.gan.config import RunConfig
 from dance.gan.output.progress import Progress
 
@@ -90,7 +90,7 @@ def contents(methods: Any) -> Contents:
             lines=lines,
         )
         runs.append(run)
-    return contents_of(runs, "dance compare 'a\nb ``` c'")
+    return build_contents(runs, "dance compare 'a\nb ``` c'")
 
 
 def test_distinct_labels_have_distinct_folders_on_any_system(methods: Any, tmp_path: Path) -> None:
@@ -150,7 +150,7 @@ def test_html_and_svg(contents: Contents, tmp_path: Path) -> None:
 
 def test_markdown(contents: Contents, tmp_path: Path) -> None:
     parser = MarkdownIt("commonmark").enable(["table", "strikethrough"])
-    tokens = parser.parse(report.markdown_of(contents, tmp_path))
+    tokens = parser.parse(report.render_markdown(contents, tmp_path))
     rows: list[list[str]] = []
     for before, token in itertools.pairwise(tokens):
         if before.type == "tr_open":
@@ -170,7 +170,7 @@ def test_markdown(contents: Contents, tmp_path: Path) -> None:
 
 def test_markdown_escapes_a_label_in_the_note(contents: Contents, tmp_path: Path) -> None:
     run = replace(contents.runs[0], label="<b>x</b>", summary={"collapsed": "all alike"})
-    page = MarkdownIt("commonmark").render(report.markdown_of(contents_of([run], ""), tmp_path))
+    page = MarkdownIt("commonmark").render(report.render_markdown(build_contents([run], ""), tmp_path))
     assert "&lt;b&gt;x&lt;/b&gt;: all alike" in page
 
 
@@ -189,8 +189,8 @@ def test_tables_and_bars_in_a_terminal(
     runs = plan(methods, (0,), RunConfig(simulate=True), Path("x"))
     with RunBars(runs, 1) as bars:
         for run in runs:
-            bars.begun(run)
-            bars.ended(run, 0)
+            bars.begin(run)
+            bars.end(run, 0)
     with Progress(5, title=NAMES[3]) as progress:
         progress.update(1, codecs={"gossip": "[red]"})
         progress.line(":smile: [red]")

@@ -31,14 +31,23 @@ from dance import cli
 from dance.base import charts
 from dance.data import load
 from dance.gan.compare import Finished, execute, parse_methods, read_run
-from dance.gan.compare.command import CompareConfig, labelled, planned_of
-from dance.gan.compare.contents import contents_of
-from dance.gan.compare.curves import MEGABYTES, ROUNDS, WALL, at_most, curves_of, marks_of, points
+from dance.gan.compare.command import CompareConfig, label_runs, plan_comparison
+from dance.gan.compare.contents import build_contents
+from dance.gan.compare.curves import (
+    MEGABYTES,
+    ROUNDS,
+    WALL,
+    choose_budgets,
+    curves_of,
+    extract_points,
+    metric_at_budget,
+)
 from dance.gan.compare.folder import mark_diverged, state_of
-from dance.gan.compare.plan import PlannedRun, growing, plan
+from dance.gan.compare.plan import PlannedRun, geometric_rounds, plan
+from dance.gan.compare.progress import Estimate
 from dance.gan.compare.references import as_webp
-from dance.gan.compare.report import spans_of
-from dance.gan.compare.running import Ended, Estimate, do
+from dance.gan.compare.report import find_codec_spans
+from dance.gan.compare.running import Ended, train_to_end
 from dance.gan.config import RunConfig
 from dance.gan.config.named_settings import flat
 from dance.gan.runner.engine import train
@@ -134,7 +143,7 @@ def test_a_bad_file_of_methods_names_method_and_value(tmp_path: Path, values: An
 
 
 def test_a_budget_of_bytes_limits_what_sends_nothing_between_rounds() -> None:
-    planned = planned_of(CompareConfig(seeds=(0,), run=RunConfig(simulate=True, megabytes=3.0)))
+    planned = plan_comparison(CompareConfig(seeds=(0,), run=RunConfig(simulate=True, megabytes=3.0)))
     rounds = {run.config.algorithm: run.config.rounds for run in planned}
     assert rounds.keys() == {"experts", "ac-gan", "md-gan", "fl-gan", "standalone", "gaussians"}
     assert rounds["gaussians"] == 1
@@ -175,9 +184,9 @@ def test_settings_at_their_defaults_replace_those_of_the_painter(tmp_path: Path)
     np.save(file := tmp_path / "a.npy", np.random.default_rng(0).integers(0, 256, (32, 28, 28), np.uint8))
     base = RunConfig(simulate=True, model="painter", d_nodes=2, data=str(file), out=str(tmp_path))
     methods = "ac-gan:layout=adaptive", "gaussians:evaluate_images=50"
-    first, quick, _ = planned_of(CompareConfig(methods=methods, seeds=(0,), run=base), {"batch_size"})
+    first, quick, _ = plan_comparison(CompareConfig(methods=methods, seeds=(0,), run=base), {"batch_size"})
     assert (first.config.layout, first.config.batch_size) == ("adaptive", base.batch_size)
-    assert do(quick.config) == "done"
+    assert train_to_end(quick.config) == "done"
     assert read_run(quick.folder).config.batch_size == base.batch_size
     assert state_of(quick.folder, replace(quick.config, megabytes=0.01)) == "changed"
 
@@ -208,13 +217,13 @@ def test_a_plan_goes_seed_by_seed() -> None:
 
 
 def test_rounds_at_growing_distances() -> None:
-    rounds = growing(2500)
+    rounds = geometric_rounds(2500)
     assert rounds[-1] == 2500
     steps = [b - a for a, b in itertools.pairwise(rounds)]
     assert all(step >= 1 for step in steps)
     assert steps[:-2] == sorted(steps[:-2])
     assert len(rounds) < 25
-    assert growing(1) == (1,)
+    assert geometric_rounds(1) == (1,)
 
 
 def _run(label: str, seed: int, lines: list[dict[str, Any]], **summary: Any) -> Finished:
@@ -230,11 +239,13 @@ def _line(round_index: int, megabytes: float, fid: float) -> dict[str, Any]:
 
 def test_figures_at_equal_bytes_are_of_what_had_been_paid_for() -> None:
     lines = [_line(0, 0.0, 900.0), _line(1, 4.0, 300.0), _line(2, 5.1, 200.0), _line(3, 8.0, 100.0)]
-    assert at_most(lines, "fid", MEGABYTES, 3.0) is None  # nothing was evaluated that had cost a byte
-    assert at_most(lines, "fid", MEGABYTES, 4.5) == 300.0
-    assert at_most(lines, "fid", MEGABYTES, 5.0) == 200.0  # 2 % more still counts
-    assert at_most(lines, "fid", MEGABYTES, 9.0) == 100.0
-    assert at_most(lines, "fid", MEGABYTES, 11.0) is None  # it never came near 11 MB
+    assert (
+        metric_at_budget(lines, "fid", MEGABYTES, 3.0) is None
+    )  # nothing was evaluated that had cost a byte
+    assert metric_at_budget(lines, "fid", MEGABYTES, 4.5) == 300.0
+    assert metric_at_budget(lines, "fid", MEGABYTES, 5.0) == 200.0  # 2 % more still counts
+    assert metric_at_budget(lines, "fid", MEGABYTES, 9.0) == 100.0
+    assert metric_at_budget(lines, "fid", MEGABYTES, 11.0) is None  # it never came near 11 MB
 
 
 def test_a_curve_is_the_mean_where_all_seeds_are() -> None:
@@ -246,8 +257,8 @@ def test_a_curve_is_the_mean_where_all_seeds_are() -> None:
     assert curve.mean == (7.0, 5.0)  # (6 + 8) / 2, (4 + 6) / 2
     assert (curve.low, curve.high) == ((6.0, 4.0), (8.0, 6.0))
     assert alone.mean == (10.0, 6.0, 4.0)
-    assert points(runs[0].lines, "fid", ROUNDS) == [(0.0, 10.0), (1.0, 6.0), (2.0, 4.0)]
-    assert marks_of(runs, MEGABYTES) == [1.0, 2.0]  # 3 MB: the second method's end
+    assert extract_points(runs[0].lines, "fid", ROUNDS) == [(0.0, 10.0), (1.0, 6.0), (2.0, 4.0)]
+    assert choose_budgets(runs, MEGABYTES) == [1.0, 2.0]  # 3 MB: the second method's end
 
 
 def test_seeds_evaluated_at_other_seconds_make_a_curve_over_their_common_time() -> None:
@@ -273,7 +284,7 @@ def test_the_table_has_mean_spread_and_the_best() -> None:
         _run("b", 0, [], fid=90.0, score=1.0, bytes_per_node=2e6, rounds=5),
         _run("b", 1, [], fid=90.0, score=1.0, bytes_per_node=3e6, rounds=5),
     ]
-    results = contents_of(runs, "").results
+    results = build_contents(runs, "").results
     names = [column.rstrip(" ↓↑") for column in results.columns]
     a, b = (dict(zip(names, cells, strict=True)) for cells in results.rows.values())
     assert (a["FID"], b["FID"]) == (("110 ± 14", False), ("90", True))
@@ -288,7 +299,7 @@ def test_codecs_over_time_are_stretches() -> None:
         {"round": 20, "codecs": {"gossip": "sign", "image": "int8"}},
         {"round": 30, "codecs": {"gossip": "int8", "image": "int8"}},
     ]
-    assert spans_of(lines) == {
+    assert find_codec_spans(lines) == {
         "gossip": [(0.0, 20.0, "sign"), (20.0, 30.0, "int8")],
         "image": [(10.0, 30.0, "int8")],
     }
@@ -405,7 +416,7 @@ def test_a_table_has_the_rivals_and_on_request_the_scores_of_dinov2(
     ],
 )
 def test_rivals_are_added_where_they_can_run(method: str, settings: dict[str, Any], added: list[str]) -> None:
-    planned = planned_of(CompareConfig(methods=(method,), seeds=(0,), run=RunConfig(**settings)))
+    planned = plan_comparison(CompareConfig(methods=(method,), seeds=(0,), run=RunConfig(**settings)))
     assert [one.method.label for one in planned[1:]] == added
 
 
@@ -425,18 +436,21 @@ def test_one_algorithm_with_two_settings_is_two_methods(compared: Path) -> None:
         replace(run, folder=Path(f"o/{name}/seed-0"), config=replace(run.config, r1=r1))
         for name, r1 in (("a", 0.5), ("b", 0.0))
     ]
-    assert [each.label for each in labelled(runs)] == ["ac-gan (a/seed-0)", "ac-gan (b/seed-0)"]
+    assert [each.label for each in label_runs(runs)] == ["ac-gan (a/seed-0)", "ac-gan (b/seed-0)"]
     worse = {**run.summary, "fid": 2 * run.summary["fid"]}
     other = replace(runs[1], label="b", config=replace(run.config, data="mine"), summary=worse)
-    unlike = contents_of([runs[0], other], "")
+    unlike = build_contents([runs[0], other], "")
     assert "different data" in unlike.lead
     assert not any(best for cells in unlike.results.rows.values() for _, best in cells)
     assert "data" not in dict(unlike.settings)
     assert "data mine" in dict(unlike.settings)["b"]
     again = replace(runs[0], seed=1, config=replace(runs[0].config, seed=1), folder=Path("o/a/seed-1"))
-    assert len({each.label for each in labelled([*runs, again])}) == 2
+    assert len({each.label for each in label_runs([*runs, again])}) == 2
     longer = replace(runs[1], config=replace(runs[0].config, rounds=5000))
-    assert [each.label for each in labelled([runs[0], longer])] == ["ac-gan (a/seed-0)", "ac-gan (b/seed-0)"]
+    assert [each.label for each in label_runs([runs[0], longer])] == [
+        "ac-gan (a/seed-0)",
+        "ac-gan (b/seed-0)",
+    ]
 
 
 def test_a_budget_in_bytes_ends_a_run(tmp_path: Path) -> None:

@@ -16,7 +16,7 @@ from dance.data import ImageData, load
 from dance.gan import RunConfig, run
 from dance.gan.config.named_settings import config_file
 from dance.gan.metrics import Evaluator, usefulness
-from dance.gan.metrics.usefulness import as_common
+from dance.gan.metrics.usefulness import match_class_shares
 
 pytestmark = [pytest.mark.processes, pytest.mark.usefixtures("one_thread"), pytest.mark.slow]
 
@@ -121,10 +121,10 @@ def test_accuracy_falls_with_wrong_labels() -> None:
 
 def test_a_classifier_learns_from_classes_as_common_as_the_real_ones() -> None:
     drawn = torch.tensor([0] * 700 + [1] * 50 + [2] * 250)[torch.randperm(1000)]
-    chosen = as_common(drawn, torch.tensor([0] * 2 + [1] + [2]), 200)
+    chosen = match_class_shares(drawn, torch.tensor([0] * 2 + [1] + [2]), 200)
     assert torch.bincount(drawn[chosen]).tolist() == [100, 50, 50]
     assert len(set(chosen.tolist())) == 200
-    few = as_common(drawn, torch.tensor([0] + [1] + [2] * 2), 400)  # of class 1 there are only 50
+    few = match_class_shares(drawn, torch.tensor([0] + [1] + [2] * 2), 400)  # of class 1 there are only 50
     assert torch.bincount(drawn[few]).tolist() == [100, 50, 200]
 
 

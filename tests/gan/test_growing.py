@@ -16,7 +16,7 @@ from dance.gan import RunConfig, load_generator, run
 from dance.gan.config.validation import validate
 from dance.gan.models.build import discriminator, generator
 from dance.gan.models.checks import check_models
-from dance.gan.models.growing import grow, grown
+from dance.gan.models.growing import grow, size_at_round
 
 pytestmark = [pytest.mark.slow]
 
@@ -79,7 +79,7 @@ def test_a_discriminator_fades_from_its_old_first_layer_to_the_new_ones() -> Non
 
 def test_half_of_the_time_a_size_is_kept_then_the_next_one_fades_in() -> None:
     """Two doublings in 8 rounds: four rounds each, of which two keep the size."""
-    assert [grown(2, 8, r) for r in range(10)] == [0, 0, 0, 0.5, 1, 1, 1, 1.5, 2, 2]
+    assert [size_at_round(2, 8, r) for r in range(10)] == [0, 0, 0, 0.5, 1, 1, 1, 1.5, 2, 2]
     net = generator(CONFIG, (1, 16, 16))
     assert [r for r in range(12) if grow(net, 8, r)] == [3, 7]
 

@@ -22,7 +22,7 @@ from torchmetrics.image.kid import poly_mmd
 from dance.cli import main
 from dance.errors import DanceError, NonFiniteError, UnavailableError
 from dance.gan import evaluate, load_generator
-from dance.gan.metrics.judge import Judge, compared
+from dance.gan.metrics.judge import Judge, compare_features
 
 pytestmark = [pytest.mark.usefixtures("dino", "one_thread"), pytest.mark.slow]
 
@@ -67,7 +67,7 @@ def oracle(real: np.ndarray, generated: np.ndarray) -> dict[str, float]:
 def test_the_figures_of_features_are_the_oracles(count: int, shift: float, spread: float) -> None:
     real, other = np.random.default_rng(count).normal(size=(2, count, 6))
     real, generated = 3 * real + 7, 3 * (spread * other + shift) + 7
-    found = compared(torch.tensor(real), torch.tensor(generated))
+    found = compare_features(torch.tensor(real), torch.tensor(generated))
     assert np.isfinite(found.pop("kid_error"))
     assert found == pytest.approx(oracle(real, generated), abs=1e-9)
 
@@ -86,7 +86,7 @@ def test_the_figures_of_images_are_the_oracles(shape: tuple[int, int, int], dino
 
 def test_kid_is_unbiased_for_sets_of_unequal_size_and_its_error_is_not_too_small() -> None:
     random = torch.Generator().manual_seed(0)
-    found = [compared(*(torch.randn(n, 8, generator=random) for n in (200, 50))) for _ in range(100)]
+    found = [compare_features(*(torch.randn(n, 8, generator=random) for n in (200, 50))) for _ in range(100)]
     kids, errors = (np.array([each[name] for each in found]) for name in ("kid", "kid_error"))
     assert abs(kids.mean()) < 4 * kids.std() / 10
     assert errors.mean() > kids.std()

@@ -17,7 +17,7 @@ from safetensors.torch import load as weights_of
 from dance.data import ImageData, load
 from dance.errors import NonFiniteError
 from dance.gan.metrics import Evaluation, Evaluator
-from dance.gan.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _read, features_of
+from dance.gan.metrics.network import SHIPPED, ColourNetwork, FeatureNetwork, _load, features_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.slow]
 
@@ -299,10 +299,10 @@ def test_a_network_of_each_built_in_data_set_comes_with_the_package(
     name: str, kind: type[FeatureNetwork], shape: tuple[int, int, int]
 ) -> None:
     (path,) = SHIPPED.glob(f"{name}-*.safetensors")
-    known = _read(path, kind(shape, 10))  # checks its digest
+    known = _load(path, kind(shape, 10))  # checks its digest
     assert known is not None
-    assert known[0] is not None
-    assert known[0] > (0.75 if name == "cifar10" else 0.9)
+    assert known.accuracy is not None
+    assert known.accuracy > (0.75 if name == "cifar10" else 0.9)
 
 
 def test_the_network_of_the_package_is_taken_and_gives_the_fid_it_gave_elsewhere(

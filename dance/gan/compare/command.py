@@ -1,4 +1,11 @@
-"""`dance compare`: methods x seeds under one budget, or existing runs, and their report."""
+"""`dance compare`: trains several methods over several seeds, or reads existing runs, and writes a report.
+
+A method is an algorithm with its own settings and a label, and a run is a method with a seed. Rivals are the
+cheap baselines that a comparison adds by itself. `named` lists the settings that the user has given, which
+count even if they have their default values.
+
+Modules that need torch are imported within functions, so that --help is fast.
+"""
 
 from __future__ import annotations
 
@@ -6,19 +13,19 @@ import logging
 import os
 import shlex
 import uuid
+from collections import Counter
 from collections.abc import Collection, Iterator, Sequence
-from contextlib import suppress
 from dataclasses import dataclass, field, replace
-from operator import attrgetter
+from itertools import chain
 from pathlib import Path
 
 from dance.base.files import claimed
 from dance.base.write_text import in_terminal, print_rows, visible
 from dance.errors import DanceError
 from dance.gan.compare import report
-from dance.gan.compare.contents import Contents, contents_of
+from dance.gan.compare.contents import Contents, build_contents
 from dance.gan.compare.folder import Finished, by_label, read_run, state_of, without_limits
-from dance.gan.compare.plan import Method, PlannedRun, growing, parse_methods, plan
+from dance.gan.compare.plan import Method, PlannedRun, geometric_rounds, parse_methods, plan
 from dance.gan.compare.running import execute
 from dance.gan.config import RunConfig, under_torchrun
 from dance.gan.output.progress import mute, say
@@ -47,8 +54,11 @@ example:
   dance compare runs/a runs/b"""
 
 _LOG = logging.getLogger("dance.gan")
-_MOST_ROUNDS = 1_000_000
-_GIVEN = RunConfig()
+_UNLIMITED_ROUNDS = 1_000_000
+# Under a budget of bytes or seconds, runs are evaluated at growing distances up to this round.
+_LAST_EVALUATED_ROUND = 20_000
+_DEFAULTS = RunConfig()
+_DEFAULT_OUT = "runs/compare"
 _RIVALS = (
     Method(label="gaussians", algorithm="gaussians", changes={"megabytes": None}, rival=True),
     Method(label="each alone", algorithm="experts", changes={"experts.plan": "none"}, rival=True),
@@ -59,10 +69,10 @@ _RIVALS = (
 class FoldersConfig:
     folders: tuple[str, ...]
     """Output folders of `dance train`."""
-    out: str = "runs/compare"
+    out: str = _DEFAULT_OUT
     """Folder of the report."""
     rivals: bool = True
-    """Add a row for real images as WebP, in the bytes of the run that sent least."""
+    """Add a row for real images sent as WebP, in as many bytes as the cheapest run has sent."""
     judge: bool = False
     """Add KID, coverage, recall and copies by DINOv2, as `dance evaluate` does."""
 
@@ -75,7 +85,7 @@ class CompareConfig:
     seeds: tuple[int, ...] = (0, 1, 2)
     """Seeds to run every method with."""
     jobs: int = 1
-    """Parallel runs, each in its own process."""
+    """Number of parallel runs, each in its own process."""
     rivals: bool = True
     """Add rows for the Gaussians, for experts that each train alone, and for real images as WebP."""
     judge: bool = False
@@ -89,138 +99,186 @@ class CompareConfig:
 def compare(config: CompareConfig, words: Sequence[str], named: Collection[str] = ()) -> bool:
     """Trains the unfinished runs, writes the report after each, and prints the table. Returns True on Ctrl-C.
 
-    words: the command line, for the report. named: the explicit settings. Raises ValueError for invalid
-    settings before anything runs, and DanceError for failed runs after all others have ended.
+    `words` is the command line, which the report shows. Raises ValueError for invalid settings before
+    anything runs, and DanceError for failed runs after all others have ended.
     """
-    from dance.gan.runner.resolving import without_effect  # needs torch, which --help does not
-
-    planned = planned_of(config, named)
-    for one in (one for one in planned if one.seed == config.seeds[0] and not one.method.rival):
-        for text in without_effect(one.config, one.method.changes):
-            _LOG.warning("warning: %s: %s", visible(one.method.label), text)
-    out = Path(config.run.out or "runs/compare")
-    command = shlex.join(["dance", "compare", *words])
-    known: dict[str, Finished] = {}
-
-    def finished() -> list[Finished]:
-        runs = by_label([known[one.name] for one in planned if one.name in known])
-        return [run for own in runs.values() for run in own]
-
-    def after(one: PlannedRun, fresh: bool) -> None:
-        known[one.name] = read_run(one.folder, one.method.label)
-        if fresh:
-            report.write(contents_of(finished(), command), out)
-
-    if config.judge:  # rather than after hours of training
+    runs = plan_comparison(config, named)
+    _warn_of_unused_settings(runs, config.seeds[0])
+    if config.judge:  # fail now rather than after hours of training
         from dance.gan.metrics.judge import check_judge
 
         check_judge()
-    with claimed(out, uuid.uuid4().hex, say):
-        ended = execute(planned, jobs=config.jobs, after=after)
-    mute()  # a terminal that was closed
-    if not known:  # no run has ended: the report shows the partial results
-        for one in planned:
-            if state_of(one.folder, one.config) == "begun":
-                after(one, False)
-    if known:
-        whole = not ended.interrupted
-        _end(finished(), command, out, webp=config.rivals and whole, judge=config.judge and whole)
-    if ended.interrupted:
-        left = len(planned) - len(known)
-        print(f"stopped; {left} of {len(planned)} runs are left; the same command resumes")
-    if failed := [one.name for one in planned if one.name in ended.failures and not one.method.rival]:
-        raise DanceError(f"compare: {len(failed)} runs failed; {failed[0]}: {ended.failures[failed[0]]}")
-    return ended.interrupted
+
+    out = Path(config.run.out or _DEFAULT_OUT)
+    command = shlex.join(["dance", "compare", *words])
+    results: dict[str, Finished] = {}  # by the run's name
+
+    def record_result(run: PlannedRun, is_new: bool) -> None:
+        results[run.name] = read_run(run.folder, run.method.label)
+        if is_new:
+            contents = build_contents(_sort_results(results, runs), command)
+            report.write(contents, out)
+
+    with claimed(out, uuid.uuid4().hex, say):  # keeps other commands out of the folder
+        outcome = execute(runs, jobs=config.jobs, after=record_result)
+    mute()  # the terminal may have been closed meanwhile
+
+    if not results:  # no run has ended, so the report shows the partial results
+        for run in runs:
+            if state_of(run.folder, run.config) == "begun":
+                record_result(run, is_new=False)
+    if results:
+        webp = config.rivals and not outcome.interrupted
+        judge = config.judge and not outcome.interrupted
+        _write_final_report(_sort_results(results, runs), command, out, webp=webp, judge=judge)
+    if outcome.interrupted:
+        num_left = len(runs) - len(results)
+        print(f"stopped; {num_left} of {len(runs)} runs are left; the same command resumes")
+
+    failed_names = [run.name for run in runs if run.name in outcome.failures and not run.method.rival]
+    if failed_names:
+        name = failed_names[0]
+        raise DanceError(f"compare: {len(failed_names)} runs failed; {name}: {outcome.failures[name]}")
+    return outcome.interrupted
 
 
-def _end(runs: Sequence[Finished], command: str, out: Path, *, webp: bool, judge: bool) -> None:
+def _warn_of_unused_settings(runs: Sequence[PlannedRun], seed: int) -> None:
+    """Warns of each method's settings that have no effect; once, by its run with `seed`."""
+    from dance.gan.runner.resolving import without_effect
+
+    for run in runs:
+        if run.seed != seed or run.method.rival:
+            continue
+        for warning in without_effect(run.config, run.method.changes):
+            _LOG.warning("warning: %s: %s", visible(run.method.label), warning)
+
+
+def _sort_results(results: dict[str, Finished], runs: Sequence[PlannedRun]) -> list[Finished]:
+    """Returns the results grouped by method, in the order of the plan."""
+    results_in_order = [results[run.name] for run in runs if run.name in results]
+    return list(chain.from_iterable(by_label(results_in_order).values()))
+
+
+def _write_final_report(
+    runs: Sequence[Finished], command: str, out: Path, *, webp: bool, judge: bool
+) -> None:
     """Adds the slow measurements (WebP, DINOv2), writes the report and prints its table."""
-    from dance.gan.compare.references import measured  # needs torch, which --help does not
+    from dance.gan.compare.references import measure_references
 
-    runs, beside = measured(runs, webp=webp, judge=judge)
-    contents = contents_of(runs, command, beside)
+    runs, references = measure_references(runs, webp=webp, judge=judge)
+    contents = build_contents(runs, command, references)
     report.write(contents, out)
     print_table(contents, out)
 
 
-def planned_of(config: CompareConfig, named: Collection[str] = ()) -> list[PlannedRun]:
-    """Returns the runs of a config; `named` settings count even at their defaults. Raises ValueError."""
-    common = config.run
-    if common.algorithm != _GIVEN.algorithm:
-        raise ValueError(f"compare: --algorithm {common.algorithm} does not apply; use --methods")
-    if common.seed != _GIVEN.seed:
-        raise ValueError(f"compare: --seed {common.seed} does not apply; use --seeds")
-    if common.resume is not None:
-        raise ValueError("compare: --resume continues a single run; use dance train --resume FOLDER")
-    if under_torchrun() and not common.simulate:
-        raise ValueError("compare: its runs need different numbers of processes; call it without torchrun")
-    limited = common.megabytes is not None or common.virtual_seconds is not None
-    if limited and common.rounds == _GIVEN.rounds and "rounds" not in named:
-        common = replace(common, rounds=_MOST_ROUNDS)
-    if common.evaluate_every == _GIVEN.evaluate_every and not (
-        common.evaluate_at or "evaluate_every" in named
-    ):
-        rounds = growing(20_000, growth=1.4) if limited else growing(common.rounds)
-        common = replace(common, evaluate_every=0, evaluate_at=rounds)
-    methods, out = parse_methods(config.methods), Path(common.out or "runs/compare")
-    planned = plan(methods, config.seeds, common, out, named)
+def plan_comparison(config: CompareConfig, named: Collection[str] = ()) -> list[PlannedRun]:
+    """Returns all runs of a comparison, with the rivals. Raises ValueError for invalid settings."""
+    _check_common_settings(config.run)
+    base = _with_comparison_defaults(config.run, named)
+    methods = parse_methods(config.methods)
+    out = Path(base.out or _DEFAULT_OUT)
+    runs = plan(methods, config.seeds, base, out, named)
     if config.rivals:
-        planned = plan([*methods, *_rivals(planned, common)], config.seeds, common, out, named)
-    if common.rounds == _MOST_ROUNDS and common.virtual_seconds is None:
-        planned = [_ending(one) for one in planned]
-    return planned
+        methods.extend(_select_rivals(runs, base))
+        runs = plan(methods, config.seeds, base, out, named)
+    if base.rounds == _UNLIMITED_ROUNDS and base.virtual_seconds is None:
+        runs = [_limit_silent_run(run) for run in runs]
+    return runs
 
 
-def _rivals(planned: Sequence[PlannedRun], common: RunConfig) -> Iterator[Method]:
-    """Yields the baselines that are not yet planned and accept the common settings; none if private."""
+def _check_common_settings(base: RunConfig) -> None:
+    """Refuses the flags of `dance train` that make sense only for a single run."""
+    if base.algorithm != _DEFAULTS.algorithm:
+        raise ValueError(f"compare: --algorithm {base.algorithm} does not apply; use --methods")
+    if base.seed != _DEFAULTS.seed:
+        raise ValueError(f"compare: --seed {base.seed} does not apply; use --seeds")
+    if base.resume is not None:
+        raise ValueError("compare: --resume continues a single run; use dance train --resume FOLDER")
+    if under_torchrun() and not base.simulate:
+        raise ValueError("compare: its runs need different numbers of processes; call it without torchrun")
+
+
+def _with_comparison_defaults(base: RunConfig, named: Collection[str]) -> RunConfig:
+    """Lifts the default limit on rounds under another budget, and schedules evaluations for the curves."""
+    has_other_budget = base.megabytes is not None or base.virtual_seconds is not None
+    if has_other_budget and base.rounds == _DEFAULTS.rounds and "rounds" not in named:
+        base = replace(base, rounds=_UNLIMITED_ROUNDS)
+
+    if base.evaluate_every != _DEFAULTS.evaluate_every or base.evaluate_at or "evaluate_every" in named:
+        return base  # the user has chosen when to evaluate
+    if has_other_budget:
+        evaluate_at = geometric_rounds(_LAST_EVALUATED_ROUND, growth=1.4)
+    else:
+        evaluate_at = geometric_rounds(base.rounds)
+    return replace(base, evaluate_every=0, evaluate_at=evaluate_at)
+
+
+def _select_rivals(runs: Sequence[PlannedRun], base: RunConfig) -> Iterator[Method]:
+    """Yields the rivals that are not yet planned and accept the common settings; none if a run is private."""
     from dance.gan.nodes.node_data import is_private
 
-    for rival in () if any(is_private(one.config) for one in planned) else _RIVALS:
-        with suppress(ValueError):
-            own = plan([rival], [0], common, Path())[0].config
-            same = (
-                (one.config.algorithm, one.config.experts.plan) == (own.algorithm, own.experts.plan)
-                for one in planned
-            )
-            if not any(same) and rival.slug not in {one.method.slug for one in planned}:
-                yield rival
+    if any(is_private(run.config) for run in runs):
+        return
+    variants = {(run.config.algorithm, run.config.experts.plan) for run in runs}
+    folder_names = {run.method.slug for run in runs}
+    for rival in _RIVALS:
+        try:
+            (rival_run,) = plan([rival], seeds=[0], base=base, out=Path())
+        except ValueError:
+            continue
+        variant = (rival_run.config.algorithm, rival_run.config.experts.plan)
+        if variant not in variants and rival.slug not in folder_names:
+            yield rival
 
 
-def _ending(one: PlannedRun) -> PlannedRun:
-    """Returns a run under a byte budget; one that sends nothing between rounds gets the default rounds."""
-    if one.config.spec.sends_while_training or one.config.spec.one_round:
-        return one
-    return replace(one, config=replace(one.config, rounds=_GIVEN.rounds))
+def _limit_silent_run(run: PlannedRun) -> PlannedRun:
+    """Gives the default rounds to a run that sends nothing between rounds, as no byte budget would end it."""
+    if run.config.spec.sends_while_training or run.config.spec.one_round:
+        return run
+    return replace(run, config=replace(run.config, rounds=_DEFAULTS.rounds))
 
 
 def compare_folders(config: FoldersConfig) -> None:
     """Writes the report of existing runs. Raises DanceError for a folder without a run."""
-    runs = labelled([read_run(Path(folder)) for folder in config.folders])
-    words = ["dance", "compare", *config.folders, *["--judge"] * config.judge, "--out", config.out]
-    _end(runs, shlex.join(words), Path(config.out), webp=config.rivals, judge=config.judge)
+    runs = label_runs([read_run(Path(folder)) for folder in config.folders])
+    words = ["dance", "compare", *config.folders]
+    if config.judge:
+        words.append("--judge")
+    words += ["--out", config.out]
+    _write_final_report(runs, shlex.join(words), Path(config.out), webp=config.rivals, judge=config.judge)
 
 
 def print_table(contents: Contents, out: Path) -> None:
     """Prints the results, and where the report is."""
     print(visible(contents.lead))
-    results = contents.results
-    rows = [
-        [in_terminal(name), *(in_terminal(text, "bold" * best) for text, best in own)]
-        for name, own in results.rows.items()
-    ]
-    print_rows(["method", *results.columns], rows)
+    rows = []
+    for label, cells in contents.results.rows.items():
+        row = [in_terminal(label)]
+        for cell in cells:
+            style = "bold" if cell.is_best else ""
+            row.append(in_terminal(cell.text, style))
+        rows.append(row)
+    print_rows(["method", *contents.results.columns], rows)
     print(visible(f"report: {out / 'report.html'}, {out / 'report.md'}"))
 
 
-def labelled(runs: Sequence[Finished]) -> list[Finished]:
-    """Names runs by their algorithms, and by their folders where one algorithm has several settings."""
-    budget = attrgetter("rounds", "megabytes", "virtual_seconds")
-    settings = [repr((replace(without_limits(run.config), seed=0), budget(run.config))) for run in runs]
-    above = os.path.commonpath([run.folder.resolve().parent for run in runs])
-    names: dict[str, str] = {}
-    for run, own in zip(runs, settings, strict=True):
-        algorithm: str = run.config.algorithm
-        others = {s for other, s in zip(runs, settings, strict=True) if other.config.algorithm == algorithm}
-        folder = os.path.relpath(run.folder, above)
-        names.setdefault(own, algorithm if len(others) == 1 else f"{algorithm} ({folder})")
-    return [replace(run, label=names[own]) for run, own in zip(runs, settings, strict=True)]
+def label_runs(runs: Sequence[Finished]) -> list[Finished]:
+    """Labels runs by their algorithms, and by their folders too if one algorithm has several settings."""
+    first_runs: dict[str, Finished] = {}
+    for run in runs:
+        first_runs.setdefault(_method_key(run.config), run)
+    methods_per_algorithm = Counter(run.config.algorithm for run in first_runs.values())
+    common_parent = os.path.commonpath([run.folder.resolve().parent for run in runs])
+
+    labels: dict[str, str] = {}
+    for key, run in first_runs.items():
+        labels[key] = run.config.algorithm
+        if methods_per_algorithm[run.config.algorithm] > 1:
+            labels[key] += f" ({os.path.relpath(run.folder, common_parent)})"
+    return [replace(run, label=labels[_method_key(run.config)]) for run in runs]
+
+
+def _method_key(config: RunConfig) -> str:
+    """Returns a key that is equal for runs that train alike under the same budget, whatever their seeds."""
+    training_settings = replace(without_limits(config), seed=0)
+    return repr((training_settings, config.rounds, config.megabytes, config.virtual_seconds))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import dataclasses
 import json
 from collections.abc import Mapping, Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Literal
@@ -17,13 +16,22 @@ from dance.gan.config.settings import WHERE_AND_WHEN
 from dance.gan.output import checkpoint
 from dance.gan.output.report import read_metrics, write_file
 
+# done: the run has spent its budget. diverged: it ended in NaN or infinity. begun: it has a checkpoint to
+# resume from. new: it has none. changed: the folder holds a run with other settings.
 State = Literal["done", "diverged", "begun", "new", "changed"]
 DIVERGED_FILE = "diverged.json"
 
 
 @dataclass(frozen=True, kw_only=True)
 class Finished:
-    """A run that has ended: its name, summary.json and the lines of metrics.jsonl."""
+    """A run that has ended.
+
+    Attributes:
+        label: The name of its method, which it shares with the runs of other seeds.
+        summary: Its summary.json.
+        lines: The lines of its metrics.jsonl, one per evaluation.
+        diverged: The error message, if it ended in NaN or infinity.
+    """
 
     label: str
     seed: int
@@ -41,72 +49,80 @@ class Finished:
 
 def state_of(folder: Path, config: RunConfig) -> State:
     """Returns how far the run of `config` is in `folder`."""
-    saved = saved_config(folder)
-    if saved is None:
+    saved_config = read_config(folder)
+    if saved_config is None:
         return "new"
-    config = dataclasses.replace(config, num_classes=config.num_classes or saved.num_classes)  # from the data
-    if without_limits(saved) != without_limits(config):
+    if not config.num_classes:  # the run has taken it from the data
+        config = dataclasses.replace(config, num_classes=saved_config.num_classes)
+    if without_limits(saved_config) != without_limits(config):
         return "changed"
-    if _read(folder / DIVERGED_FILE):
+    if _read_json_object(folder / DIVERGED_FILE):
         return "diverged"
-    summary = _read(folder / "summary.json")
+    summary = _read_json_object(folder / "summary.json")
     if summary and not summary.get("interrupted") and share_done(summary, config) >= 1:
         return "done"
     return "begun" if checkpoint.latest(folder) is not None else "new"
 
 
-def share_done(figures: Mapping[str, Any], config: RunConfig) -> float:
+def share_done(metrics: Mapping[str, Any], config: RunConfig) -> float:
     """Returns a run's progress: the largest spent fraction of its rounds, bytes or seconds.
 
-    figures: summary.json or a line of metrics.jsonl.
+    `metrics` is summary.json, which has "rounds", or a line of metrics.jsonl, which has "round".
     """
-    shares: list[float] = [figures.get("rounds", figures.get("round", 0)) / config.rounds]
+    rounds = metrics.get("rounds", metrics.get("round", 0))
+    shares: list[float] = [rounds / config.rounds]
     if config.megabytes is not None:
-        shares.append(figures.get("bytes_per_node", 0) / (config.megabytes * 1e6))
+        shares.append(metrics.get("bytes_per_node", 0) / (config.megabytes * 1e6))
     if config.virtual_seconds is not None:
-        shares.append(figures.get("virtual_s", 0) / config.virtual_seconds)
+        shares.append(metrics.get("virtual_s", 0) / config.virtual_seconds)
     return min(1.0, max(shares))
 
 
-def saved_config(folder: Path) -> RunConfig | None:
+def read_config(folder: Path) -> RunConfig | None:
     """Returns the config of the run in `folder`; None where there is none that can be read."""
-    values = _read(folder / "config.json")
-    with suppress(ValueError):
-        return RunConfig.from_json(values) if values else None
-    return None
+    values = _read_json_object(folder / "config.json")
+    if not values:
+        return None
+    try:
+        return RunConfig.from_json(values)
+    except ValueError:
+        return None
 
 
 def read_run(folder: Path, label: str | None = None) -> Finished:
     """Returns the run in `folder`. Raises DanceError where it holds none that has ended."""
-    config = saved_config(folder)
+    config = read_config(folder)
     if config is None:
         raise DanceError(
             f"compare: {folder} holds no run (no config.json that can be read); give the --out folder of "
             "`dance train`"
         )
-    summary, diverged = _read(folder / "summary.json"), _read(folder / DIVERGED_FILE)
+    summary: Mapping[str, Any] = _read_json_object(folder / "summary.json")
+    divergence = _read_json_object(folder / DIVERGED_FILE)
     lines = read_metrics(folder / "metrics.jsonl")
-    if not (summary or diverged or lines):
+    if not (summary or divergence or lines):
         raise DanceError(
             f"compare: the run in {folder} has no result; resume it: dance train --resume {in_shell(folder)}"
         )
+    if not summary and lines:
+        summary = lines[-1]
     return Finished(
         label=label or config.algorithm,
         seed=config.seed,
         folder=folder,
         config=config,
-        summary=summary or (lines[-1] if lines else {}),
+        summary=summary,
         lines=tuple(lines),
-        diverged=str(diverged["error"]) if diverged else None,
+        diverged=str(divergence["error"]) if divergence else None,
     )
 
 
 def by_label(runs: Sequence[Finished]) -> dict[str, list[Finished]]:
     """Returns the runs of each method, in order."""
-    found: dict[str, list[Finished]] = {}
+    runs_by_label: dict[str, list[Finished]] = {}
     for run in runs:
-        found.setdefault(run.label, []).append(run)
-    return found
+        runs_by_label.setdefault(run.label, []).append(run)
+    return runs_by_label
 
 
 def mark_diverged(folder: Path, error: str) -> None:
@@ -115,12 +131,15 @@ def mark_diverged(folder: Path, error: str) -> None:
 
 
 def without_limits(config: RunConfig) -> RunConfig:
-    """Returns the config with defaults for all settings that do not affect a round."""
-    default, names = RunConfig(), {*WHERE_AND_WHEN} - {*config.spec.sized_by}
-    return dataclasses.replace(config, **{name: getattr(default, name) for name in names})
+    """Returns the config with defaults for the settings that do not affect a round: budgets and output."""
+    defaults = RunConfig()
+    # A budget in `sized_by` does affect the rounds: it determines the size of the messages.
+    names = set(WHERE_AND_WHEN) - set(config.spec.sized_by)
+    overrides = {name: getattr(defaults, name) for name in names}
+    return dataclasses.replace(config, **overrides)
 
 
-def _read(path: Path) -> dict[str, Any]:
+def _read_json_object(path: Path) -> dict[str, Any]:
     """Returns the object in a JSON file; an empty one where there is none that can be read."""
     try:
         values = json.loads(path.read_text(encoding="utf-8"))

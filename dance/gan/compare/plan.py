@@ -1,4 +1,8 @@
-"""The runs of a comparison: methods, from texts or a TOML or JSON file, times seeds."""
+"""Plans the runs of a comparison: it parses methods from texts, TOML or JSON, and pairs each with each seed.
+
+Settings have dotted names such as "flgan.epochs"; `kinds_by_name()` maps all valid names to their types. A
+`source` is the text or the place in a file that a method comes from, for error messages.
+"""
 
 from __future__ import annotations
 
@@ -12,15 +16,21 @@ from dance.base.read_text import located, read_json, read_toml
 from dance.base.write_text import digest, file_name
 from dance.gan.config import ALGORITHMS, RunConfig
 from dance.gan.config.defaults import with_model_defaults
-from dance.gan.config.named_settings import flat, kinds_by_name, unknown, value_of
+from dance.gan.config.named_settings import (
+    describe_unknown_setting,
+    flat,
+    kinds_by_name,
+    set_by_name,
+    value_of,
+)
 from dance.gan.config.specs import ALIASES, Algorithm
 from dance.gan.config.validation import validate
 
-_MOST = 1000
-_LARGEST = 10**6  # bytes of a file of methods
+_MAX_METHODS = 1000
+_MAX_FILE_NBYTES = 10**6
 # Settings that are the same for all methods, or decided by the comparison itself.
-_COMMON = ("algorithm", "seed", "simulate", "resume", "out", "data")
-# Evaluations of a run whose common settings do not say when: their number, and how their distances grow.
+_COMMON_SETTINGS = ("algorithm", "seed", "simulate", "resume", "out", "data")
+# The default schedule of evaluations: their number, and the ratio of one's round to that of the one before.
 _NUM_POINTS = 16
 _GROWTH = 1.3
 
@@ -41,11 +51,7 @@ class Method:
         """Returns the config of a run; `base` has the common settings."""
         values = base.to_json() | {"algorithm": self.algorithm, "seed": seed, "out": out}
         for name, value in self.changes.items():
-            group, _, last = name.rpartition(".")
-            if group:
-                values[group] = values[group] | {last: value}
-            else:
-                values[last] = value
+            set_by_name(values, name, value)
         return RunConfig.from_json(values)
 
     @property
@@ -77,7 +83,7 @@ def plan(
 ) -> list[PlannedRun]:
     """Returns the runs below `out`, seed by seed, so that every method has a first result early.
 
-    base: the common settings. named: those of them that count even at their defaults.
+    `base` has the common settings, and `named` lists those of them that count even at their defaults.
     Raises ValueError for a config that cannot run, before any run starts.
     """
     from dance.gan.algorithms.moments.terms import settled  # it needs torch, which --help does not
@@ -88,26 +94,26 @@ def plan(
     for seed in seeds:
         for method in methods:
             config = method.config(base, seed=seed, out=str(out / method.slug / f"seed-{seed}"))
-            if config.spec.pooled:  # it has no bytes to be limited by
+            if config.spec.pooled:  # a single node sends no bytes that could limit it
                 config = dataclasses.replace(config, megabytes=None, evaluate_megabytes=())
-            if not config.spec.private:  # the only one that a common --epsilon can be for
+            if not config.spec.private:  # a common --epsilon is meant only for private methods
                 config = dataclasses.replace(config, epsilon=None, secure_sums=False, public_test=False)
-            config = with_model_defaults(
-                settled(config), {*named, *method.changes}
-            )  # as the run will save it
+            # Apply the defaults of privacy and of the model now, so that the config equals the saved one.
+            config = settled(config)
+            config = with_model_defaults(config, {*named, *method.changes})
             validate(config)
             runs.append(PlannedRun(method=method, seed=seed, config=config))
     return runs
 
 
-def growing(last: int, *, first: int | None = None, growth: float = _GROWTH) -> tuple[int, ...]:
-    """Returns rounds at growing distances up to `last`: early ones too, as curves have logarithmic axes."""
-    at = float(first or max(1, round(last / growth**_NUM_POINTS)))
-    rounds = [last]
-    while round(at) < last:
-        rounds.append(round(at))
-        at = max(at * growth, at + 1)
-    return tuple(sorted(set(rounds)))
+def geometric_rounds(last_round: int, *, growth: float = _GROWTH) -> tuple[int, ...]:
+    """Returns rounds up to `last_round` that are about evenly spaced on the logarithmic axis of a curve."""
+    position: float = max(1, round(last_round / growth**_NUM_POINTS))
+    rounds = {last_round}
+    while round(position) < last_round:
+        rounds.add(round(position))
+        position = max(position * growth, position + 1)
+    return tuple(sorted(rounds))
 
 
 def parse_methods(texts: Sequence[str]) -> list[Method]:
@@ -118,95 +124,137 @@ def parse_methods(texts: Sequence[str]) -> list[Method]:
     """
     methods: list[Method] = []
     for text in texts:
-        if text.partition(":")[0] in get_args(Algorithm) or not Path(text).suffix:
-            methods.append(_from_text(text))
-            continue
-        if Path(text).suffix.lower() not in (".toml", ".json"):
+        prefix, _, _ = text.partition(":")
+        suffix = Path(text).suffix.lower()
+        if prefix in get_args(Algorithm) or not suffix:
+            methods.append(_parse_method_text(text))
+        elif suffix in (".toml", ".json"):
+            tables = _read_method_tables(Path(text).expanduser())
+            for number, table in enumerate(tables, start=1):
+                methods.append(_parse_method_table(table, f"{text}, method {number}"))
+        else:
             raise ValueError(
                 f"compare: {text!r}: expected an algorithm, or a list of methods as TOML or JSON"
             )
-        tables = enumerate(_tables(Path(text).expanduser()), start=1)
-        methods += [_from_table(table, f"{text}, method {number}") for number, table in tables]
     if not methods:
         raise ValueError("compare: --methods: expected at least one, for example ac-gan md-gan")
-    if len(methods) > _MOST:
-        raise ValueError(f"compare: expected at most {_MOST:,} methods, got {len(methods):,}")
+    if len(methods) > _MAX_METHODS:
+        raise ValueError(f"compare: expected at most {_MAX_METHODS:,} methods, got {len(methods):,}")
+    _check_unique_labels(methods)
+    return _with_unique_folders(methods)
+
+
+def _check_unique_labels(methods: Sequence[Method]) -> None:
     labels: set[str] = set()
-    folders: set[str] = set()
-    for k, method in enumerate(methods):
+    for method in methods:
         if method.label in labels:
             raise ValueError(
                 f"compare: two methods are called {method.label!r}; give one another name: "
                 f'{method.algorithm}:label=... (in a file: label = "...")'
             )
         labels.add(method.label)
-        if method.slug in folders:
-            methods[k] = dataclasses.replace(method, marked=True)
-        folders.add(methods[k].slug)
-    return methods
 
 
-def _from_text(text: str) -> Method:
-    algorithm, _, rest = text.partition(":")
-    changes: dict[str, str] = {}
-    last = ""
-    for piece in rest.split(",") if rest else []:
-        name, equals, value = piece.partition("=")
+def _with_unique_folders(methods: Sequence[Method]) -> list[Method]:
+    """Adds a digest to the folder name of each method whose label gives the same name as an earlier one."""
+    folder_names: set[str] = set()
+    unique_methods = []
+    for method in methods:
+        if method.slug in folder_names:
+            method = dataclasses.replace(method, marked=True)
+        folder_names.add(method.slug)
+        unique_methods.append(method)
+    return unique_methods
+
+
+def _parse_method_text(text: str) -> Method:
+    """Parses a text such as "ac-gan:codec=int4,label=AC-GAN int4"."""
+    algorithm, _, settings_text = text.partition(":")
+    pieces = settings_text.split(",") if settings_text else []
+    settings: dict[str, str] = {}
+    previous_name = None
+    for piece in pieces:
+        name, equals_sign, value = piece.partition("=")
         name = name.strip().replace("-", "_")
-        if equals and (name == "label" or name in kinds_by_name() or "." in name):
-            if name in changes:
+        looks_like_setting = name == "label" or name in kinds_by_name() or "." in name
+        if equals_sign and looks_like_setting:
+            if name in settings:
                 raise ValueError(f"compare: {text!r}: {name} is given twice; keep one of them")
-            changes[name], last = value.strip(), name
-        elif last:  # a comma within a value, as in int8:block=256,rounding=nearest
-            changes[last] += f",{piece}"
+            settings[name] = value.strip()
+            previous_name = name
+        elif previous_name is not None:  # a comma within a value, as in int8:block=256,rounding=nearest
+            settings[previous_name] += f",{piece}"
         else:
-            raise ValueError(f"compare: {text!r}: {unknown(name)}")
-    return _method(algorithm, changes, text)
+            raise ValueError(f"compare: {text!r}: {describe_unknown_setting(name)}")
+    return _build_method(algorithm, settings, text)
 
 
-def _from_table(table: object, place: str) -> Method:
+def _parse_method_table(table: object, source: str) -> Method:
+    """Parses one entry of a file's list `methods`."""
     if not isinstance(table, Mapping) or "algorithm" not in table:
-        raise ValueError(f"compare: {place}: every method needs an `algorithm`, got {table!r}")
-    changes = {name.replace("-", "_"): value for name, value in flat(table).items() if name != "algorithm"}
-    return _method(str(table["algorithm"]), changes, place)
+        raise ValueError(f"compare: {source}: every method needs an `algorithm`, got {table!r}")
+    settings = {name.replace("-", "_"): value for name, value in flat(table).items() if name != "algorithm"}
+    return _build_method(str(table["algorithm"]), settings, source)
 
 
-def _method(algorithm: str, changes: Mapping[str, Any], place: str) -> Method:
+def _build_method(algorithm: str, settings: Mapping[str, Any], source: str) -> Method:
+    """Checks and converts a method's raw settings, which may include its "label"."""
     if algorithm not in get_args(Algorithm):
         raise ValueError(
-            f"compare: {place!r}: unknown algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
+            f"compare: {source!r}: unknown algorithm {algorithm!r}; choose from {', '.join(ALGORITHMS)}"
         )
-    algorithm, known, good = ALIASES.get(algorithm, algorithm), kinds_by_name(), {}
-    for name, value in changes.items():
+    algorithm = ALIASES.get(algorithm, algorithm)
+    hints = kinds_by_name()
+    changes = {}
+    for name, value in settings.items():
         if name == "label":
             continue
-        if name not in known:
-            raise ValueError(f"compare: {place!r}: {unknown(name)}")
-        if name in _COMMON:
-            raise ValueError(f"compare: {place!r}: {name} is common to all methods; give it as a flag")
-        good[name] = value_of(name, value, known[name], f"compare: {place!r}")
-    plain = ", ".join(f"{name.rpartition('.')[2]}={value}" for name, value in good.items())
-    given = changes.get("label") or ""
-    if isinstance(given, (bool, list)):
-        raise ValueError(f"compare: {place!r}: label: expected a text, got {given!r}")
+        if name not in hints:
+            raise ValueError(f"compare: {source!r}: {describe_unknown_setting(name)}")
+        if name in _COMMON_SETTINGS:
+            raise ValueError(f"compare: {source!r}: {name} is common to all methods; give it as a flag")
+        changes[name] = value_of(name, value, hints[name], f"compare: {source!r}")
+    label = _clean_label(settings.get("label"), source)
+    if not label:
+        label = _default_label(algorithm, changes)
+    return Method(label=label, algorithm=algorithm, changes=changes)
+
+
+def _clean_label(label: object, source: str) -> str:
+    """Returns the user's label as a stripped text, or "" if there is none."""
+    if not label:
+        return ""
+    if isinstance(label, (bool, list)):
+        raise ValueError(f"compare: {source!r}: label: expected a text, got {label!r}")
     # Non-breaking spaces look like ordinary ones, so two different labels would look equal.
-    label = str(given).replace("\u00a0", " ").replace("\u202f", " ").strip(" \0\t\r\n")
-    label = label or (f"{algorithm} {plain}" if plain else algorithm)
-    return Method(label=label, algorithm=algorithm, changes=good)
+    return str(label).replace("\u00a0", " ").replace("\u202f", " ").strip(" \0\t\r\n")
 
 
-def _tables(path: Path) -> list[Any]:
+def _default_label(algorithm: str, changes: Mapping[str, object]) -> str:
+    """Returns a label such as "fl-gan epochs=2"."""
+    if not changes:
+        return algorithm
+    assignments = []
+    for name, value in changes.items():
+        _, _, short_name = name.rpartition(".")
+        assignments.append(f"{short_name}={value}")
+    return f"{algorithm} {', '.join(assignments)}"
+
+
+def _read_method_tables(path: Path) -> list[object]:
+    """Returns the list `methods` of a TOML or JSON file; a JSON file may also be just that list."""
     if not path.exists():
         raise ValueError(f"compare: {path} does not exist; it would hold a list of methods")
     with located("compare: "):
-        values = read_json(path, _LARGEST) if path.suffix.lower() == ".json" else read_toml(path)
+        values = read_json(path, _MAX_FILE_NBYTES) if path.suffix.lower() == ".json" else read_toml(path)
     tables = values.get("methods") if isinstance(values, Mapping) else values
     if not isinstance(tables, list):
         raise ValueError(f"compare: {path}: expected a list `methods`, got {type(tables).__name__}")
-    common = {"seeds", "jobs", *kinds_by_name()} & set(values if isinstance(values, Mapping) else ())
-    if common:
-        raise ValueError(
-            f"compare: {path}: {min(common)!r} beside the list `methods` does nothing; give it as a flag or "
-            "within a method"
-        )
+    if isinstance(values, Mapping):
+        stray_names = {"seeds", "jobs", *kinds_by_name()} & set(values)
+        if stray_names:
+            raise ValueError(
+                f"compare: {path}: {min(stray_names)!r} beside the list `methods` does nothing; give it as a "
+                "flag or within a method"
+            )
     return tables

@@ -1,4 +1,9 @@
-"""The files of a comparison: report.html, report.md with the same numbers, and compare.json."""
+"""Writes the files of a comparison: report.html, report.md with the same numbers, and compare.json.
+
+Runs with the same label are the seeds of one method. Labels and settings come from the user, so `visible`
+escapes their control characters and `in_markdown` their markup. jinja2 and PIL are optional, and are imported
+where they are needed.
+"""
 
 from __future__ import annotations
 
@@ -8,89 +13,113 @@ import statistics
 from collections.abc import Iterable, Mapping, Sequence
 from os.path import relpath
 from pathlib import Path
+from typing import NamedTuple
 
 from dance.base import charts
 from dance.base.files import make_folder, plain, write_atomic
 from dance.base.write_text import address, in_markdown, markdown_code, visible
-from dance.gan.compare.contents import Contents, ResultTable
+from dance.gan.compare.contents import Contents
 from dance.gan.compare.curves import curves_of
 from dance.gan.compare.folder import Finished, by_label
+from dance.gan.compare.tables import ResultTable
 from dance.gan.output.pictures import png_of
 
-_COLOURS = 8
+_NUM_COLOURS = 8  # style.css has the classes c0 to c7
 _PICTURE_PIXELS = 440
+
+
+class CodecSpan(NamedTuple):
+    """A range of rounds in which one kind of message had one codec."""
+
+    start: float
+    end: float
+    codec: str
+
+
+class _Picture(NamedTuple):
+    caption: str
+    aside: str
+    url: str
 
 
 def write(contents: Contents, out: Path) -> None:
     """Writes the report to `out`. Raises DanceError if writing fails."""
     make_folder(out)
-    write_atomic(out / "report.html", html_of(contents).encode())
-    write_atomic(out / "report.md", markdown_of(contents, out).encode())
+    write_atomic(out / "report.html", render_html(contents).encode())
+    write_atomic(out / "report.md", render_markdown(contents, out).encode())
     rows = [
         {"label": run.label, "diverged": run.diverged, "folder": relpath(run.folder, out), **run.summary}
         for run in contents.runs
     ]
-    write_atomic(out / "compare.json", (json.dumps(plain(rows), indent=2) + "\n").encode())
+    json_text = json.dumps(plain(rows), indent=2) + "\n"
+    write_atomic(out / "compare.json", json_text.encode())
 
 
-def markdown_of(contents: Contents, out: Path) -> str:
-    parts = [f"# {in_markdown(contents.title)}", in_markdown(contents.lead), in_markdown(contents.note)]
-    parts.append(_markdown_table(contents.results))
+def render_markdown(contents: Contents, out: Path) -> str:
+    """Returns report.md, whose links to images are relative to the folder `out`."""
+    paragraphs = [f"# {in_markdown(contents.title)}", in_markdown(contents.lead), in_markdown(contents.note)]
+    paragraphs.append(_markdown_table(contents.results))
     if contents.diverged:
-        ended = [f"{in_markdown(label)} ({seeds})" for label, seeds in contents.diverged.items()]
-        parts.append(f"Ended in NaN or infinity: {'; '.join(ended)}.")
+        divergences = [f"{in_markdown(label)} ({seeds})" for label, seeds in contents.diverged.items()]
+        paragraphs.append(f"Ended in NaN or infinity: {'; '.join(divergences)}.")
     if contents.at_bytes.rows:
-        parts += ["## FID at equal bytes", "The last evaluation within each number of bytes per D-Node."]
-        parts.append(_markdown_table(contents.at_bytes))
-    shown = [
-        f"{in_markdown(label)}:\n\n![{in_markdown(label)}]({address(relpath(path, out))})"
-        for label, own in by_label(contents.runs).items()
-        for _, path in _first_with(own, "samples.png")
-    ]
-    parts += ["## Generated images", *shown] if shown else []
+        paragraphs += ["## FID at equal bytes", "The last evaluation within each number of bytes per D-Node."]
+        paragraphs.append(_markdown_table(contents.at_bytes))
+
+    pictures = []
+    for label, method_runs in by_label(contents.runs).items():
+        run = _find_run_with_file(method_runs, "samples.png")
+        if run is not None:
+            caption = in_markdown(label)
+            url = address(relpath(run.folder / "samples.png", out))
+            pictures.append(f"{caption}:\n\n![{caption}]({url})")
+    if pictures:
+        paragraphs += ["## Generated images", *pictures]
+
     settings = [f"- {in_markdown(name)}: {in_markdown(value)}" for name, value in contents.settings]
-    parts += ["## Settings", "\n".join(settings)]
-    parts.append(in_markdown("; ".join(f"{name} {value}" for name, value in contents.machine.items())))
-    parts += ["## Command", markdown_code(contents.command), "Curves and class histograms: report.html."]
-    return "\n\n".join(parts) + "\n"
+    paragraphs += ["## Settings", "\n".join(settings)]
+    paragraphs.append(in_markdown("; ".join(f"{name} {value}" for name, value in contents.machine.items())))
+    paragraphs += ["## Command", markdown_code(contents.command), "Curves and class histograms: report.html."]
+    return "\n\n".join(paragraphs) + "\n"
 
 
 def _markdown_table(table: ResultTable) -> str:
-    lines = [["method", *table.columns], [":--", *("--:" for _ in table.columns)]]
+    header = ["method", *table.columns]
+    alignments = [":--"] + ["--:"] * len(table.columns)
+    rows = [header, alignments]
     for label, cells in table.rows.items():
-        lines.append([in_markdown(label), *(f"**{text}**" if best else text for text, best in cells)])
-    return "\n".join(f"| {' | '.join(cells)} |" for cells in lines)
+        texts = [f"**{cell.text}**" if cell.is_best else cell.text for cell in cells]
+        rows.append([in_markdown(label), *texts])
+    return "\n".join(f"| {' | '.join(row)} |" for row in rows)
 
 
-def html_of(contents: Contents) -> str:
+def render_html(contents: Contents) -> str:
     """Returns report.html, with its images and style inside."""
     import jinja2
 
-    pages = jinja2.Environment(
+    environment = jinja2.Environment(
         loader=jinja2.FileSystemLoader(Path(__file__).parent),
         autoescape=True,
         undefined=jinja2.StrictUndefined,
-        finalize=lambda value: value if hasattr(value, "__html__") else visible(value),
+        finalize=_escape_control_characters,
     )
-    methods = by_label(contents.runs)
-    images = [("real images", "", _embedded(path)) for _, path in _first_with(contents.runs, "real.png")]
-    shares = {}
-    for label, own in methods.items():
-        images += [
-            (label, f"seed {run.seed}", _embedded(path)) for run, path in _first_with(own, "samples.png")
-        ]
-        if seen := [run.summary["class_histogram"] for run in own if run.summary.get("class_histogram")]:
-            shares[label] = [*map(statistics.fmean, zip(*seen, strict=True))]
-    spans = {label: found for label, own in methods.items() if (found := spans_of(own[0].lines))}
-    codecs = (codec for kinds in spans.values() for pieces in kinds.values() for _, _, codec in pieces)
-    return pages.get_template("report.html.jinja").render(
+    runs_by_label = by_label(contents.runs)
+    spans_by_label = {}
+    codecs: list[str] = []
+    for label, method_runs in runs_by_label.items():
+        spans_by_kind = find_codec_spans(method_runs[0].lines)
+        if spans_by_kind:
+            spans_by_label[label] = spans_by_kind
+        for spans in spans_by_kind.values():
+            codecs.extend(span.codec for span in spans)
+    return environment.get_template("report.html.jinja").render(
         vars(contents),
-        methods=methods,
-        colours=_classes(methods),
-        images=images,
-        shares=shares,
-        spans=spans,
-        palette=_classes(dict.fromkeys(codecs)),
+        methods=runs_by_label,
+        colours=_assign_css_classes(runs_by_label),
+        images=_collect_pictures(contents.runs),
+        shares=_average_class_shares(contents.runs),
+        spans=spans_by_label,
+        palette=_assign_css_classes(codecs),
         command=visible(contents.command, lines=True),
         charts=charts,
         curves_of=curves_of,
@@ -98,33 +127,76 @@ def html_of(contents: Contents) -> str:
     )
 
 
-def _first_with(runs: Sequence[Finished], file: str) -> list[tuple[Finished, Path]]:
-    return [(run, run.folder / file) for run in runs if (run.folder / file).exists()][:1]
+def _escape_control_characters(value: object) -> object:
+    """Filters every value that the template prints, unless it is marked as HTML already."""
+    return value if hasattr(value, "__html__") else visible(value)
 
 
-def _classes(names: Iterable[str]) -> dict[str, str]:
-    """Returns the style of each name: a colour, and beyond the last colour dashes too."""
-    return {name: f"c{k % _COLOURS}" + " dashed" * (k >= _COLOURS) for k, name in enumerate(names)}
+def _collect_pictures(runs: Sequence[Finished]) -> list[_Picture]:
+    """Returns one picture of real images and one of each method's samples, as far as the runs have any."""
+    pictures = []
+    run = _find_run_with_file(runs, "real.png")
+    if run is not None:
+        pictures.append(_Picture("real images", "", _to_data_url(run.folder / "real.png")))
+    for label, method_runs in by_label(runs).items():
+        run = _find_run_with_file(method_runs, "samples.png")
+        if run is not None:
+            pictures.append(_Picture(label, f"seed {run.seed}", _to_data_url(run.folder / "samples.png")))
+    return pictures
 
 
-def spans_of(lines: Sequence[Mapping[str, object]]) -> dict[str, list[tuple[float, float, str]]]:
-    """Returns for each kind of message its ranges of rounds (from, to, codec) between evaluations."""
-    spans: dict[str, list[tuple[float, float, str]]] = {}
-    before = 0.0
+def _average_class_shares(runs: Sequence[Finished]) -> dict[str, list[float]]:
+    """Returns the class histogram of each method that has one, as a mean over its seeds."""
+    shares_by_label = {}
+    for label, method_runs in by_label(runs).items():
+        histograms = [
+            run.summary["class_histogram"] for run in method_runs if run.summary.get("class_histogram")
+        ]
+        if histograms:
+            shares_by_label[label] = [statistics.fmean(shares) for shares in zip(*histograms, strict=True)]
+    return shares_by_label
+
+
+def _find_run_with_file(runs: Sequence[Finished], file_name: str) -> Finished | None:
+    for run in runs:
+        if (run.folder / file_name).exists():
+            return run
+    return None
+
+
+def _assign_css_classes(names: Iterable[str]) -> dict[str, str]:
+    """Gives each distinct name a colour, and dashes too once the colours repeat."""
+    css_classes = {}
+    for index, name in enumerate(dict.fromkeys(names)):
+        css_classes[name] = f"c{index % _NUM_COLOURS}"
+        if index >= _NUM_COLOURS:
+            css_classes[name] += " dashed"
+    return css_classes
+
+
+def find_codec_spans(lines: Sequence[Mapping[str, object]]) -> dict[str, list[CodecSpan]]:
+    """Returns the spans of each kind of message, from the lines of metrics.jsonl.
+
+    The codec at an evaluation is taken to have been in use since the previous evaluation.
+    """
+    spans_by_kind: dict[str, list[CodecSpan]] = {}
+    previous_round = 0.0
     for line in lines:
-        codecs, now = line.get("codecs"), line.get("round")
-        if not isinstance(codecs, Mapping) or not isinstance(now, (int, float)):
+        codecs = line.get("codecs")
+        round_index = line.get("round")
+        if not isinstance(codecs, Mapping) or not isinstance(round_index, (int, float)):
             continue
         for kind, codec in codecs.items():
-            pieces = spans.setdefault(str(kind), [])
-            goes_on = pieces and pieces[-1][1:] == (before, codec)
-            start = pieces.pop()[0] if goes_on else before
-            pieces.append((start, float(now), str(codec)))
-        before = float(now)
-    return spans
+            spans = spans_by_kind.setdefault(str(kind), [])
+            if spans and spans[-1].end == previous_round and spans[-1].codec == codec:
+                spans[-1] = spans[-1]._replace(end=float(round_index))
+            else:
+                spans.append(CodecSpan(previous_round, float(round_index), str(codec)))
+        previous_round = float(round_index)
+    return spans_by_kind
 
 
-def _embedded(path: Path) -> str:
+def _to_data_url(path: Path) -> str:
     """Returns the image as a data URL, no larger than it is shown."""
     from PIL import Image
 

@@ -1,4 +1,8 @@
-"""The defaults that depend on a run's algorithm or model, and how `--help` states them. Needs no torch."""
+"""The defaults that depend on a run's algorithm or model, and how `--help` states them. Needs no torch.
+
+Settings have dotted names, such as "rounds" or "acgan.period". A setting is explicit if the user has named it
+or if it differs from the default of `RunConfig`. Explicit settings are never replaced.
+"""
 
 from __future__ import annotations
 
@@ -11,41 +15,62 @@ from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import MODEL_SPECS, model_of
 from dance.gan.config.named_settings import flat
 from dance.gan.config.settings import AlgorithmSettings
-from dance.gan.config.specs import SPECS
+from dance.gan.config.specs import SPECS, Algorithm
 
 # The settings by which a user asks for networks that train over many rounds, rather than for Gaussians.
 OF_NETWORKS = frozenset(SPECS["gaussians"].ignores) | {
-    *("rounds", "evaluate_every", "evaluate_at", "checkpoint_every", "virtual_seconds", "compute")
+    "rounds",
+    "evaluate_every",
+    "evaluate_at",
+    "checkpoint_every",
+    "virtual_seconds",
+    "compute",
 }
-_OF_LAYOUTS = {"layout", "acgan.g_sync", "acgan.sync_period", "acgan.switch_above", "acgan.switch_after"}
+# The settings by which a user chooses a layout of ac-gan, or the codecs of images and feedback.
+_LAYOUT_SETTINGS = {"layout", "acgan.g_sync", "acgan.sync_period", "acgan.switch_above", "acgan.switch_after"}
+_IMAGE_CODEC_SETTINGS = {"codec", "image_codec", "feedback_codec"}
 
 
 def changed(config: RunConfig) -> dict[str, Any]:
     """Returns the settings that differ from their defaults, by name."""
-    default = flat(RunConfig().to_json())
-    return {name: value for name, value in flat(config.to_json()).items() if value != default.get(name)}
+    defaults = flat(RunConfig().to_json())
+    settings = flat(config.to_json())
+    return {name: value for name, value in settings.items() if value != defaults.get(name)}
 
 
 def with_model_defaults(config: RunConfig, named: Collection[str] = ()) -> RunConfig:
-    """Returns the config of a new run with its model's defaults for all settings that were not given."""
-    model, given = model_of(config), {*named, *changed(config)}
-    own: dict[str, Any] = {name: value for name, value in model.defaults.items() if name not in given}
-    if model.expert_batches and "experts.batches" not in given and config.spec.own_models:
-        own["experts"] = replace(config.experts, batches=model.expert_batches)
+    """Returns the config of a new run with its model's defaults for all settings that are not explicit.
+
+    `named` lists the settings that the user has named, perhaps with their default values.
+    """
+    model = model_of(config)
+    explicit_names = {*named, *changed(config)}
     if model.gossip_period:
-        if "layout" in config.spec.settings and not given & _OF_LAYOUTS:
-            config = replace(config, layout="model-parallel")
-        gossips = config.layout == "model-parallel" and config.aggregation == "parameters"
-        if gossips and "acgan.period" not in given and not config.follows_recipes:
-            own["acgan"] = replace(config.acgan, period=model.gossip_period)
-    if config.spec.codecs.get("image") == "int4" and not given & {"codec", "image_codec", "feedback_codec"}:
-        own["codecs"] = {**model.codecs, **config.codecs}
-    return replace(config, **own)
+        config = _with_gossip_defaults(config, model.gossip_period, explicit_names)
+
+    overrides = {name: value for name, value in model.defaults.items() if name not in explicit_names}
+    if model.expert_batches and "experts.batches" not in explicit_names and config.spec.own_models:
+        overrides["experts"] = replace(config.experts, batches=model.expert_batches)
+    compresses_images = config.spec.codecs.get("image") == "int4"
+    if compresses_images and explicit_names.isdisjoint(_IMAGE_CODEC_SETTINGS):
+        overrides["codecs"] = {**model.codecs, **config.codecs}
+    return replace(config, **overrides)
+
+
+def _with_gossip_defaults(config: RunConfig, period: int, explicit_names: set[str]) -> RunConfig:
+    """Makes ac-gan model parallel, with gossip every `period` rounds, unless the user or the hub chooses."""
+    if "layout" in config.spec.settings and explicit_names.isdisjoint(_LAYOUT_SETTINGS):
+        config = replace(config, layout="model-parallel")
+    gossips = config.layout == "model-parallel" and config.aggregation == "parameters"
+    if gossips and "acgan.period" not in explicit_names and not config.follows_recipes:
+        config = replace(config, acgan=replace(config.acgan, period=period))
+    return config
 
 
 def with_rates(config: RunConfig) -> RunConfig:
-    """Returns the config of a new run with its algorithm's learning rates, where it names none."""
-    if (rate := config.spec.learning_rates.get(config.model)) is None:
+    """Returns the config of a new run with its algorithm's learning rates in place of unset ones."""
+    rate = config.spec.learning_rates.get(config.model)
+    if rate is None:
         return config
     return replace(
         config, d_learning_rate=config.d_learning_rate or rate, g_learning_rate=config.g_learning_rate or rate
@@ -55,27 +80,48 @@ def with_rates(config: RunConfig) -> RunConfig:
 def default_text(field: Field[Any], value: str) -> str:
     """Returns how the help states the default of a setting, such as "default for ac-gan: adaptive".
 
-    A flag that selects an algorithm has no default for all runs, so the text says for which it holds.
-    field: of any command's dataclass. value: its default, as text.
+    A flag that selects an algorithm has no default for all runs, so the text says for which runs it holds.
+
+    Args:
+        field: A field of any command's dataclass.
+        value: Its default, as text.
     """
-    if (name := _names().get(field)) is None:
+    name = _names_by_field().get(field)
+    if name is None:  # it is not a setting of a run
         return f"default: {value}"
-    top = name.partition(".")[0]
-    owners = [each for each, spec in SPECS.items() if top in spec.settings and not spec.private]
-    scope = f" for {' and '.join(owners)}" if owners else " for networks" * (name in OF_NETWORKS)
-    texts = [f"default{scope}: {value}"]
-    for model in MODEL_SPECS:
-        config = RunConfig(model=model, algorithm=owners[0] if owners else "ac-gan")
-        if name != "model" and (own := changed(with_model_defaults(config)).get(name)) is not None:
-            texts.append(f"with --model {model}: {own}")
-    return "; ".join(texts)
+
+    algorithms = _algorithms_selected_by(name)
+    if algorithms:
+        clauses = [f"default for {' and '.join(algorithms)}: {value}"]
+    elif name in OF_NETWORKS:
+        clauses = [f"default for networks: {value}"]
+    else:
+        clauses = [f"default: {value}"]
+
+    if name != "model":
+        algorithm: Algorithm = algorithms[0] if algorithms else "ac-gan"
+        for model in MODEL_SPECS:
+            config = with_model_defaults(RunConfig(model=model, algorithm=algorithm))
+            model_default = changed(config).get(name)
+            if model_default is not None:
+                clauses.append(f"with --model {model}: {model_default}")
+    return "; ".join(clauses)
+
+
+def _algorithms_selected_by(name: str) -> list[Algorithm]:
+    """Returns the algorithms, apart from private ones, that list this setting or its group as theirs."""
+    field_name, _, _ = name.partition(".")
+    return [
+        algorithm for algorithm, spec in SPECS.items() if field_name in spec.settings and not spec.private
+    ]
 
 
 @cache
-def _names() -> dict[Field[Any], str]:
+def _names_by_field() -> dict[Field[Any], str]:
     """Returns the dotted name of each field of `RunConfig` and of its groups."""
     names = {field: field.name for field in fields(RunConfig)}
     for group, settings in vars(RunConfig()).items():
         if isinstance(settings, AlgorithmSettings) and is_dataclass(settings):
-            names |= {field: f"{group}.{field.name}" for field in fields(settings)}
+            for field in fields(settings):
+                names[field] = f"{group}.{field.name}"
     return names

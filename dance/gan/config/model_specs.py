@@ -6,7 +6,7 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeAlias
 
-Config: TypeAlias = Any  # a `RunConfig`, whose module imports this one
+Config: TypeAlias = Any  # a `RunConfig`; importing it here would make a cycle
 
 PAINTER = "painter"
 
@@ -16,21 +16,21 @@ class ModelSpec:
     """The properties of one pair of networks. Settings are named as the fields of `RunConfig`."""
 
     module: str | None
-    """The module below `dance.gan.models` with its `Generator` and `Discriminator`; None: the user's own."""
+    """The module below `dance.gan.models` with its `Generator` and `Discriminator`; None for a user's own."""
     g_arguments: Mapping[str, str] = field(default_factory=dict)
     """The arguments of its generator after the `NetShape`, each with the setting that gives its value."""
     d_arguments: Mapping[str, str] = field(default_factory=dict)
     """Likewise for its discriminator."""
     d_norm: str | None = None
-    """The default normalization of its discriminator; None: it offers no choice."""
+    """The default normalization of its discriminator, or None if it offers no choice."""
     learning_rate: float = 2e-4
-    """That of Radford et al. 2016 and Miyato et al. 2018."""
+    """The default learning rate. 2e-4 is that of Radford et al. 2016 and Miyato et al. 2018."""
     g_node: str = "node:GNode"
     """The class that trains its generator, as module:name below `dance.gan.nodes`."""
     d_node: str = "node:DNode"
     """Likewise for its discriminator."""
     sides: range | None = None
-    """The heights and widths of the images that it is made for; None: any."""
+    """The heights and widths of the images that it is made for, or None if it takes any."""
     sketches: bool = False
     """Whether it paints sketches: Gaussians that each D-Node fits to its images, class by class, and sends.
     Its discriminator then needs the pretrained ResNet-18, and works with no other generator."""
@@ -41,36 +41,43 @@ class ModelSpec:
     gossip_period: int | None = None
     """The rounds between two gossips in a new run of ac-gan, which is then model parallel by default."""
     expert_batches: int | None = None
-    """The batches per round in a new run of experts; None: their own default."""
-    unsupported: Callable[[Config], Mapping[str, object]] = lambda _: {}
-    """The flags that it does not support, each with whether the config has it."""
+    """The batches per round in a new run of experts, or None for the default of `ExpertsConfig`."""
+    unsupported: Callable[[Config], Mapping[str, bool]] = lambda _: {}
+    """Returns the flags that it does not support, each with whether the config uses it."""
 
     def suits(self, image_shape: Sequence[int]) -> bool:
         """Returns whether it is made for images (channels, height, width)."""
+        if self.sides is None:
+            return True
         channels, *sides = image_shape
-        return self.sides is None or (channels in (1, 3) and all(side in self.sides for side in sides))
+        return channels in (1, 3) and all(side in self.sides for side in sides)
 
     def refused(self, config: Config) -> str | None:
         """Returns the first flag of the config that it does not support, or None."""
-        return next((flag for flag, given in self.unsupported(config).items() if given), None)
+        for flag, is_used in self.unsupported(config).items():
+            if is_used:
+                return flag
+        return None
 
 
-def _unsupported_by_painter(config: Config) -> Mapping[str, object]:
+def _unsupported_by_painter(config: Config) -> Mapping[str, bool]:
     return {
-        **{f"--{name}": getattr(config, name) for name in ("generator", "discriminator", "attention")},
-        "--d-norm": config.d_norm,
-        "--grow-rounds": config.grow_rounds,
+        "--generator": bool(config.generator),
+        "--discriminator": bool(config.discriminator),
+        "--attention": config.attention,
+        "--d-norm": bool(config.d_norm),
+        "--grow-rounds": bool(config.grow_rounds),
         "--mixture": config.mixture > 1,
         "--latent outside of 32 to 1024": not 32 <= config.latent <= 1024,
         f"--loss {config.loss}": config.loss in ("wgan-gp", "d2gan"),
         "--stack on": config.stack == "on",
-        "--experts.distil": config.experts.distil,
+        "--experts.distil": bool(config.experts.distil),
         "--acgan.sectors": config.acgan.sectors,
         "--acgan.feedback-weights": config.acgan.feedback_weights != "mean",
     }
 
 
-_MAPS = {"channels": "channels", "attention": "attention"}
+_CONV_ARGUMENTS = {"channels": "channels", "attention": "attention"}
 
 MODEL_SPECS: Mapping[str, ModelSpec] = {
     "mlp": ModelSpec(
@@ -80,8 +87,12 @@ MODEL_SPECS: Mapping[str, ModelSpec] = {
         d_norm="none",
         learning_rate=1e-3,
     ),
-    "dcgan": ModelSpec(module="dcgan", g_arguments=_MAPS, d_arguments=_MAPS, d_norm="none"),
-    "sngan": ModelSpec(module="sngan", g_arguments=_MAPS, d_arguments=_MAPS, d_norm="spectral"),
+    "dcgan": ModelSpec(
+        module="dcgan", g_arguments=_CONV_ARGUMENTS, d_arguments=_CONV_ARGUMENTS, d_norm="none"
+    ),
+    "sngan": ModelSpec(
+        module="sngan", g_arguments=_CONV_ARGUMENTS, d_arguments=_CONV_ARGUMENTS, d_norm="spectral"
+    ),
     PAINTER: ModelSpec(
         module="painter",
         g_node="painting:PainterNode",
@@ -128,4 +139,6 @@ def discriminator_of(config: Config) -> ModelSpec:
 
 def sizing(config: Config) -> set[str]:
     """Returns the settings that the run's built-in networks take as arguments."""
-    return {*generator_of(config).g_arguments.values(), *discriminator_of(config).d_arguments.values()}
+    g_settings = generator_of(config).g_arguments.values()
+    d_settings = discriminator_of(config).d_arguments.values()
+    return {*g_settings, *d_settings}

@@ -8,7 +8,7 @@ import difflib
 import math
 import types
 import typing
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from functools import cache
 from pathlib import Path
 from typing import Any
@@ -18,72 +18,106 @@ from dance.gan.config import RunConfig
 from dance.gan.config.settings import choices_of
 from dance.gan.config.specs import ALIASES, CODEC_KINDS
 
-_KINDS = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
-_OWN_FILE = "config.json"  # that a run writes
+_TYPE_DESCRIPTIONS = {int: "a whole number", float: "a number", bool: "true or false", str: "a text"}
+_RUN_CONFIG_FILE = "config.json"  # a run saves its settings under this name
 
 
 def flat(settings: Mapping[str, Any]) -> dict[str, Any]:
-    """Flattens nested settings to dotted names."""
-    found: dict[str, Any] = {}
+    """Flattens one level of nested settings to dotted names."""
+    flat_settings = {}
     for name, value in settings.items():
-        is_group = isinstance(value, Mapping)
-        found |= {f"{name}.{inner}": each for inner, each in value.items()} if is_group else {name: value}
-    return found
+        if isinstance(value, Mapping):
+            for member_name, member_value in value.items():
+                flat_settings[f"{name}.{member_name}"] = member_value
+        else:
+            flat_settings[name] = value
+    return flat_settings
 
 
-def unknown(name: str) -> str:
+def describe_unknown_setting(name: str) -> str:
     """Returns the error text for an unknown setting, with the closest valid name."""
-    close = difflib.get_close_matches(name, kinds_by_name(), n=1)
-    hint = f"did you mean {close[0]!r}?" if close else "`dance train --help` lists the settings"
+    matches = difflib.get_close_matches(name, kinds_by_name(), n=1)
+    hint = f"did you mean {matches[0]!r}?" if matches else "`dance train --help` lists the settings"
     return f"unknown setting {name!r}; {hint}"
 
 
 @cache
 def kinds_by_name() -> dict[str, Any]:
     """Returns the type of every setting by its dotted name."""
-    return dict(_walk(RunConfig, ""))
+    return dict(_walk_fields(RunConfig, ""))
 
 
-def _walk(kind: Any, prefix: str) -> Iterator[tuple[str, Any]]:
-    for name, hint in typing.get_type_hints(kind).items():
+def _walk_fields(config_class: Any, prefix: str) -> Iterator[tuple[str, Any]]:
+    """Yields the dotted name and the type hint of each setting in a dataclass and its nested dataclasses."""
+    hints = typing.get_type_hints(config_class)
+    for field in dataclasses.fields(config_class):
+        hint = hints[field.name]
         if dataclasses.is_dataclass(hint):
-            yield from _walk(hint, f"{prefix}{name}.")
-        elif name == "codecs":
-            yield from ((f"codecs.{kind}", str) for kind in sorted(CODEC_KINDS))
-        elif name in {each.name for each in dataclasses.fields(kind)}:
-            yield prefix + name, hint
+            yield from _walk_fields(hint, f"{prefix}{field.name}.")
+        elif field.name == "codecs":
+            for message_kind in sorted(CODEC_KINDS):
+                yield f"codecs.{message_kind}", str
+        else:
+            yield prefix + field.name, hint
 
 
-def value_of(name: str, value: Any, kind: Any, place: str) -> Any:
-    """Returns a checked JSON value of type `kind`, parsing strings. place: the prefix of error messages."""
-    origin, inside = typing.get_origin(kind), typing.get_args(kind)
-    if origin in (typing.Union, types.UnionType):
+def value_of(name: str, value: Any, hint: Any, source: str) -> Any:
+    """Returns a setting's value as the JSON value that its type `hint` asks for, parsing strings.
+
+    Raises ValueError, beginning with `source` and `name`, if the value does not fit.
+    """
+    origin = typing.get_origin(hint)
+    type_args = typing.get_args(hint)
+    if origin in (typing.Union, types.UnionType):  # always `T | None`
         if value is None or value == "None":
             return None
-        (kind,) = (each for each in inside if each is not type(None))
-        return value_of(name, value, kind, place)
+        (inner_hint,) = set(type_args) - {types.NoneType}
+        return value_of(name, value, inner_hint, source)
     if origin is typing.Literal:
-        if value not in inside:
-            raise ValueError(f"{place}: {name}: unknown {value!r}; choose from {', '.join(choices_of(kind))}")
+        if value not in type_args:
+            raise ValueError(
+                f"{source}: {name}: unknown {value!r}; choose from {', '.join(choices_of(hint))}"
+            )
         return ALIASES.get(value, value)
     if origin is tuple:
-        items = value.split() if isinstance(value, str) else value if isinstance(value, list) else [value]
-        return [value_of(name, item, inside[0], place) for item in items]
-    if kind is bool and isinstance(value, str) and value.lower() in ("true", "false"):
+        element_hint = type_args[0]
+        return [value_of(name, element, element_hint, source) for element in _split_elements(value)]
+
+    if hint in (int, float):
+        number = _parse_number(value, hint)
+        if number is not None:
+            return number
+    elif hint is bool and isinstance(value, str) and value.lower() in ("true", "false"):
         return value.lower() == "true"
-    if kind in (int, float) and isinstance(value, (int, float, str)) and not isinstance(value, bool):
-        with contextlib.suppress(ValueError, OverflowError):
-            number = kind(value)
-            if math.isfinite(number) and (isinstance(value, str) or number == value):
-                return number
-    elif type(value) is kind:
+    elif type(value) is hint:
         return value
-    raise ValueError(f"{place}: {name}: expected {_KINDS[kind]}, got {value!r}")
+    raise ValueError(f"{source}: {name}: expected {_TYPE_DESCRIPTIONS[hint]}, got {value!r}")
+
+
+def _split_elements(value: object) -> Sequence[object]:
+    """Returns the elements for a tuple setting: the words of a string, a list as it is, or the one value."""
+    if isinstance(value, str):
+        return value.split()
+    if isinstance(value, list):
+        return value
+    return [value]
+
+
+def _parse_number(value: object, number_type: type[int] | type[float]) -> float | None:
+    """Converts a number or a string to `number_type`. Returns None unless the result is finite and exact."""
+    if isinstance(value, bool) or not isinstance(value, (int, float, str)):
+        return None
+    with contextlib.suppress(ValueError, OverflowError):
+        number = number_type(value)
+        is_exact = isinstance(value, str) or number == value
+        if math.isfinite(number) and is_exact:
+            return number
+    return None
 
 
 def named_in(path: Path) -> set[str]:
     """Returns the dotted names of the settings in a file that `config_file` reads."""
-    return {name.replace("-", "_") for name in flat(_read(path))}
+    return {name.replace("-", "_") for name in flat(_read_settings(path))}
 
 
 def config_file(path: Path) -> RunConfig:
@@ -92,23 +126,34 @@ def config_file(path: Path) -> RunConfig:
     Groups are nested or dotted. From a run's own config.json, `out` and `resume` are ignored, so a new run
     starts. Raises ValueError for an unknown name, with the closest valid one, and for a wrong type.
     """
-    values = _read(path)
-    known = kinds_by_name()
-    # `from_json` treats settings without `codecs` as those of a run of dance 0.1.
-    given: dict[str, Any] = {} if path.name == _OWN_FILE and "codecs" not in values else {"codecs": {}}
-    for name, value in flat(values).items():
-        name = name.replace("-", "_")
-        if name not in known:
-            raise ValueError(f"--config: {path}: {unknown(name)}")
-        if path.name == _OWN_FILE and name in ("out", "resume"):
+    values = _read_settings(path)
+    hints = kinds_by_name()
+    source = f"--config: {path}"
+    is_saved_by_run = path.name == _RUN_CONFIG_FILE
+    settings: dict[str, Any] = {}
+    # `from_json` treats settings without `codecs` as those that a run of dance 0.1 has saved.
+    if "codecs" in values or not is_saved_by_run:
+        settings["codecs"] = {}
+    for key, value in flat(values).items():
+        name = key.replace("-", "_")
+        if name not in hints:
+            raise ValueError(f"{source}: {describe_unknown_setting(name)}")
+        if is_saved_by_run and name in ("out", "resume"):
             continue
-        group, _, last = name.rpartition(".")
-        place = given.setdefault(group, {}) if group else given
-        place[last] = value_of(name, value, known[name], f"--config: {path}")
-    return RunConfig.from_json(given)
+        set_by_name(settings, name, value_of(name, value, hints[name], source))
+    return RunConfig.from_json(settings)
 
 
-def _read(path: Path) -> Mapping[str, Any]:
+def set_by_name(settings: dict[str, Any], name: str, value: object) -> None:
+    """Stores a value in nested settings under its dotted name."""
+    group, _, member_name = name.rpartition(".")
+    if group:
+        settings[group] = {**settings.get(group, {}), member_name: value}
+    else:
+        settings[name] = value
+
+
+def _read_settings(path: Path) -> Mapping[str, Any]:
     """Returns the content of a settings file. Raises ValueError if it is missing or malformed."""
     if path.suffix.lower() not in (".toml", ".json"):
         raise ValueError(f"--config: expected a file .toml or .json, got {path}")

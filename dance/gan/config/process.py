@@ -22,29 +22,35 @@ from dance.gan.config.settings import refusal
 if TYPE_CHECKING:
     import torch
 
-_NAMES = re.compile(r"auto|cpu|cuda(:\d+)?")
+_DEVICE_PATTERN = re.compile(r"auto|cpu|cuda(:\d+)?")
 # While this environment variable is set nothing is printed, here and in child processes.
 SILENT = "DANCE_SILENT"
 
 
-def check_device(text: str) -> None:
+def check_device(name: str) -> None:
     """Raises ValueError, with the remedy, for a device that is unknown or not in this machine."""
-    if _NAMES.fullmatch(text) is None:
-        raise refusal("device", f"unknown {text!r}; choose from auto, cpu, cuda or, by its number, cuda:0")
-    if not text.startswith("cuda"):
+    if _DEVICE_PATTERN.fullmatch(name) is None:
+        raise refusal("device", f"unknown {name!r}; choose from auto, cpu, cuda or, by its number, cuda:0")
+    if not name.startswith("cuda"):
         return
-    import torch  # here, because help and checks of settings need none
+    import torch  # not at the top, because --help and most checks of settings do not need it
 
     if not torch.cuda.is_available():
         version = torch.__version__
-        why = f"torch {version} finds no GPU, which `nvidia-smi` should list"
-        if not (torch.version.cuda or torch.version.hip):
-            why = f"torch {version} is built for the CPU alone; install one for GPUs (https://pytorch.org)"
-        raise refusal("device", f"{text}: {why}; or use --device cpu")
-    count, number = torch.cuda.device_count(), int(text.partition(":")[2] or 0)
-    if number >= count:
-        known = "cuda:0" if count == 1 else f"cuda:0 to cuda:{count - 1}"
-        raise refusal("device", f"{text}: torch finds {count} GPU{'s' * (count > 1)}; use {known}")
+        if torch.version.cuda or torch.version.hip:
+            reason = f"torch {version} finds no GPU, which `nvidia-smi` should list"
+        else:
+            reason = f"torch {version} is built for the CPU alone; install one for GPUs (https://pytorch.org)"
+        raise refusal("device", f"{name}: {reason}; or use --device cpu")
+
+    _, _, index_text = name.partition(":")
+    index = int(index_text) if index_text else 0
+    count = torch.cuda.device_count()
+    if index < count:
+        return
+    if count == 1:
+        raise refusal("device", f"{name}: torch finds 1 GPU; use cuda:0")
+    raise refusal("device", f"{name}: torch finds {count} GPUs; use cuda:0 to cuda:{count - 1}")
 
 
 def node_device(config: RunConfig) -> torch.device:
@@ -54,21 +60,22 @@ def node_device(config: RunConfig) -> torch.device:
     """
     import torch
 
-    text = config.device
-    check_device(text)
-    if text == "cpu" or (text == "auto" and not torch.cuda.is_available()):
+    name = config.device
+    check_device(name)
+    if name == "cpu" or (name == "auto" and not torch.cuda.is_available()):
         return torch.device("cpu")
-    if ":" in text:
-        return torch.device(text)
+    if ":" in name:
+        return torch.device(name)
     if under_torchrun() and not config.simulate:
-        return torch.device("cuda", int(os.environ.get("LOCAL_RANK", "0")) % torch.cuda.device_count())
+        local_rank = int(os.environ.get("LOCAL_RANK", "0"))
+        return torch.device("cuda", local_rank % torch.cuda.device_count())
     return torch.device("cuda", torch.cuda.current_device())
 
 
 @contextmanager
-def silent(wanted: bool = True) -> Iterator[None]:
+def silent(enabled: bool = True) -> Iterator[None]:
     """Keeps a run within the block from printing its progress; errors are still raised."""
-    if not wanted or SILENT in os.environ:
+    if not enabled or SILENT in os.environ:
         yield
         return
     os.environ[SILENT] = "1"
@@ -79,7 +86,10 @@ def silent(wanted: bool = True) -> Iterator[None]:
 
 
 def say(text: str) -> None:
-    """Prints a line. If its reader has gone (a closed terminal or pipe), nothing is printed from then on."""
+    """Prints a line, with the names of sites filled in and control characters escaped.
+
+    If its reader has gone (a closed terminal or pipe), nothing is printed from then on.
+    """
     if SILENT in os.environ:
         return
     try:
@@ -92,10 +102,10 @@ def mute() -> None:
     """Discards standard output and errors if their reader has gone, so that a run does not fail."""
     for stream in (sys.stdout, sys.stderr):
         with suppress(OSError, ValueError, AttributeError):  # tests and notebooks have streams without a file
-            number = stream.fileno()
+            fd = stream.fileno()
             poll = select.poll()
-            poll.register(number, 0)
+            poll.register(fd, 0)  # with an empty mask, poll reports only errors and hang-ups
             if poll.poll(0):
-                nowhere = os.open(os.devnull, os.O_WRONLY)
-                os.dup2(nowhere, number)
-                os.close(nowhere)
+                null_fd = os.open(os.devnull, os.O_WRONLY)
+                os.dup2(null_fd, fd)
+                os.close(null_fd)

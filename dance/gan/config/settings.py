@@ -1,47 +1,97 @@
-"""Settings that only one algorithm has, nested in RunConfig."""
+"""Settings that only one algorithm has, nested in RunConfig, and the checks that all settings share.
+
+A D-Node trains a discriminator (D) on private data, and a G-Node a generator (G); a worker trains both. The
+hub is node 0, which relays or averages messages. The docstring of each field is the help text of its flag.
+"""
 
 from __future__ import annotations
 
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import Any, Literal, get_args, get_origin, get_type_hints
+from typing import Literal, get_args, get_origin, get_type_hints
 
 from dance.gan.config.specs import ALIASES, SPECS, Optimizer
 
 Order = Literal["fresh", "overlap"]
 Weights = Literal["mean", "f2u", "f2a", "gman", "ua"]
 
-# The remedy for what `run` cannot take.
+# The remedy that errors suggest for networks and losses that `dance.gan.run` does not support.
 USE_ATTACH = "train in your own loop with dance.gan.attach (docs/own_gan.md)"
 # Ways to weigh feedback (dance.gan.models.losses).
 SCHEMES = get_args(Weights)
 NEED_ODDS = ("f2a", "ua")  # these read a logit as the log of the odds that an image is real
 # Fields of RunConfig that say where a run writes, and when it ends, evaluates and saves, not how it trains.
 WHERE_AND_WHEN = (
-    *("out", "resume", "rounds", "megabytes", "virtual_seconds", "checkpoint_every"),
-    *("evaluate_every", "evaluate_at", "evaluate_megabytes", "evaluate_images", "evaluate_accuracy"),
+    "out",
+    "resume",
+    "rounds",
+    "megabytes",
+    "virtual_seconds",
+    "checkpoint_every",
+    "evaluate_every",
+    "evaluate_at",
+    "evaluate_megabytes",
+    "evaluate_images",
+    "evaluate_accuracy",
     "tensorboard",
 )
-# Fields of RunConfig that an offline plan sends to all nodes. None names a path, or a function of a
+# Fields of RunConfig that an offline plan sends to all nodes. None of them names a path, or a function of a
 # module, which would be imported.
 BY_HAND = (
-    *("seed", "rounds", "model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths"),
-    *("channels", "attention", "batch_size", "local_steps", "d_optimizer", "g_optimizer", "d_learning_rate"),
-    *("g_learning_rate", "d_decay_rounds", "g_decay_rounds", "beta1", "beta2", "loss", "gradient_penalty"),
-    *("r1", "r1_every", "ema", "augment", "mirror", "codecs", "experts"),
+    "seed",
+    "rounds",
+    "model",
+    "generator",
+    "discriminator",
+    "d_norm",
+    "latent",
+    "g_widths",
+    "d_widths",
+    "channels",
+    "attention",
+    "batch_size",
+    "local_steps",
+    "d_optimizer",
+    "g_optimizer",
+    "d_learning_rate",
+    "g_learning_rate",
+    "d_decay_rounds",
+    "g_decay_rounds",
+    "beta1",
+    "beta2",
+    "loss",
+    "gradient_penalty",
+    "r1",
+    "r1_every",
+    "ema",
+    "augment",
+    "mirror",
+    "codecs",
+    "experts",
 )
-# Messages whose kind has another name in a run's files, for example in bytes_sent_by_kind.
+# Maps the kind of a message in a run's files, as in bytes_sent_by_kind, to its name in --codecs.
 MESSAGE_NAMES = {
-    **dict.fromkeys(("delta", "g-gossip", "generator", "discriminator", "expert"), "model"),
-    **dict.fromkeys(("d-gradient", "g-gradient"), "gradient"),
-    **dict.fromkeys(("d-factor-p", "d-factor-q"), "factor"),
+    "delta": "model",
+    "g-gossip": "model",
+    "generator": "model",
+    "discriminator": "model",
+    "expert": "model",
+    "d-gradient": "gradient",
+    "g-gradient": "gradient",
+    "d-factor-p": "factor",
+    "d-factor-q": "factor",
     "step": "average",
 }
-# The smallest allowed values.
-_LEAST: Mapping[str, Mapping[str, int]] = {
-    "acgan.": dict.fromkeys(("period", "sync_period", "rank", "fake_batch_size"), 1)
-    | dict.fromkeys(("rotate_every", "switch_after"), 0),
+_MINIMUMS_BY_PREFIX: Mapping[str, Mapping[str, int]] = {
+    "acgan.": {
+        "period": 1,
+        "sync_period": 1,
+        "rank": 1,
+        "fake_batch_size": 1,
+        "rotate_every": 0,
+        "switch_after": 0,
+    },
     "mdgan.": {"swap_epochs": 0, "batches": 1},
     "flgan.": {"epochs": 1},
     "gossipgan.": {"period": 1},
@@ -58,7 +108,7 @@ class AlgorithmSettings:
         Raises:
             ValueError: A value is not allowed; the message names it and the remedy.
         """
-        check_fields(self, _LEAST[self._prefix], self._prefix)
+        check_fields(self, _MINIMUMS_BY_PREFIX[self._prefix], self._prefix)
 
     @property
     def codec_texts(self) -> Mapping[str, str]:
@@ -67,7 +117,9 @@ class AlgorithmSettings:
 
     @property
     def _prefix(self) -> str:
-        return f"{type(self).__name__.removesuffix('Config').lower()}."
+        """The start of the dotted names of these settings, such as "acgan." for AcganConfig."""
+        group = type(self).__name__.removesuffix("Config").lower()
+        return f"{group}."
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -75,44 +127,44 @@ class AcganConfig(AlgorithmSettings):
     """Settings of ac-gan, as in ``RunConfig(layout="model-parallel", acgan=AcganConfig(period=4))``."""
 
     sectors: bool = False
-    """Model parallel: give each D-Node images from its own sector of the noise, and send no discriminators.
-    For D-Nodes whose images differ."""
+    """In the model parallel layout, give each D-Node images from its own sector of the noise, and send no
+    discriminators. Use it if the D-Nodes have different kinds of images."""
     aggregation: Literal["parameters", "gradient", "low-rank"] | None = None
     """Quantity that D-Nodes average: parameters (by gossip), gradient (at the hub, every step) or low-rank
-    (the gradient, as PowerSGD factors). None: low-rank in the adaptive layout, unless --codecs names a codec
-    for gossip or --topology is not hub; else parameters."""
+    (the gradient, as PowerSGD factors). The adaptive layout defaults to low-rank, unless --codecs names a
+    codec for gossip or --topology is not hub. Otherwise the default is parameters."""
     rank: int = 2
-    """Rank of the factors of low-rank."""
+    """Rank of the PowerSGD factors of --acgan.aggregation low-rank."""
     period: int = 1
-    """Rounds between two gossip exchanges (H). With codec auto through the hub it is chosen."""
+    """Rounds between two gossip exchanges (H). With the codec auto, a hub chooses it."""
     step_size: float | None = None
-    """Step size of the gossip, not a learning rate. None: the default for its codec (sign 0.5, through a hub
-    0.95; int8 0.9; none 1.0)."""
+    """Step size of the gossip, which is not a learning rate. The default depends on the codec: 0.5 for sign
+    (0.95 through a hub), 0.9 for int8 and 1.0 for none."""
     order: Order = "fresh"
     """When D-Nodes gossip: fresh (before they send feedback) or overlap (together with the feedback)."""
     attachment: Literal["all", "partition"] = "all"
     """G-Nodes that a D-Node serves: all, or partition (one of them, in turn)."""
     rotate_every: int = 100
-    """With attachment partition: rounds until D-Nodes serve the next G-Node (R); 0: never."""
+    """With --acgan.attachment partition, rounds until D-Nodes serve the next G-Node (R); 0 means never."""
     fake_batch_size: int | None = None
-    """Images that a G-Node sends to a D-Node per round; None: the D-Node's own batch size."""
+    """Images that a G-Node sends to a D-Node per round. The default is the D-Node's batch size."""
     feedback_weights: Weights = "mean"
-    """Weights of D-Nodes in the feedback to a G-Node (docs/gan.md); all but mean send every D-Node
+    """How a G-Node weights the feedback of the D-Nodes (docs/gan.md). All schemes but mean send every D-Node
     the same images."""
     weight_sharpness: float = 1.0
     """Lambda of the weights f2a and gman: 0 weighs all discriminators equally; large values keep only the
     most extreme one."""
     g_sync: Literal["delta", "choco", "gradient", "exact"] = "delta"
-    """Data parallel: how workers synchronize: delta (G and D) or choco (gossip of G), every sync_period
-    rounds; gradient (compressed) or exact (uncompressed), averaged every step."""
+    """How data parallel workers synchronize. delta (changes of G and D) and choco (gossip of G) exchange
+    every --acgan.sync-period rounds. gradient (compressed) and exact (uncompressed) average every step."""
     sync_period: int = 200
-    """Data parallel and adaptive: rounds between two exchanges of models."""
+    """Rounds between two exchanges of models in the data parallel and adaptive layouts."""
     switch_above: float = 0.24
-    """Adaptive: skew above which the run switches to model parallel. Skew is the persistent disagreement
+    """Skew above which the adaptive layout switches to model parallel. Skew is the persistent disagreement
     between the workers' updates, relative to their common part."""
     switch_after: int = 800
-    """Adaptive: the first exchange after this many rounds, at the earliest the third, decides whether the
-    run goes model parallel."""
+    """Rounds after which the adaptive layout decides whether to switch to model parallel. It decides at the
+    next exchange, but not before the third."""
     factor_codec: str = SPECS["ac-gan"].codecs["factor"]
     """Earlier name of --codecs factor=CODEC."""
     gradient_codec: str = SPECS["ac-gan"].codecs["gradient"]
@@ -135,9 +187,9 @@ class MdganConfig(AlgorithmSettings):
     """Settings of md-gan (Hardy et al. 2019), as in ``RunConfig(mdgan=MdganConfig(swap_epochs=2))``."""
 
     batches: int | None = None
-    """Batches that the server generates per round (k); None: max(2, floor(ln N))."""
+    """Batches that the server generates per round (k). The default is max(2, floor(ln N)) for N D-Nodes."""
     swap_epochs: int = 1
-    """Epochs between two swaps of discriminators (E), which reset their optimizers; 0: never swap."""
+    """Epochs between two swaps of discriminators (E), which reset their optimizers; 0 means never."""
     d_optimizer: Optimizer = "adam"
     """Earlier name of --d-optimizer."""
     image_codec: str = SPECS["md-gan"].codecs["image"]
@@ -155,7 +207,7 @@ class FlganConfig(AlgorithmSettings):
     epochs: int = 1
     """Local epochs between two averages (E). The last average is evaluated."""
     deltas: bool = False
-    """Send differences to the last average, with error feedback both ways, as codecs such as int4 need."""
+    """Send differences from the last average, with error feedback both ways, as codecs like int4 need."""
     participation: float = 1.0
     """Share of the workers that trains and sends, resampled after each average (FedAvg)."""
     weights: Literal["images", "fegan"] = "images"
@@ -173,11 +225,10 @@ class FlganConfig(AlgorithmSettings):
         if not 0 < self.participation <= 1:
             raise refusal("flgan.participation", f"{self.participation} must be in (0, 1], for example 0.5")
         if self.deltas and self.participation < 1:
-            text = (
-                f"{self.participation} with deltas, but a worker that skips an average lacks their reference"
-            )
             raise refusal(
-                "flgan.participation", f"{text}; drop --flgan.deltas or use --flgan.participation 1"
+                "flgan.participation",
+                f"{self.participation} with deltas, but a worker that skips an average lacks their "
+                "reference; drop --flgan.deltas or use --flgan.participation 1",
             )
 
 
@@ -186,9 +237,9 @@ class GossipganConfig(AlgorithmSettings):
     """Settings of gossip-gan (Hardy et al. 2018), as in ``RunConfig(gossipgan=GossipganConfig())``."""
 
     variant: Literal["a", "b"] = "a"
-    """a: G and D go to one random peer together; b: to independently sampled peers."""
+    """Variant a sends G and D to the same random peer, and b sends them to independently sampled peers."""
     period: int | None = None
-    """Rounds between two exchanges (T); None: an epoch of the mean worker."""
+    """Rounds between two exchanges (T). The default is one epoch of the average worker."""
     d_optimizer: Optimizer = "adam"
     """Earlier name of --d-optimizer."""
     codec: str = SPECS["gossip-gan"].codecs["model"]
@@ -201,17 +252,18 @@ class ExpertsConfig(AlgorithmSettings):
 
     plan: Literal["features", "kinds", "thumbnails", "none"] = "features"
     """How the hub assigns clusters of images to nodes: by a small network's features and the classes
-    (features), or by thumbnails (kinds or thumbnails); none: every node trains on all its images."""
+    (features), or by thumbnails (kinds or thumbnails). With none, every node trains on all its images."""
     least_images: int = 300
-    """With a plan: the minimum number of images that a node trains on, if it has that many."""
+    """Minimum number of images that --experts.plan leaves to a node, if it has that many."""
     batches: int = 4
     """Multiple of the batch size that a node trains on per round; it costs time, but no traffic."""
     distil: int = 0
-    """Rounds in which the hub distills the experts into one generator; 0: it keeps the mixture."""
+    """Rounds in which the hub distills the experts into one generator; 0 keeps the mixture."""
     previews: bool = False
-    """Also send generators at every evaluation, for pictures and scores; a simulated run need not."""
+    """Also send generators at every evaluation, for pictures and scores. A simulated run does not need it."""
     spread: float = 2.0
-    """Largest factor on a trained generator's noise, to match the variance of the node's images; 1: none."""
+    """Largest factor by which a trained generator's noise is scaled to match the variance of the node's
+    images; 1 turns the scaling off."""
 
     def __post_init__(self) -> None:
         if self.plan == "thumbnails":
@@ -223,26 +275,36 @@ def refusal(name: str, text: str) -> ValueError:
     return ValueError(f"--{name.replace('_', '-')}: {text}")
 
 
-def one_of(name: str, value: object, choices: tuple[str, ...]) -> None:
+def check_choice(name: str, value: object, choices: tuple[str, ...]) -> None:
+    """Raises ValueError unless the value of the setting `name` is one of `choices`."""
     if value not in choices:
         raise refusal(name, f"unknown {value!r}; choose from {', '.join(choices)}")
 
 
-def check_fields(settings: Any, least: Mapping[str, int], prefix: str = "") -> None:
-    """Raises ValueError for a value outside its field's `Literal`, and for a number below `least`."""
+def check_fields(settings: object, minimums: Mapping[str, int], prefix: str = "") -> None:
+    """Raises ValueError for a value outside its field's `Literal`, and for a number below its minimum.
+
+    `settings` is a dataclass, and `prefix` is put before the names of its fields in errors.
+    """
     for name, hint in get_type_hints(type(settings)).items():
         value = getattr(settings, name)
-        if (choices := choices_of(hint)) and value is not None:
-            for each in value if isinstance(value, tuple) else (value,):
-                one_of(prefix + name, each, choices)
-    for name, smallest in least.items():
+        choices = choices_of(hint)
+        if not choices or value is None:
+            continue
+        elements = value if isinstance(value, tuple) else (value,)
+        for element in elements:
+            check_choice(prefix + name, element, choices)
+    for name, minimum in minimums.items():
         value = getattr(settings, name)
-        if value is not None and value < smallest:
-            raise refusal(prefix + name, f"expected at least {smallest}, got {value}")
+        if value is not None and value < minimum:
+            raise refusal(prefix + name, f"expected at least {minimum}, got {value}")
 
 
-def choices_of(hint: Any) -> tuple[str, ...]:
+def choices_of(hint: object) -> tuple[str, ...]:
     """Returns the allowed values of a type such as `Literal["a", "b"] | None`, without aliases."""
     if get_origin(hint) is Literal:
-        return tuple(word for word in get_args(hint) if word not in ALIASES)
-    return tuple(word for part in get_args(hint) for word in choices_of(part))
+        return tuple(choice for choice in get_args(hint) if choice not in ALIASES)
+    choices: list[str] = []
+    for inner_hint in get_args(hint):
+        choices.extend(choices_of(inner_hint))
+    return tuple(choices)

@@ -1,10 +1,14 @@
-"""The settings of a simulated run as functions of node and round: compute times, and lost nodes."""
+"""Parses --compute, --stragglers and --lose, which say how fast simulated nodes are and when they fail.
+
+Nodes are numbered from 0: first the G-Nodes, which train generators (G), and then the D-Nodes, which hold the
+data and train discriminators (D).
+"""
 
 from __future__ import annotations
 
 import math
 import re
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from statistics import NormalDist
@@ -15,69 +19,116 @@ from dance.codecs.packet import derive_seed
 from dance.gan.config import RunConfig
 from dance.gan.config.settings import refusal
 
-# Shares of a node's training per round. A forward pass is one unit per image, a backward pass two: one for
-# the weights, one for the inputs. G: b images each way. D: 2b images both ways, then b for the feedback,
-# without weights. Coding and mixing are not modelled.
-GENERATE, ABSORB = 1 / 3, 2 / 3
-UPDATE, FEEDBACK = 3 / 4, 1 / 4
-WHOLE = 1.0  # a G and a D at one place
+# The shares of a node's training time per round. A forward pass costs one unit per image, and a backward pass
+# two: one for the weights and one for the inputs. Coding and mixing are not modelled.
+GENERATE = 1 / 3  # G: b images forward
+ABSORB = 2 / 3  # G: their feedback backward
+UPDATE = 3 / 4  # D: 2b images forward and backward
+FEEDBACK = 1 / 4  # D: b images forward, and backward without the weights
+WHOLE = 1.0  # a G and a D at one node
 
-_CLAUSE = re.compile(r"(\d+(?:-\d+)?(?:,\d+(?:-\d+)?)*)@(\d+)(?:-(\d+))?")
+_NODE_RANGE = r"\d+(?:-\d+)?"
+_LOSE_PATTERN = re.compile(rf"(?P<nodes>{_NODE_RANGE}(?:,{_NODE_RANGE})*)@(?P<start>\d+)(?:-(?P<end>\d+))?")
+_SEED_BITS = 64
+_MANTISSA_BITS = 53
+
+
+@dataclass(frozen=True)
+class Speed:
+    """A node's mean seconds per round, and the deviations of two lognormal factors of mean 1 on them."""
+
+    seconds: float = 0.0
+    spread: float = 0.0  # its factor is drawn once per node
+    jitter: float = 0.0  # its factor is drawn in every round
+
+
+@dataclass(frozen=True)
+class Straggler:
+    """The probability that a node has a slow round, and the factor on its time then."""
+
+    probability: float
+    factor: float
 
 
 @dataclass(frozen=True)
 class Computing:
-    """Virtual seconds of training by node and round; it has no state to save.
+    """Virtual seconds of training by node and round. They follow from the seed, so there is no state."""
 
-    speeds: mean seconds, and the deviations of two lognormal factors of mean 1: one per node (spread), one
-    per node and round (jitter). stragglers: the probability of a slow round, and its factor.
-    """
-
-    speeds: Mapping[int, tuple[float, float, float]]
-    stragglers: Mapping[int, tuple[float, float]]
+    speeds: Mapping[int, Speed]
+    stragglers: Mapping[int, Straggler]
     seed: int
 
     def seconds(self, node: int, round_: int) -> float:
         """Returns how long `node` trains in a round; 0 for a node without a speed."""
-        seconds, spread, jitter = self.speeds.get(node, (0.0, 0.0, 0.0))
-        for deviation, step, key in ((spread, 0, "speed"), (jitter, round_, "jitter")):
-            if deviation:
-                normal = NormalDist().inv_cdf(self._uniform(node, step, key))
-                seconds *= math.exp(deviation * normal - deviation * deviation / 2.0)
-        probability, factor = self.stragglers.get(node, (0.0, 1.0))
-        slow = probability and self._uniform(node, round_, "straggler") < probability
-        return seconds * factor if slow else seconds
+        speed = self.speeds.get(node, Speed())
+        seconds = speed.seconds
+        if speed.spread:
+            seconds *= _lognormal_quantile(self._draw_uniform(node, 0, "speed"), speed.spread)
+        if speed.jitter:
+            seconds *= _lognormal_quantile(self._draw_uniform(node, round_, "jitter"), speed.jitter)
+        straggler = self.stragglers.get(node)
+        if straggler is not None and self._draw_uniform(node, round_, "straggler") < straggler.probability:
+            seconds *= straggler.factor
+        return seconds
 
-    def _uniform(self, node: int, round_: int, key: str) -> float:
-        return ((derive_seed(self.seed, round_, node, key, "compute") >> 11) + 0.5) / (1 << 53)
+    def _draw_uniform(self, node: int, round_: int, key: str) -> float:
+        """Returns a pseudo-random number between 0 and 1 that depends only on the seed and the arguments."""
+        bits = derive_seed(self.seed, round_, node, key, "compute")
+        mantissa = bits >> (_SEED_BITS - _MANTISSA_BITS)
+        return (mantissa + 0.5) / (1 << _MANTISSA_BITS)
+
+
+def _lognormal_quantile(probability: float, deviation: float) -> float:
+    """Returns a quantile of the lognormal distribution of mean 1 whose logarithm has this deviation."""
+    z_score = NormalDist().inv_cdf(probability)
+    return math.exp(deviation * z_score - deviation * deviation / 2.0)
 
 
 def parse_computing(
     compute: str | None, stragglers: str | None, num_nodes: int, seed: int
 ) -> Computing | None:
-    """Returns the model of `--compute` and `--stragglers`; None without the first."""
-    if compute is None and stragglers is not None:
-        raise refusal("stragglers", f"{stragglers!r} slow down virtual compute times; add --compute 20ms")
-    slow = {} if stragglers is None else of_nodes(stragglers, num_nodes, _straggling)
-    return None if compute is None else Computing(of_nodes(compute, num_nodes, _speed), slow, seed)
+    """Returns the compute times that `--compute` and `--stragglers` describe; None without `--compute`."""
+    if compute is None:
+        if stragglers is not None:
+            raise refusal("stragglers", f"{stragglers!r} slow down virtual compute times; add --compute 20ms")
+        return None
+    straggler_by_node = {} if stragglers is None else of_nodes(stragglers, num_nodes, _parse_straggler)
+    speed_by_node = of_nodes(compute, num_nodes, _parse_speed)
+    return Computing(speed_by_node, straggler_by_node, seed)
 
 
-def _speed(text: str) -> tuple[float, float, float]:
-    first, *rest = text.split(",")
+def _parse_speed(text: str) -> Speed:
+    """Parses a text such as "20ms,spread=0.5,jitter=0.1"."""
+    duration, *assignments = text.split(",")
     with suppress(ValueError):
-        options = {name.strip(): float(value) for name, _, value in (item.partition("=") for item in rest)}
-        seconds, spread, jitter = parse_seconds(first), options.pop("spread", 0.0), options.pop("jitter", 0.0)
-        if seconds is not None and not options and all(0 <= x < math.inf for x in (seconds, spread, jitter)):
-            return seconds, spread, jitter
+        deviations = {}
+        for assignment in assignments:
+            name, _, value = assignment.partition("=")
+            deviations[name.strip()] = float(value)
+        seconds = parse_seconds(duration)
+        if seconds is not None and deviations.keys() <= {"spread", "jitter"}:
+            numbers = [seconds, *deviations.values()]
+            if all(0 <= number < math.inf for number in numbers):
+                return Speed(seconds, **deviations)
     raise refusal("compute", f"{text!r}: expected values of at least 0, such as 20ms,spread=0.5,jitter=0.1")
 
 
-def _straggling(text: str) -> tuple[float, float]:
+def _parse_straggler(text: str) -> Straggler:
+    """Parses a text such as "0.1x5"."""
     with suppress(ValueError):
         probability, factor = map(float, text.split("x"))
-        if 0 <= probability <= 1 <= factor < math.inf:
-            return probability, factor
+        if 0 <= probability <= 1 and 1 <= factor < math.inf:
+            return Straggler(probability, factor)
     raise refusal("stragglers", f"{text!r}: expected a probability and a factor of at least 1, such as 0.1x5")
+
+
+@dataclass(frozen=True)
+class _Outage:
+    """A node is lost once `start` rounds are done, and is back once `end` are; `end` may be infinite."""
+
+    node: int
+    start: int
+    end: float
 
 
 def parse_losses(config: RunConfig) -> Callable[[int], frozenset[int]]:
@@ -85,41 +136,46 @@ def parse_losses(config: RunConfig) -> Callable[[int], frozenset[int]]:
 
     Raises ValueError for a text that cannot be read, and for a node that must not be lost.
     """
-    spans: list[tuple[int, int, float]] = []
+    outages = []
     for text in config.lose:
-        match = _CLAUSE.fullmatch(text)
-        if match is None:
-            raise refusal(
-                "lose", f"cannot read {text!r}; expected NODES@ROUNDS: 3@200, 5@300-400 or 2,6-9@50"
-            )
-        start, end = int(match[2]), float(match[3] or "inf")
-        if not 1 <= start < end:
-            raise refusal("lose", f"{text}: expected a first round of at least 1 and a later last one")
-        for group in match[1].split(","):
-            first, _, last = group.partition("-")
-            for node in range(int(first), int(last or first) + 1):
-                _check(config, text, node)
-                spans.append((node, start, end))
+        for outage in _parse_outages(text):
+            _check_can_lose(config, text, outage.node)
+            outages.append(outage)
 
-    def lost(done: int) -> frozenset[int]:
-        return frozenset(node for node, start, end in spans if start <= done < end)
+    def find_lost_nodes(rounds_done: int) -> frozenset[int]:
+        return frozenset(outage.node for outage in outages if outage.start <= rounds_done < outage.end)
 
-    for _, start, _ in spans:
-        if len(lost(start)) == config.d_nodes:
-            raise refusal("lose", f"no D-Node is left after round {start}; keep one")
-    return lost
+    for outage in outages:
+        if len(find_lost_nodes(outage.start)) == config.d_nodes:
+            raise refusal("lose", f"no D-Node is left after round {outage.start}; keep one")
+    return find_lost_nodes
 
 
-def _check(config: RunConfig, text: str, node: int) -> None:
-    """Raises ValueError for a node that cannot be lost."""
-    first_d = config.num_nodes - config.d_nodes
+def _parse_outages(text: str) -> Iterator[_Outage]:
+    """Yields an outage for each node in a text such as "2,6-9@300-400"."""
+    match = _LOSE_PATTERN.fullmatch(text)
+    if match is None:
+        raise refusal("lose", f"cannot read {text!r}; expected NODES@ROUNDS: 3@200, 5@300-400 or 2,6-9@50")
+    start = int(match["start"])
+    end = float(match["end"]) if match["end"] else math.inf
+    if not 1 <= start < end:
+        raise refusal("lose", f"{text}: expected a first round of at least 1 and a later last one")
+    for node_range in match["nodes"].split(","):
+        bounds = [int(bound) for bound in node_range.split("-")]  # a single node is both bounds
+        for node in range(bounds[0], bounds[-1] + 1):
+            yield _Outage(node, start, end)
+
+
+def _check_can_lose(config: RunConfig, text: str, node: int) -> None:
+    """Raises ValueError for a node that cannot be lost. `text` is the value of --lose that names it."""
+    first_d_node = config.num_nodes - config.d_nodes
     if config.spec.pooled:
         raise refusal("lose", f"{text}: {config.algorithm} has one node; use another --algorithm")
     if config.spec.private:
         raise refusal("lose", f"{text}: the sums of {config.algorithm} need every node; drop it")
-    if node == 0 and first_d == 0:
+    if node == 0 and first_d_node == 0:
         raise refusal("lose", f"{text}: the generator of node 0 is the one that is evaluated; lose another")
-    if not first_d <= node < config.num_nodes:
-        nodes = f"D-Nodes are {max(1, first_d)} to {config.num_nodes - 1}"
-        what = "is a G-Node" if node < first_d else "does not exist"
-        raise refusal("lose", f"{text}: node {node} {what}; {nodes}")
+    if not first_d_node <= node < config.num_nodes:
+        hint = f"D-Nodes are {max(1, first_d_node)} to {config.num_nodes - 1}"
+        problem = "is a G-Node" if node < first_d_node else "does not exist"
+        raise refusal("lose", f"{text}: node {node} {problem}; {hint}")

@@ -1,12 +1,16 @@
-"""One record for each algorithm: everything that other packages know about it. Needs no torch."""
+"""One record for each algorithm: everything that other packages know about it. Needs no torch.
+
+A D-Node trains a discriminator on private data. A G-Node trains a generator: it sends images to the D-Nodes,
+and gets the gradients at them as feedback. A hub is a node 0 without data, which relays or averages messages.
+"""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import Literal
 
-from dance.gan.config.model_specs import model_of
+from dance.gan.config.model_specs import Config, model_of
 
 Algorithm = Literal[
     "ac-gan", "md-gan", "fl-gan", "gossip-gan", "experts", "moments", "standalone", "gaussians", "private"
@@ -23,7 +27,7 @@ class AlgorithmSpec:
     builder: str
     """The callable that builds its nodes, as module:name below `dance.gan.algorithms`."""
     generator: str | None = None
-    """The class of node 0's generator, likewise; None: that of a G-Node."""
+    """The class of node 0's generator, named like `builder`, or None for that of a G-Node."""
     settings: tuple[str, ...] = ()
     """Settings, and groups of them, that have no effect in algorithms that do not list them."""
     ignores: tuple[str, ...] = ()
@@ -34,15 +38,15 @@ class AlgorithmSpec:
     """The default codec of each kind of message that `RunConfig.codecs` may name."""
     earlier_codecs: Mapping[str, str] = field(default_factory=dict)
     """The settings of dance 0.2 and earlier that name one codec each; `codecs` takes precedence."""
-    kinds: Callable[[Any], Sequence[str]] = lambda _: ()
+    kinds: Callable[[Config], Sequence[str]] = lambda _: ()
     """The kinds of messages that it may compress. They feed seeds and summary.json: never rename them."""
-    phases: Callable[[Any], int] = lambda _: 1
+    phases: Callable[[Config], int] = lambda _: 1
     """The number of sequential communication phases in a round."""
-    has_hub: Callable[[Any], bool] = lambda _: True
-    """Whether node 0 is no D-Node."""
-    check_data: Callable[[Any, str, bool], None] = lambda *_: None
-    """Raises ValueError for data that does not fit; also takes its name, and whether it has labels."""
-    start_equal: Callable[[Any], Sequence[str]] = lambda _: ("generator", "discriminator")
+    has_hub: Callable[[Config], bool] = lambda _: True
+    """Whether node 0 is not a D-Node."""
+    check_data: Callable[[Config, str, bool], None] = lambda *_: None
+    """Raises ValueError for unsuitable data, given the config, the data's name and whether it has labels."""
+    start_equal: Callable[[Config], Sequence[str]] = lambda _: ("generator", "discriminator")
     """The networks that must have the same initial weights at all nodes."""
     d_optimizer: Optimizer = "block-adam"
     """The default optimizer of its discriminators, unless its group of settings has one."""
@@ -56,7 +60,7 @@ class AlgorithmSpec:
     """Whether one batch of generated images goes to several D-Nodes."""
     own_models: bool = False
     """Whether every node has a model that no peer can replace."""
-    resizable: Callable[[Any], bool] = lambda _: False
+    resizable: Callable[[Config], bool] = lambda _: False
     """Whether a run can be resumed with another number of D-Nodes."""
     one_round: bool = False
     """Whether it ends after one round, whatever `rounds` says."""
@@ -65,42 +69,84 @@ class AlgorithmSpec:
     private: bool = False
     """Whether its messages spend a privacy budget, so that none may be sent twice."""
 
-    def refused(self, config: Any) -> Mapping[str, str]:
-        """Returns `refuses` for a config; a model with sketches may be conditional, as they name classes."""
-        allowed = {"conditional"} if model_of(config).sketches else set()
-        return {name: text for name, text in self.refuses.items() if name not in allowed}
+    def refused(self, config: Config) -> Mapping[str, str]:
+        """Returns the entries of `refuses` that apply to the config's model."""
+        reasons = dict(self.refuses)
+        if model_of(config).sketches:  # the painter's sketches have classes, so it can always be conditional
+            reasons.pop("conditional", None)
+        return reasons
 
     @property
     def group(self) -> str | None:
         """The field of `RunConfig` that holds the settings of this algorithm alone, if it has any."""
-        name = self.builder.partition(":")[0]
-        return name if name in self.settings else None
+        module_name, _, _ = self.builder.partition(":")  # a group has the name of its algorithm's module
+        return module_name if module_name in self.settings else None
 
 
-def _acgan_phases(config: Any) -> int:
-    """Returns the phases of a round: images, the discriminators' average up and down, and feedback."""
+def _acgan_phases(config: Config) -> int:
+    """Returns a round's phases: images, feedback, and two (up and down) per average of discriminators."""
+    num_averages: int
     if config.acgan.sectors:
-        return 2
-    averages: dict[str, int] = {"gradient": 2 * config.local_steps, "low-rank": 4 * config.local_steps}
-    return 2 + averages.get(config.aggregation, 2)
+        num_averages = 0
+    elif config.aggregation == "gradient":
+        num_averages = config.local_steps
+    elif config.aggregation == "low-rank":
+        num_averages = 2 * config.local_steps  # the two factors travel one after the other
+    else:
+        num_averages = 1
+    return 2 + 2 * num_averages
 
 
-def _acgan_has_hub(config: Any) -> bool:
-    gossips = config.acgan.g_sync == "choco" and config.topology != "hub"
-    return not (config.layout == "data-parallel" and gossips)
+def _acgan_has_hub(config: Config) -> bool:
+    """Returns True unless data parallel workers gossip directly with their neighbours."""
+    gossips_directly = config.acgan.g_sync == "choco" and config.topology != "hub"
+    return not (config.layout == "data-parallel" and gossips_directly)
 
 
-def _flgan_check_data(config: Any, name: str, labelled: bool) -> None:
-    if config.flgan.weights == "fegan" and (not labelled or config.partition == "folders"):
-        need = "classes that all nodes number alike, unlike" if labelled else "labelled data,"
-        got = "--partition folders" if labelled else f"{name} has none"
-        raise ValueError(f"flgan.weights: fegan needs {need} {got}; use --flgan.weights images")
+def _acgan_start_equal(config: Config) -> Sequence[str]:
+    """Returns the networks that nodes average, and that must therefore start with equal weights."""
+    if config.layout == "model-parallel":
+        return ("discriminator",)
+    return ("generator", "discriminator")
 
 
-_OF_NETWORKS = (
-    *("model", "generator", "discriminator", "d_norm", "latent", "g_widths", "d_widths", "channels"),
-    *("local_steps", "d_optimizer", "g_optimizer", "d_learning_rate", "g_learning_rate", "d_decay_rounds"),
-    *("g_decay_rounds", "beta1", "beta2", "loss", "r1", "r1_every", "ema", "augment"),
+def _flgan_check_data(config: Config, data_name: str, has_labels: bool) -> None:
+    """Raises ValueError if the weights fegan, which compare the nodes' class counts, cannot be computed."""
+    if config.flgan.weights != "fegan":
+        return
+    remedy = "use --flgan.weights images"
+    if not has_labels:
+        raise ValueError(f"flgan.weights: fegan needs labelled data, {data_name} has none; {remedy}")
+    if config.partition == "folders":
+        raise ValueError(
+            "flgan.weights: fegan needs classes that all nodes number alike, unlike --partition folders; "
+            f"{remedy}"
+        )
+
+
+_NETWORK_SETTINGS = (
+    "model",
+    "generator",
+    "discriminator",
+    "d_norm",
+    "latent",
+    "g_widths",
+    "d_widths",
+    "channels",
+    "local_steps",
+    "d_optimizer",
+    "g_optimizer",
+    "d_learning_rate",
+    "g_learning_rate",
+    "d_decay_rounds",
+    "g_decay_rounds",
+    "beta1",
+    "beta2",
+    "loss",
+    "r1",
+    "r1_every",
+    "ema",
+    "augment",
 )
 
 # In the order in which `dance train` tries them where no algorithm is named.
@@ -129,8 +175,15 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "ac-gan": AlgorithmSpec(
         builder="acgan:acgan",
         settings=(
-            *("acgan", "layout", "topology", "g_nodes", "table", "stack"),
-            *("gossip_codec", "image_codec", "feedback_codec"),
+            "acgan",
+            "layout",
+            "topology",
+            "g_nodes",
+            "table",
+            "stack",
+            "gossip_codec",
+            "image_codec",
+            "feedback_codec",
         ),
         codecs={
             "image": "int4",  # int8 for points in the plane
@@ -149,12 +202,19 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
             "factor": "acgan.factor_codec",
         },
         kinds=lambda _: (
-            *("image", "feedback", "gossip", "delta", "g-gossip"),
-            *("d-gradient", "g-gradient", "d-factor-p", "d-factor-q"),
+            "image",
+            "feedback",
+            "gossip",
+            "delta",
+            "g-gossip",
+            "d-gradient",
+            "g-gradient",
+            "d-factor-p",
+            "d-factor-q",
         ),
         phases=_acgan_phases,
         has_hub=_acgan_has_hub,
-        start_equal=lambda config: ("generator",) * (config.layout != "model-parallel") + ("discriminator",),
+        start_equal=_acgan_start_equal,
         resizable=lambda _: True,
     ),
     "md-gan": AlgorithmSpec(
@@ -196,7 +256,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         builder="moments:Moments",
         generator="moments.generator:PrivateGenerator",
         settings=("epsilon", "delta", "secure_sums", "public_test"),
-        ignores=_OF_NETWORKS,
+        ignores=_NETWORK_SETTINGS,
         refuses=dict.fromkeys(("attention", "grow_rounds", "mixture"), "moments trains no networks; drop it"),
         one_round=True,
         private=True,
@@ -211,7 +271,7 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
     "gaussians": AlgorithmSpec(
         builder="gaussians:SentOnce",
         generator="gaussians:Hub",
-        ignores=(*_OF_NETWORKS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
+        ignores=(*_NETWORK_SETTINGS, "batch_size", "label_shares", "codec", "round_ms", "outlier", "lose"),
         refuses=dict.fromkeys(
             ("attention", "grow_rounds", "mixture"), "gaussians trains no networks; drop it"
         ),
@@ -222,5 +282,14 @@ SPECS: Mapping[Algorithm, AlgorithmSpec] = {
         sized_by=("megabytes",),
     ),
 }
-# The kinds of messages that `RunConfig.codecs` may name, of all algorithms.
-CODEC_KINDS = tuple(dict.fromkeys(kind for spec in SPECS.values() for kind in spec.codecs))
+
+
+def _collect_codec_kinds() -> tuple[str, ...]:
+    """Returns the kinds of messages that `RunConfig.codecs` may name in any algorithm, each once."""
+    kinds: list[str] = []
+    for spec in SPECS.values():
+        kinds += [kind for kind in spec.codecs if kind not in kinds]
+    return tuple(kinds)
+
+
+CODEC_KINDS = _collect_codec_kinds()

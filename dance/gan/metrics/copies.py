@@ -1,6 +1,8 @@
-"""Tests for copies: how much nearer an image is to one training image than to the next ones.
+"""Tests whether generated images copy training images.
 
-A blurred image is near to many training images at once, so it is no copy.
+The isolation of an image is its distance from the nearest training image, divided by its mean distance from
+the next nine. It is 0 for an exact copy. A blurred image is near to many training images at once, so its
+isolation is close to 1, and it does not count as a copy.
 """
 
 from __future__ import annotations
@@ -13,75 +15,111 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 _NEIGHBOURS = 10
-_SIDE, _THUMBNAIL = 32, 8  # the most pixels a side at which images are compared, and shortlisted
-_SHORTLIST = 40
-_FLAT = 0.02  # a standard deviation of pixels that is mere noise, and is not amplified further
-# Isolation (see `_isolation`) below this is a copy, even if held-out images duplicate training images.
-_SURE = 0.5
+_MAX_SIDE = 32  # pixels; larger images are pooled before they are compared
+_THUMBNAIL_SIDE = 8
+_SHORTLIST_LENGTH = 40
+_MIN_STD = 0.02  # a standard deviation of pixels that is mere noise, and is not amplified further
+# An isolation below this marks a copy, even if held-out images duplicate training images.
+_CERTAIN_COPY = 0.5
+_FALSE_POSITIVE_RATE = 0.01
+# Relative to a row's norm. The rounding error of cdist is up to half of this.
+_ROUNDING_TOLERANCE = 2e-3
 
 
-def copied(isolation: Tensor, unseen: Tensor) -> float:
-    """Returns the share of images with a lower isolation ratio than 99 % of unseen real images."""
-    new = unseen[unseen >= _SURE]
-    return float((isolation < (new.quantile(0.01) if len(new) else _SURE)).double().mean())
+def copied(isolation: Tensor, unseen_isolation: Tensor) -> float:
+    """Returns the share of images whose isolation is lower than that of 99 % of unseen real images."""
+    non_duplicates = unseen_isolation[unseen_isolation >= _CERTAIN_COPY]
+    threshold = non_duplicates.quantile(_FALSE_POSITIVE_RATE) if len(non_duplicates) else _CERTAIN_COPY
+    is_copy = isolation < threshold
+    return float(is_copy.double().mean())
 
 
-def in_features(rows: Tensor, train: Tensor, mirrored: Tensor, own: Tensor | None = None) -> Tensor:
+def isolation_in_features(
+    features: Tensor, train_features: Tensor, mirror_features: Tensor, train_indices: Tensor | None = None
+) -> Tensor:
     """Returns the isolation of features (n, d) among those of training images and of their mirror images.
 
-    own: for rows that are training images, their indices, which are excluded from the search.
+    If the rows belong to training images, `train_indices` says to which, so that no row finds itself.
     """
-    distances = torch.minimum(*(torch.cdist(rows.double(), each.double()) for each in (train, mirrored)))
-    if own is not None:
-        distances[torch.arange(len(own)), own] = math.inf
-    return _isolation(distances, len(train) - 1, rows.norm(dim=1))
+    train_distances = torch.cdist(features.double(), train_features.double())
+    mirror_distances = torch.cdist(features.double(), mirror_features.double())
+    distances = torch.minimum(train_distances, mirror_distances)
+    if train_indices is not None:
+        distances[torch.arange(len(train_indices)), train_indices] = math.inf
+    return _compute_isolation(distances, len(train_features) - 1, features.norm(dim=1))
 
 
-def in_pixels(images: Tensor, train: Tensor, own: Tensor | None = None) -> Tensor:
-    """Returns the isolation of images (n, c, h, w), as `in_features` does.
+def in_pixels(images: Tensor, train_images: Tensor, train_indices: Tensor | None = None) -> Tensor:
+    """Returns the isolation of images (n, c, h, w) by their pixels; see `isolation_in_features`.
 
-    The distance is the least over mirroring and over shifts by up to an eighth of the side. Brightness and
-    contrast do not count: else every smooth image would single out the palest photograph of its colour.
+    The distance is the minimum over mirroring and over shifts by up to an eighth of the side. Brightness and
+    contrast do not count, or every smooth image would single out the palest photograph of its colour.
     """
-    factor = math.ceil(min(train.shape[2:]) / _SIDE)
-    images, train = (_standardised(F.avg_pool2d(x, factor)) for x in (images, train))
-    margin = min(train.shape[2:]) // 8
-    shortlist = _shortlist(images, train, margin, own)
-    inner = train[:, :, margin : train.shape[2] - margin, margin : train.shape[3] - margin]
+    pool_size = math.ceil(min(train_images.shape[2:]) / _MAX_SIDE)
+    images = _standardize(F.avg_pool2d(images, pool_size))
+    train_images = _standardize(F.avg_pool2d(train_images, pool_size))
+    height, width = train_images.shape[2:]
+    margin = min(height, width) // 8
+    shortlists = _find_shortlists(images, train_images, margin, train_indices)
+
+    # The centre of a training image is compared with every window of that size in the image.
+    centres = train_images[:, :, margin : height - margin, margin : width - margin]
     distances = []
-    for image, chosen in zip(images, shortlist, strict=True):
-        windows = F.unfold(torch.stack([image, image.flip(2)]), inner.shape[2:]).transpose(1, 2).flatten(0, 1)
-        distances.append(torch.cdist(inner[chosen].flatten(1), windows).amin(1))
-    return _isolation(torch.stack(distances), shortlist.shape[1], images.flatten(1).norm(dim=1))
+    for image, shortlist in zip(images, shortlists, strict=True):
+        views = torch.stack([image, image.flip(2)])
+        windows = F.unfold(views, centres.shape[2:]).transpose(1, 2).flatten(0, 1)
+        window_distances = torch.cdist(centres[shortlist].flatten(1), windows)
+        distances.append(window_distances.amin(1))
+    return _compute_isolation(torch.stack(distances), shortlists.shape[1], images.flatten(1).norm(dim=1))
 
 
-def _standardised(images: Tensor) -> Tensor:
-    centred = images - images.mean((2, 3), keepdim=True)
-    return centred.div_(centred.std((1, 2, 3), correction=0, keepdim=True).clamp(min=_FLAT))
+def _standardize(images: Tensor) -> Tensor:
+    """Gives each channel a mean of 0, and each image a standard deviation of 1 unless it is nearly flat."""
+    images = images - images.mean((2, 3), keepdim=True)
+    std = images.std((1, 2, 3), correction=0, keepdim=True)
+    return images.div_(std.clamp(min=_MIN_STD))
 
 
-def _shortlist(images: Tensor, train: Tensor, margin: int, own: Tensor | None) -> Tensor:
-    """Returns for each image the training images with the nearest thumbnails, mirrored and shifted."""
+def _find_shortlists(
+    images: Tensor, train_images: Tensor, margin: int, train_indices: Tensor | None
+) -> Tensor:
+    """Returns for each image the indices of the training images with the nearest thumbnails.
+
+    Each image is also tried mirrored, and at three shifts per axis that cover `margin` pixels either way.
+    """
     step = math.ceil(2 * margin / 3)
-    height, width = (side - 2 * step for side in train.shape[2:])
+    height = train_images.shape[2] - 2 * step
+    width = train_images.shape[3] - 2 * step
 
-    def thumbnails(x: Tensor, top: int, left: int) -> Tensor:
-        return F.adaptive_avg_pool2d(x[:, :, top : top + height, left : left + width], _THUMBNAIL).flatten(1)
+    def crop_thumbnails(batch: Tensor, top: int, left: int) -> Tensor:
+        crops = batch[:, :, top : top + height, left : left + width]
+        return F.adaptive_avg_pool2d(crops, _THUMBNAIL_SIDE).flatten(1)
 
-    places = list(product((images, images.flip(3)), {0, step, 2 * step}, {0, step, 2 * step}))
-    variants = torch.stack([thumbnails(*place) for place in places], 1)
-    known, found = thumbnails(train, step, step), []
-    halves = known.square().sum(1) / 2
-    for k, rows in enumerate(variants):
-        distances = torch.addmm(halves, rows, known.T, alpha=-1).add_(rows.square().sum(1, True) / 2).amin(0)
-        if own is not None:
-            distances[own[k]] = math.inf
-        found.append(distances.topk(min(_SHORTLIST, len(train) - (own is not None)), largest=False).indices)
-    return torch.stack(found)
+    views = (images, images.flip(3))
+    offsets = {0, step, 2 * step}  # tiny images have a step of 0
+    variants = [crop_thumbnails(view, top, left) for view, top, left in product(views, offsets, offsets)]
+    train_thumbnails = crop_thumbnails(train_images, step, step)
+    train_half_squares = train_thumbnails.square().sum(1) / 2
+    num_candidates = len(train_images) if train_indices is None else len(train_images) - 1
+    length = min(_SHORTLIST_LENGTH, num_candidates)
+
+    shortlists = []
+    for index, thumbnails in enumerate(torch.stack(variants, 1)):
+        # Half the squared distance is |t|^2 / 2 - x . t + |x|^2 / 2.
+        distances = torch.addmm(train_half_squares, thumbnails, train_thumbnails.T, alpha=-1)
+        distances.add_(thumbnails.square().sum(1, keepdim=True) / 2)
+        distances = distances.amin(0)  # over the variants
+        if train_indices is not None:
+            distances[train_indices[index]] = math.inf
+        shortlists.append(distances.topk(length, largest=False).indices)
+    return torch.stack(shortlists)
 
 
-def _isolation(distances: Tensor, most: int, lengths: Tensor) -> Tensor:
-    """Returns each row's least distance over the mean of the next nine; 0 for an exact copy."""
-    nearest = distances.topk(min(_NEIGHBOURS, most), largest=False).values.float()
-    # cdist's rounding is up to a thousandth of a row's length. A training image may have ten duplicates.
-    return torch.where(nearest[:, 0] <= 2e-3 * lengths, 0.0, nearest[:, 0] / nearest[:, 1:].mean(1))
+def _compute_isolation(distances: Tensor, max_neighbours: int, norms: Tensor) -> Tensor:
+    """Returns each image's isolation from its row of `distances`. `norms` has the images' own norms."""
+    sorted_distances = distances.topk(min(_NEIGHBOURS, max_neighbours), largest=False).values.float()
+    min_distance = sorted_distances[:, 0]
+    isolation = min_distance / sorted_distances[:, 1:].mean(1)
+    # The ratio would miss the copy of a training image that has ten duplicates.
+    is_exact_copy = min_distance <= _ROUNDING_TOLERANCE * norms
+    return torch.where(is_exact_copy, 0.0, isolation)

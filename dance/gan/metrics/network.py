@@ -3,14 +3,18 @@
 Those of digits, MNIST, Fashion-MNIST and CIFAR-10 come with the package, in networks/, because training on
 another CPU rounds differently and moves every FID by up to a tenth. `benchmarks.generators.networks` trains
 them. Networks of other data are trained here, once, and cached.
+
+filelock and safetensors are optional, and are imported where they are needed.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 import warnings
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from dataclasses import dataclass
 from pathlib import Path
 
 import torch
@@ -28,9 +32,21 @@ _VERSION = 1
 SHIPPED = Path(__file__).parent / "networks"
 BATCH = 1000
 # Used by `photograph_network`. Checkpoints hold its features, so keep this file when retraining the others.
-_PHOTOGRAPHS = "cifar10-a6683a13351059c772a1a83c"
+_PHOTOGRAPH_NETWORK_KEY = "cifar10-a6683a13351059c772a1a83c"
 # A batch of this size stays in cache; with channels_last, too, features take a fifth of the time.
-_TOGETHER = 100
+_FEATURE_BATCH_SIZE = 100
+_LOCK_TIMEOUT_S = 1800
+_MAX_NAME_LENGTH = 40  # characters of a dataset's name in a file name
+_LARGE_DATASET = 10_000  # images
+_DECODER_WIDTH = 256
+_MAX_SHIFT = 4  # pixels
+
+
+@dataclass(frozen=True)
+class _TrainingResult:
+    """The outcome of training a network, which is saved with its weights."""
+
+    accuracy: float | None  # None for data without labels
 
 
 class FeatureNetwork(nn.Module):
@@ -46,8 +62,8 @@ class FeatureNetwork(nn.Module):
         self.norm1 = nn.BatchNorm2d(16)
         self.conv2 = nn.Conv2d(16, 32, 3, padding=1)
         self.norm2 = nn.BatchNorm2d(32)
-        last = 32 * (height // self.shrink // 2) * (width // self.shrink // 2)
-        self.hidden = nn.Linear(last, self.num_features)
+        map_numel = 32 * (height // self.shrink // 2) * (width // self.shrink // 2)
+        self.hidden = nn.Linear(map_numel, self.num_features)
         self.output = nn.Linear(self.num_features, num_outputs)
 
     def features(self, images: Tensor) -> Tensor:
@@ -69,15 +85,18 @@ class ColourNetwork(FeatureNetwork):
     """A larger network, of four convolutions, for colour images from 24 x 24 pixels."""
 
     def __init__(self, shape: tuple[int, int, int], num_outputs: int) -> None:
-        nn.Module.__init__(self)
+        nn.Module.__init__(self)  # it inherits `forward`, but none of the layers
         layers: list[nn.Module] = []
-        width = shape[0]
-        for wider, halve in ((32, True), (64, True), (128, False), (128, True)):
-            layers += [nn.Conv2d(width, wider, 3, padding=1, bias=False), nn.BatchNorm2d(wider)]
-            layers += [nn.ReLU(), nn.MaxPool2d(2)] if halve else [nn.ReLU()]
-            width = wider
+        channels = shape[0]
+        for out_channels, halve in ((32, True), (64, True), (128, False), (128, True)):
+            layers.append(nn.Conv2d(channels, out_channels, 3, padding=1, bias=False))
+            layers.append(nn.BatchNorm2d(out_channels))
+            layers.append(nn.ReLU())
+            if halve:
+                layers.append(nn.MaxPool2d(2))
+            channels = out_channels
         self.layers = nn.Sequential(*layers)
-        self.hidden = nn.Linear(width, self.num_features)
+        self.hidden = nn.Linear(channels, self.num_features)
         self.output = nn.Linear(self.num_features, num_outputs)
 
     def features(self, images: Tensor) -> Tensor:
@@ -86,8 +105,11 @@ class ColourNetwork(FeatureNetwork):
 
 def features_of(network: FeatureNetwork, images: Tensor) -> Tensor:
     """Returns (n, 64) features of images (n, c, h, w) in [-1, 1] by a network of `cached_network`."""
-    parts = torch.split(images, _TOGETHER)
-    return torch.cat([network.features(x.contiguous(memory_format=torch.channels_last)) for x in parts])
+    features = []
+    for batch in torch.split(images, _FEATURE_BATCH_SIZE):
+        batch = batch.contiguous(memory_format=torch.channels_last)
+        features.append(network.features(batch))
+    return torch.cat(features)
 
 
 def is_colour(data: ImageData) -> bool:
@@ -99,8 +121,8 @@ def is_colour(data: ImageData) -> bool:
 def photograph_network() -> ColourNetwork:
     """Returns the network that learned from the photographs of CIFAR-10. It is always the same one."""
     network = ColourNetwork((3, 32, 32), 10)
-    path = SHIPPED / f"{_PHOTOGRAPHS}.safetensors"
-    if _read(path, network) is None:
+    path = SHIPPED / f"{_PHOTOGRAPH_NETWORK_KEY}.safetensors"
+    if _load(path, network) is None:
         raise DanceError(f"{path} is missing or damaged; install dance again")
     return network
 
@@ -116,10 +138,16 @@ def reproducible(seed: int) -> Iterator[None]:
 def cached_network(
     data: ImageData, seed: int, folder: Path | None, on_training: Callable[[str], None] | None
 ) -> tuple[FeatureNetwork, float | None]:
-    """Returns the network of a dataset, for evaluation, and its accuracy, None without labels."""
-    kind = ColourNetwork if is_colour(data) else FeatureNetwork
-    network = kind(data.shape, 1 if data.labels is None else data.num_classes)
-    accuracy = _load_or_train(network, data, seed, folder or cache_dir() / "classifiers", on_training)
+    """Returns a dataset's network in eval mode, and its test accuracy, which is None without labels.
+
+    If neither the package nor the cache `folder` has it, it is trained, and `on_training` gets progress
+    lines.
+    """
+    network_class = ColourNetwork if is_colour(data) else FeatureNetwork
+    network = network_class(data.shape, 1 if data.labels is None else data.num_classes)
+    if not folder:
+        folder = cache_dir() / "classifiers"
+    accuracy = _load_or_train(network, data, seed, folder, on_training)
     network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # torch's stub forgets it
     return network, accuracy
 
@@ -134,58 +162,66 @@ def _load_or_train(
     """Loads the weights of `network`, or trains it if no file has them, and returns its accuracy."""
     from filelock import FileLock, Timeout
 
-    name = f"{_key(data, seed)}.safetensors"
+    name = f"{_cache_key(data, seed)}.safetensors"
     path = folder / name
-    trained: list[float | None] = []
-    if known := _read(SHIPPED / name, network) or _read(path, network):
-        return known[0]
+    for candidate in (SHIPPED / name, path):
+        result = _load(candidate, network)
+        if result is not None:
+            return result.accuracy
     try:
         path.parent.mkdir(parents=True, exist_ok=True)
-        with FileLock(path.with_suffix(".lock")).acquire(timeout=1800):
-            if known := _read(path, network):  # another process has trained it meanwhile
-                return known[0]
-            trained.append(_train(network, data, seed, on_training))
-            _write(path, network, trained[0])
+        with FileLock(path.with_suffix(".lock")).acquire(timeout=_LOCK_TIMEOUT_S):
+            result = _load(path, network)  # another process may have trained it meanwhile
+            if result is None:
+                result = _train(network, data, seed, on_training)
+                _save(path, network, result.accuracy)
     except (OSError, DanceError, Timeout) as error:
         warnings.warn(
             f"the classifier cannot be cached ({error}); set DANCE_CACHE to a writable folder", stacklevel=5
         )
-    return trained[0] if trained else _train(network, data, seed, on_training)
+    if result is None:  # the cache failed before training
+        result = _train(network, data, seed, on_training)
+    return result.accuracy
 
 
-def _key(data: ImageData, seed: int) -> str:
+def _cache_key(data: ImageData, seed: int) -> str:
+    """Returns the stem of a network's file: the dataset's name, and a digest of all that training uses."""
     digest = hashlib.sha256(f"{_VERSION} {seed} {data.num_classes} {tuple(data.images.shape)}".encode())
     if is_colour(data):
         digest.update(b"colour")
     for tensor in (data.images, data.labels, data.test_images, data.test_labels):
         if tensor is not None:
             digest.update(tensor.contiguous().numpy().data)
-    name = "".join(c if c.isalnum() or c == "-" else "_" for c in data.name)[:40]
-    return f"{name}-{digest.hexdigest()[:24]}"
+    name = re.sub(r"[^\w-]", "_", data.name)
+    return f"{name[:_MAX_NAME_LENGTH]}-{digest.hexdigest()[:24]}"
 
 
-def _read(path: Path, network: FeatureNetwork) -> tuple[float | None] | None:
-    """Loads weights into `network` and returns (accuracy,); None if the file is missing or damaged."""
+def _load(path: Path, network: FeatureNetwork) -> _TrainingResult | None:
+    """Loads weights into `network`, and freezes it. Returns None if the file is missing or damaged."""
     from safetensors import SafetensorError, safe_open
 
     try:
         with safe_open(path, "pt") as file:
-            about, tensors = file.metadata(), {name: file.get_tensor(name) for name in file.keys()}  # noqa: SIM118
-        if about["sha256"] != _digest(tensors):
+            metadata = file.metadata()
+            names = file.keys()
+            tensors = {name: file.get_tensor(name) for name in names}
+        if metadata["sha256"] != _digest(tensors):
             return None
         network.load_state_dict(tensors)
         network.eval().requires_grad_(False)
-        return (None if about["accuracy"] == "" else float(about["accuracy"]),)
+        accuracy = None if metadata["accuracy"] == "" else float(metadata["accuracy"])
+        return _TrainingResult(accuracy)
     except (OSError, SafetensorError, ValueError, KeyError, TypeError, RuntimeError):
         return None
 
 
-def _write(path: Path, network: FeatureNetwork, accuracy: float | None) -> None:
+def _save(path: Path, network: FeatureNetwork, accuracy: float | None) -> None:
+    """Writes the weights as safetensors, with the accuracy and a checksum as metadata."""
     from safetensors.torch import save
 
     tensors = {name: tensor.contiguous() for name, tensor in network.state_dict().items()}
-    about = {"accuracy": "" if accuracy is None else repr(accuracy), "sha256": _digest(tensors)}
-    write_atomic(path, save(tensors, metadata=about))
+    metadata = {"accuracy": "" if accuracy is None else repr(accuracy), "sha256": _digest(tensors)}
+    write_atomic(path, save(tensors, metadata=metadata))
 
 
 def _digest(tensors: dict[str, Tensor]) -> str:
@@ -198,72 +234,114 @@ def _digest(tensors: dict[str, Tensor]) -> str:
 
 def _train(
     network: FeatureNetwork, data: ImageData, seed: int, on_training: Callable[[str], None] | None
-) -> float | None:
-    """Trains in place and returns the accuracy; reproducible on the same torch and CPU."""
-    say = on_training or (lambda _: None)
+) -> _TrainingResult:
+    """Initializes the network from `seed` and trains it; reproducible on the same torch and CPU."""
+
+    def report(line: str) -> None:
+        if on_training is not None:
+            on_training(line)
+
     with reproducible(seed):
-        random = torch.Generator().manual_seed(seed)
-        images, labels = data.images, data.labels
-        test_images, test_labels = data.test_images, data.test_labels
-        if test_images is images:  # no test part of its own: hold a fifth back
-            order = torch.randperm(len(images), generator=random)
-            held, rest = order[: len(images) // 5], order[len(images) // 5 :]
-            images, test_images = images[rest], images[held]
+        rng = torch.Generator().manual_seed(seed)
+        images = data.images
+        labels = data.labels
+        test_images = data.test_images
+        test_labels = data.test_labels
+        if test_images is images:  # the data has no test split
+            train_indices, test_indices = hold_out_fifth(torch.randperm(len(images), generator=rng))
+            test_images = images[test_indices]
+            images = images[train_indices]
             if labels is not None:
-                labels, test_labels = labels[rest], labels[held]
+                test_labels = labels[test_indices]
+                labels = labels[train_indices]
+
         torch.default_generator.manual_seed(seed)
         for module in network.modules():
             if isinstance(module, (nn.Conv2d, nn.Linear, nn.BatchNorm2d)):
                 module.reset_parameters()
+
         if labels is None or test_labels is None:
-            say(f"training a feature network for {data.name} (once; it is cached)")
-            _fit_network(network, images, None, random)
-            return None
-        say(f"training the classifier of {data.name} that scores the images (once; it is cached)")
-        _fit_network(network, images, labels, random)
-        accuracy = accuracy_of(network, test_images, test_labels)
-        say(f"the classifier is right on {accuracy:.2%} of {len(test_images)} images it has not seen")
-        return accuracy
+            report(f"training a feature network for {data.name} (once; it is cached)")
+            _fit_autoencoder(network, images, rng)
+            return _TrainingResult(accuracy=None)
+        report(f"training the classifier of {data.name} that scores the images (once; it is cached)")
+        _fit_classifier(network, images, labels, rng)
+        accuracy = measure_accuracy(network, test_images, test_labels)
+        report(f"the classifier is right on {accuracy:.2%} of {len(test_images)} images it has not seen")
+        return _TrainingResult(accuracy)
 
 
-def _fit_network(
-    network: FeatureNetwork, images: Tensor, labels: Tensor | None, random: torch.Generator
-) -> None:
-    """Trains a classifier; without labels, the encoder of an autoencoder."""
-    # Small sets need many epochs, large ones few: about 450 steps on digits, 1,900 on 60,000 images.
-    batch, epochs = (64, 20) if len(images) < 10_000 else (64 if labels is None else 128, 4)
-    trained, augments = nn.ModuleList([network]), isinstance(network, ColourNetwork)
-    if labels is None:
-        layers = nn.Linear(network.num_features, 256), nn.ReLU(), nn.Linear(256, images[0].numel()), nn.Tanh()
-        trained.append(nn.Sequential(*layers))
-    batch, epochs = min(batch, len(images)), 3 * epochs // 2 if augments else epochs
-    steps = len(images) // batch
-
-    def losses() -> Iterator[Tensor]:
-        for _ in range(epochs):
-            for chosen in torch.split(torch.randperm(len(images), generator=random), batch)[:steps]:
-                x = _shifted(images[chosen], random) if augments else images[chosen]
-                if labels is None:
-                    yield F.mse_loss(trained[1](network.features(x)), x.flatten(1))
-                else:
-                    yield F.cross_entropy(network(x), labels[chosen])
-
-    fit(trained, losses(), epochs * steps, 0.01)
+def hold_out_fifth(indices: Tensor) -> tuple[Tensor, Tensor]:
+    """Splits shuffled indices into those for training and, a fifth of them, those for testing."""
+    num_test = len(indices) // 5
+    return indices[num_test:], indices[:num_test]
 
 
-def _shifted(images: Tensor, random: torch.Generator) -> Tensor:
-    """Returns a batch, half of the time mirrored, and moved by up to 4 pixels over grey."""
-    if torch.rand(1, generator=random) < 0.5:
+class _Batches:
+    """The shuffled, full batches of all epochs, each as its images and their indices."""
+
+    def __init__(self, images: Tensor, batch_size: int, rng: torch.Generator, *, augment: bool) -> None:
+        self._images = images
+        self._batch_size = min(batch_size, len(images))
+        self._rng = rng
+        self._augment = augment
+        # Small sets need many epochs, large ones few: about 450 steps on digits, 1,900 on 60,000 images.
+        epochs = 20 if len(images) < _LARGE_DATASET else 4
+        self._epochs = 3 * epochs // 2 if augment else epochs
+        self._steps_per_epoch = len(images) // self._batch_size
+
+    def __len__(self) -> int:
+        return self._epochs * self._steps_per_epoch
+
+    def __iter__(self) -> Iterator[tuple[Tensor, Tensor]]:
+        for _ in range(self._epochs):
+            order = torch.randperm(len(self._images), generator=self._rng)
+            for indices in torch.split(order, self._batch_size)[: self._steps_per_epoch]:
+                batch = self._images[indices]
+                if self._augment:
+                    batch = _flip_and_shift(batch, self._rng)
+                yield batch, indices
+
+
+def _fit_classifier(network: FeatureNetwork, images: Tensor, labels: Tensor, rng: torch.Generator) -> None:
+    """Trains the network to predict the labels."""
+    batch_size = 64 if len(images) < _LARGE_DATASET else 128
+    batches = _Batches(images, batch_size, rng, augment=isinstance(network, ColourNetwork))
+    losses = (F.cross_entropy(network(batch), labels[indices]) for batch, indices in batches)
+    fit(network, losses, len(batches), learning_rate=0.01)
+
+
+def _fit_autoencoder(network: FeatureNetwork, images: Tensor, rng: torch.Generator) -> None:
+    """Trains the network's features as the code of an autoencoder, whose decoder is then discarded."""
+    decoder = nn.Sequential(
+        nn.Linear(network.num_features, _DECODER_WIDTH),
+        nn.ReLU(),
+        nn.Linear(_DECODER_WIDTH, images[0].numel()),
+        nn.Tanh(),
+    )
+    batches = _Batches(images, batch_size=64, rng=rng, augment=isinstance(network, ColourNetwork))
+    losses = (F.mse_loss(decoder(network.features(batch)), batch.flatten(1)) for batch, _ in batches)
+    fit(nn.ModuleList([network, decoder]), losses, len(batches), learning_rate=0.01)
+
+
+def _flip_and_shift(images: Tensor, rng: torch.Generator) -> Tensor:
+    """Returns a batch mirrored half of the time, and moved by a few pixels over a grey background."""
+    if torch.rand(1, generator=rng) < 0.5:
         images = images.flip(3)
-    top, left = torch.randint(0, 9, (2,), generator=random).tolist()
+    top, left = torch.randint(0, 2 * _MAX_SHIFT + 1, (2,), generator=rng).tolist()
     height, width = images.shape[2:]
-    return F.pad(images, (4, 4, 4, 4))[:, :, top : top + height, left : left + width]
+    canvas = F.pad(images, (_MAX_SHIFT, _MAX_SHIFT, _MAX_SHIFT, _MAX_SHIFT))
+    return canvas[:, :, top : top + height, left : left + width]
 
 
-def fit(network: nn.Module, losses: Iterator[Tensor], steps: int, rate: float) -> None:
-    """Takes an Adam step, with a one-cycle schedule, for each loss; leaves the network in eval mode."""
-    optimizer = torch.optim.Adam(network.train().requires_grad_(True).parameters(), rate)
-    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, rate, total_steps=steps)
+def fit(network: nn.Module, losses: Iterator[Tensor], steps: int, learning_rate: float) -> None:
+    """Takes an Adam step, with a one-cycle schedule, for each loss; leaves the network frozen in eval mode.
+
+    `losses` must be lazy, so that each of its `steps` losses is computed after the previous step.
+    """
+    network.train().requires_grad_(True)
+    optimizer = torch.optim.Adam(network.parameters(), learning_rate)
+    schedule = torch.optim.lr_scheduler.OneCycleLR(optimizer, learning_rate, total_steps=steps)
     with torch.enable_grad():
         for loss in losses:
             optimizer.zero_grad()
@@ -273,6 +351,7 @@ def fit(network: nn.Module, losses: Iterator[Tensor], steps: int, rate: float) -
     network.eval().requires_grad_(False)
 
 
-def accuracy_of(network: FeatureNetwork, images: Tensor, labels: Tensor) -> float:
-    found = torch.cat([network(x).argmax(1) for x in torch.split(images, BATCH)])
-    return int((found == labels).sum()) / max(1, len(labels))
+def measure_accuracy(network: FeatureNetwork, images: Tensor, labels: Tensor) -> float:
+    predictions = torch.cat([network(batch).argmax(1) for batch in torch.split(images, BATCH)])
+    num_correct = int((predictions == labels).sum())
+    return num_correct / max(1, len(labels))

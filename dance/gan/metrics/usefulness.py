@@ -14,13 +14,18 @@ import torch.nn.functional as F  # noqa: N812 - its usual name
 from torch import Tensor
 
 from dance.data import ImageData
-from dance.gan.metrics.network import FeatureNetwork, accuracy_of, fit, reproducible
+from dance.gan.metrics.network import FeatureNetwork, fit, hold_out_fifth, measure_accuracy, reproducible
 
 # Enough for 97 % on digits; more images and steps raise both accuracies alike.
 MOST_IMAGES = 5000
-_STEPS, _BATCH, _RATE = 300, 64, 0.005
-_JUDGED = 1000  # training images, and unseen images, that the membership test scores
-_MOST = 5000  # the most images in a nearest-neighbour search
+_STEPS = 300
+_BATCH_SIZE = 64
+_LEARNING_RATE = 0.005
+
+# Numbers of images in the membership test.
+_MIN_SPLIT_SIZE = 100
+_MAX_CANDIDATES = 1000  # of members, and of non-members
+_MAX_SEARCH_SIZE = 5000  # in a nearest-neighbour search
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -44,63 +49,84 @@ def usefulness(images: Tensor, labels: Tensor, data: ImageData) -> Usefulness:
     """
     assert data.labels is not None
     assert data.test_labels is not None
-    chosen = as_common(labels, data.labels, MOST_IMAGES)
-    images, labels = images[chosen], labels[chosen]
-    random = torch.Generator().manual_seed(0)
-    order = torch.randperm(len(data.images), generator=random)
-    test_images, test_labels = data.test_images, data.test_labels
-    if test_images is data.images:
-        held, order = order[: len(order) // 5], order[len(order) // 5 :]
-        test_images, test_labels = data.images[held], data.labels[held]
-    order = order[: len(images)]
-    test = test_images, test_labels, data.num_classes
-    real = _accuracy(data.images[order], data.labels[order], *test)
-    return Usefulness(generated=_accuracy(images, labels, *test), real=real)
+    sample_indices = match_class_shares(labels, data.labels, MOST_IMAGES)
+
+    train_indices = torch.randperm(len(data.images), generator=torch.Generator().manual_seed(0))
+    test_images = data.test_images
+    test_labels = data.test_labels
+    if test_images is data.images:  # the data has no test split
+        train_indices, test_indices = hold_out_fifth(train_indices)
+        test_images = data.images[test_indices]
+        test_labels = data.labels[test_indices]
+    train_indices = train_indices[: len(sample_indices)]
+
+    real_accuracy = _train_and_test(
+        data.images[train_indices], data.labels[train_indices], test_images, test_labels, data.num_classes
+    )
+    sample_accuracy = _train_and_test(
+        images[sample_indices], labels[sample_indices], test_images, test_labels, data.num_classes
+    )
+    return Usefulness(generated=sample_accuracy, real=real_accuracy)
 
 
-def as_common(labels: Tensor, real: Tensor, most: int) -> Tensor:
-    """Returns indices (m,) of about `most` labels at most, capping each class at its share in `real`."""
-    shares = torch.bincount(real) / len(real)
-    wanted = (shares * min(most, len(labels))).round().long().tolist()
-    places = [(labels == k).nonzero()[:count, 0] for k, count in enumerate(wanted)]
-    return torch.cat(places)
+def match_class_shares(labels: Tensor, real_labels: Tensor, max_count: int) -> Tensor:
+    """Returns the indices of up to about `max_count` labels, capping each class at its real share."""
+    shares = torch.bincount(real_labels) / len(real_labels)
+    quotas = (shares * min(max_count, len(labels))).round().long()
+    indices = []
+    for label, quota in enumerate(quotas.tolist()):
+        class_indices = (labels == label).nonzero().flatten()
+        indices.append(class_indices[:quota])
+    return torch.cat(indices)
 
 
-def membership(drawn: Tensor, data: ImageData) -> float | None:
-    """Returns the attack's ROC AUC for telling `data.images` from test images.
+def membership(samples: Tensor, data: ImageData) -> float | None:
+    """Returns the attack's ROC AUC for telling `data.images` from test images: 0.5 is chance, 1 is perfect.
 
-    0.5 is chance, 1 is perfect. drawn: samples (n, c, h, w) of a generator trained on `data.images`. Returns
-    None without a separate test split, or if either split has fewer than 100 images.
+    `samples`, (n, c, h, w), come from a generator that was trained on `data.images`. The result is None
+    without a separate test split, or if either split has fewer than 100 images.
     """
-    from sklearn.metrics import roc_auc_score
+    from sklearn.metrics import roc_auc_score  # optional, and slow to import
 
-    if data.test_images is data.images or min(len(data.images), len(data.test_images)) < 100:
+    if data.test_images is data.images or min(len(data.images), len(data.test_images)) < _MIN_SPLIT_SIZE:
         return None
-    random = torch.Generator().manual_seed(0)
-    inside = data.images[torch.randperm(len(data.images), generator=random)[:_JUDGED]].flatten(1)
-    others = data.test_images[torch.randperm(len(data.test_images), generator=random)].flatten(1)
+    rng = torch.Generator().manual_seed(0)
+    train_order = torch.randperm(len(data.images), generator=rng)
+    test_order = torch.randperm(len(data.test_images), generator=rng)
+    members = data.images[train_order[:_MAX_CANDIDATES]].flatten(1)
+
     # Disjoint parts of the test split serve as non-members and as the reference for distances.
-    half = min(_JUDGED, len(others) // 2)
-    outside, known = others[:half], others[half : half + _MOST]
-    scores = torch.cat([_nearness(rows, drawn.flatten(1)[:_MOST], known) for rows in (inside, outside)])
-    return float(roc_auc_score([1] * len(inside) + [0] * len(outside), scores.numpy()))
+    test_rows = data.test_images[test_order].flatten(1)
+    num_non_members = min(_MAX_CANDIDATES, len(test_rows) // 2)
+    non_members = test_rows[:num_non_members]
+    references = test_rows[num_non_members : num_non_members + _MAX_SEARCH_SIZE]
+
+    sample_rows = samples.flatten(1)[:_MAX_SEARCH_SIZE]
+    member_scores = _score_candidates(members, sample_rows, references)
+    non_member_scores = _score_candidates(non_members, sample_rows, references)
+    scores = torch.cat([member_scores, non_member_scores])
+    targets = [1] * len(members) + [0] * len(non_members)
+    return float(roc_auc_score(targets, scores.numpy()))
 
 
-def _nearness(rows: Tensor, drawn: Tensor, known: Tensor) -> Tensor:
-    """Returns how much nearer the nearest generated image is than the nearest real one, as a logarithm."""
-    near, usual = (torch.cdist(rows, others).min(1).values.clamp(min=1e-6) for others in (drawn, known))
-    return (usual / near).log()
+def _score_candidates(candidates: Tensor, samples: Tensor, references: Tensor) -> Tensor:
+    """Returns how much nearer each candidate is to a sample than to a real reference, as a log ratio."""
+    sample_distances = torch.cdist(candidates, samples).amin(1).clamp(min=1e-6)
+    reference_distances = torch.cdist(candidates, references).amin(1).clamp(min=1e-6)
+    return (reference_distances / sample_distances).log()
 
 
-def _accuracy(
+def _train_and_test(
     images: Tensor, labels: Tensor, test_images: Tensor, test_labels: Tensor, classes: int
 ) -> float:
+    """Trains a new classifier from a fixed seed, and returns its test accuracy."""
     channels, height, width = images.shape[1:]
     with reproducible(0):
-        random = torch.Generator().manual_seed(0)
+        rng = torch.Generator().manual_seed(0)
         network = FeatureNetwork((channels, height, width), classes)
         network.to(memory_format=torch.channels_last)  # type: ignore[call-overload]  # as in `cached_network`
         images = images.contiguous(memory_format=torch.channels_last)
-        batches = [torch.randint(len(images), (_BATCH,), generator=random) for _ in range(_STEPS)]
-        fit(network, (F.cross_entropy(network(images[i]), labels[i]) for i in batches), _STEPS, _RATE)
-        return accuracy_of(network, test_images, test_labels)
+        batches = [torch.randint(len(images), (_BATCH_SIZE,), generator=rng) for _ in range(_STEPS)]
+        losses = (F.cross_entropy(network(images[indices]), labels[indices]) for indices in batches)
+        fit(network, losses, _STEPS, _LEARNING_RATE)
+        return measure_accuracy(network, test_images, test_labels)

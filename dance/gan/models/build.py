@@ -1,11 +1,13 @@
-"""From a RunConfig to networks: which model, how wide, with which norm, and at which learning rates."""
+"""Builds the networks that a RunConfig describes, and chooses their learning rates.
+
+`generator_of` and `discriminator_of` return a `ModelSpec`, which names the module of a built-in network
+and the settings that it takes. The spec of a custom network, one that the user has written, has no module.
+"""
 
 from __future__ import annotations
 
 import pkgutil
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
-from typing import Any
 
 import torch
 from torch import Tensor, nn
@@ -13,37 +15,49 @@ from torch import Tensor, nn
 from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import FOR_PHOTOGRAPHS, discriminator_of, generator_of
 from dance.gan.models import growing
-from dance.gan.models.adapting import adapted
+from dance.gan.models.adapting import build_adapted
 from dance.gan.models.flat import FlatModule
 from dance.gan.models.layers import NetShape
 from dance.gan.models.losses import loss_named
 from dance.gan.models.torch_defaults import seeded
 
-_PHOTO = 24  # pixels a side; smaller colour images may be icons
-_LARGE = 128  # pixels a side; above this a round on a CPU takes seconds
+# Either `generator` or `discriminator`.
+Builder = Callable[[RunConfig, Sequence[int]], nn.Module]
+
+_MIN_PHOTO_SIDE = 24  # pixels; smaller colour images may be icons
+_MAX_FAST_SIDE = 128  # pixels; above this a round on a CPU takes seconds
 
 
 def net_shape(config: RunConfig, image_shape: Sequence[int]) -> NetShape:
-    (channels, height, width), classes = image_shape, config.num_classes if config.conditional else 0
-    image = channels, height, width
-    return NetShape(latent=config.latent, image=image, classes=classes, generators=config.mixture)
+    """Returns the sizes that the run's networks are built for."""
+    channels, height, width = image_shape
+    classes = config.num_classes if config.conditional else 0
+    return NetShape(
+        latent=config.latent, image=(channels, height, width), classes=classes, generators=config.mixture
+    )
 
 
 def generator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
     """Returns a generator with fresh weights. Raises ValueError where the model cannot make such images."""
-    shape, spec = net_shape(config, image_shape), generator_of(config)
+    shape = net_shape(config, image_shape)
+    spec = generator_of(config)
     if spec.module is None:
-        return adapted(config.generator or config.model, "generator", shape, config.batch_size)
+        return build_adapted(config.generator or config.model, "generator", shape, config.batch_size)
     if config.grow_rounds:
         return growing.Generator(shape, config.channels)
-    return _built_in(f"{spec.module}:Generator", shape, config, spec.g_arguments)
+    return _instantiate(f"{spec.module}:Generator", shape, config, spec.g_arguments)
 
 
-def _built_in(
-    name: str, shape: NetShape, config: RunConfig, settings: Mapping[str, str], **others: Any
+def _instantiate(
+    class_name: str, shape: NetShape, config: RunConfig, settings: Mapping[str, str], **extra_kwargs: str
 ) -> nn.Module:
-    arguments = {argument: getattr(config, setting) for argument, setting in settings.items()}
-    net: nn.Module = pkgutil.resolve_name(f"{__package__}.{name}")(shape, **arguments, **others)
+    """Builds a network of this package by its name, such as "mlp:Generator".
+
+    `settings` maps each keyword of the constructor to the field of `config` that holds its value.
+    """
+    net_class = pkgutil.resolve_name(f"{__package__}.{class_name}")
+    kwargs = {keyword: getattr(config, setting) for keyword, setting in settings.items()}
+    net: nn.Module = net_class(shape, **kwargs, **extra_kwargs)
     return net
 
 
@@ -55,8 +69,8 @@ class _Beside(nn.Module):
         self.nets = nn.ModuleList(nets)
 
     def forward(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
-        given = (images,) if labels is None else (images, labels)
-        return torch.cat([net(*given) for net in self.nets], 1)
+        inputs = (images,) if labels is None else (images, labels)
+        return torch.cat([net(*inputs) for net in self.nets], 1)
 
 
 def discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
@@ -64,61 +78,69 @@ def discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
 
     Raises ValueError if the model does not support such images.
     """
-    nets = [_discriminator(config, image_shape) for _ in range(loss_named(config.loss).discriminators)]
+    count = loss_named(config.loss).discriminators
+    nets = [_build_one_discriminator(config, image_shape) for _ in range(count)]
     return nets[0] if len(nets) == 1 else _Beside(nets)
 
 
-def _discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
-    shape, spec = net_shape(config, image_shape), discriminator_of(config)
+def _build_one_discriminator(config: RunConfig, image_shape: Sequence[int]) -> nn.Module:
+    shape = net_shape(config, image_shape)
+    spec = discriminator_of(config)
     if spec.module is None:
-        return adapted(config.discriminator or config.model, "discriminator", shape, config.batch_size)
-    norm = {} if spec.d_norm is None else {"norm": config.d_norm or spec.d_norm}
+        return build_adapted(config.discriminator or config.model, "discriminator", shape, config.batch_size)
+    norm_kwargs = {}
+    if spec.d_norm is not None:  # the model offers a choice of normalization
+        norm_kwargs["norm"] = config.d_norm or spec.d_norm
     if config.grow_rounds:
-        return growing.Discriminator(shape, config.channels, **norm)
-    return _built_in(f"{spec.module}:Discriminator", shape, config, spec.d_arguments, **norm)
+        return growing.Discriminator(shape, config.channels, **norm_kwargs)
+    return _instantiate(f"{spec.module}:Discriminator", shape, config, spec.d_arguments, **norm_kwargs)
 
 
 def g_learning_rate(config: RunConfig) -> float:
+    """Returns the generator's learning rate: that of the config, or else the model's default."""
     return config.g_learning_rate or generator_of(config).learning_rate
 
 
 def d_learning_rate(config: RunConfig) -> float:
+    """Returns the discriminator's learning rate: that of the config, or else the model's default."""
     return config.d_learning_rate or discriminator_of(config).learning_rate
 
 
-def _seeded(
-    make: Callable[[RunConfig, Sequence[int]], nn.Module],
-    seed: int,
-    config: RunConfig,
-    image_shape: Sequence[int],
-    device: torch.device | None = None,
+def seeded_generator(
+    seed: int, config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
 ) -> FlatModule:
-    """Returns a network initialized on the CPU from `seed`, preserving the caller's random state."""
+    """Returns a generator initialized on the CPU from `seed`, preserving the caller's random state."""
     with seeded(seed, device):
-        return FlatModule(make(config, image_shape).to(device))
+        return FlatModule(generator(config, image_shape).to(device))
 
 
-seeded_generator, seeded_discriminator = partial(_seeded, generator), partial(_seeded, discriminator)
+def seeded_discriminator(
+    seed: int, config: RunConfig, image_shape: Sequence[int], device: torch.device | None = None
+) -> FlatModule:
+    """Returns a discriminator initialized on the CPU from `seed`, preserving the caller's random state."""
+    with seeded(seed, device):
+        return FlatModule(discriminator(config, image_shape).to(device))
 
 
-def count_parameters(
-    make: Callable[[RunConfig, Sequence[int]], nn.Module], config: RunConfig, shape: Sequence[int]
-) -> int:
-    """Returns the number of a network's parameters, without allocating them."""
+def count_parameters(build: Builder, config: RunConfig, shape: Sequence[int]) -> int:
+    """Returns the number of a network's parameters for images of `shape`, without allocating them."""
     with torch.device("meta"):
-        return sum(parameter.numel() for parameter in make(config, shape).parameters())
+        net = build(config, shape)
+    return sum(parameter.numel() for parameter in net.parameters())
 
 
 def doubt(config: RunConfig, image_shape: Sequence[int]) -> str | None:
     """Returns a warning if the generator is too weak or too slow for such images, else None."""
     channels, height, width = image_shape
-    if max(height, width) > _LARGE:
+    if max(height, width) > _MAX_FAST_SIDE:
         return f"images of {width} x {height} pixels train slowly; --image-size 32 or 64 makes them smaller"
-    is_mlp = (config.generator or config.model) == "mlp" and "model" not in config.spec.ignores
-    if not is_mlp or channels == 1 or min(height, width) < _PHOTO:
+    trains_networks = "model" not in config.spec.ignores
+    is_mlp = (config.generator or config.model) == "mlp"
+    is_photograph = channels != 1 and min(height, width) >= _MIN_PHOTO_SIDE
+    if not (trains_networks and is_mlp and is_photograph):
         return None
-    better = "painter or dcgan" if FOR_PHOTOGRAPHS.suits(image_shape) else "dcgan or sngan"
+    alternatives = "painter or dcgan" if FOR_PHOTOGRAPHS.suits(image_shape) else "dcgan or sngan"
     return (
         f"colour images of {width} x {height} pixels, of which --model mlp draws little more than blurred "
-        f"colours; --model {better} suits them"
+        f"colours; --model {alternatives} suits them"
     )

@@ -1,4 +1,9 @@
-"""Checks before training that the networks fit the images, and what a run assumes of custom ones."""
+"""Checks before training that the networks fit the images, and that custom ones can be trained.
+
+A custom network is one that the user has written. The `_check_*` functions raise ValueError for a network
+that cannot work, and yield a warning for one that may work badly. `FlatModule.state()` holds a network's
+buffers and frozen parameters; nodes exchange only the trained parameters.
+"""
 
 from __future__ import annotations
 
@@ -11,14 +16,15 @@ from dance.gan.config import RunConfig
 from dance.gan.config.model_specs import CUSTOM, discriminator_of, generator_of
 from dance.gan.config.settings import USE_ATTACH
 from dance.gan.models import build
-from dance.gan.models.adapting import Role, examples, last_operation
-from dance.gan.models.copies import WARM_UP, batch_norms, copied, for_inference
-from dance.gan.models.custom import model_named
+from dance.gan.models.adapting import Role, example_inputs, last_operation
+from dance.gan.models.copies import WARM_UP_PASSES, batch_norm_buffer_ids, copy_module, for_inference
+from dance.gan.models.custom import describe_model
 from dance.gan.models.flat import FlatModule
 from dance.gan.models.losses import loss_named, r1_penalty
 from dance.gan.models.torch_defaults import seeded
 
-_POWER_ITERATION = ("_u", "_v")  # how the names of spectral normalization's vectors end
+_POWER_ITERATION_SUFFIXES = ("_u", "_v")  # of the names of spectral normalization's vectors
+_ROUNDING_TOLERANCE = 1e-5  # relative to the largest output
 
 
 def check_models(config: RunConfig, image_shape: Sequence[int]) -> list[str]:
@@ -27,64 +33,93 @@ def check_models(config: RunConfig, image_shape: Sequence[int]) -> list[str]:
     Raises ValueError that names the mismatch and the remedy.
     """
     warnings: list[str] = []
-    for spec, make, check in (
+    for spec, builder, check in (
         (generator_of(config), build.generator, _check_generator),
         (discriminator_of(config), build.discriminator, _check_discriminator),
     ):
         if spec is CUSTOM:
             with seeded(0):
                 warnings += check(config, image_shape)
-        else:  # on the meta device, as it needs much memory for large images
-            build.count_parameters(make, config, image_shape)
+        else:  # the constructor checks the shape; the meta device saves much memory for large images
+            build.count_parameters(builder, config, image_shape)
     return warnings
 
 
 def couples_samples(module: nn.Module, role: Role, config: RunConfig, image_shape: Sequence[int]) -> bool:
     """Returns whether a network's output for one sample depends on the other samples of its batch."""
-    module, shape = copied(module).cpu(), build.net_shape(config, image_shape)
-    first, *labels = examples(role, shape, config.batch_size)
-    outputs = []
+    module = copy_module(module).cpu()
+    samples, *labels = example_inputs(role, build.net_shape(config, image_shape), config.batch_size)
+
+    def compute_first_output(rest_of_batch: Tensor) -> Tensor:
+        batch = torch.cat([samples[:1], rest_of_batch])
+        with seeded(0):  # both calls get the same dropout masks and buffers
+            outputs: Tensor = copy_module(module)(batch, *labels)
+        return outputs[0]
+
     with torch.no_grad(), seeded(0):
         for parameter in module.parameters():
-            if parameter.is_floating_point() and not parameter.any():  # it would hide the layers before it
+            # A parameter that is all zeros would hide the layers before it.
+            if parameter.is_floating_point() and not parameter.any():
                 parameter.normal_(0, 0.1)
-        for others in (first[1:], torch.ones_like(first[1:])):
-            with seeded(0):
-                outputs.append(copied(module)(torch.cat([first[:1], others]), *labels)[0])
-    return bool((outputs[0] - outputs[1]).abs().max() > 1e-5 * outputs[0].abs().max())
+        output = compute_first_output(samples[1:])
+        output_among_ones = compute_first_output(torch.ones_like(samples[1:]))
+    difference = (output - output_among_ones).abs().max()
+    return bool(difference > _ROUNDING_TOLERANCE * output.abs().max())
 
 
 def _check_generator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[str]:
-    name, net = model_named(config.generator, "generator"), build.seeded_generator(0, config, image_shape)
-    before = {key: tensor.clone() for key, tensor in net.state().items()}
-    images = net.module(*examples("generator", build.net_shape(config, image_shape), config.batch_size))
+    """Checks a custom generator's gradients, output range, buffers, and behaviour in eval mode."""
+    name = describe_model(config.generator, "generator")
+    net = build.seeded_generator(0, config, image_shape)
+    initial_state = {key: tensor.clone() for key, tensor in net.state().items()}
+    inputs = example_inputs("generator", build.net_shape(config, image_shape), config.batch_size)
+    images = net.module(*inputs)
     yield from _check_training(name, net, images)
-    if (last := last_operation(images)) in ("Sigmoid", "Relu"):
-        yield f"{name} ends in a {last}, and cannot draw dark pixels: images are in [-1, 1]; end it in Tanh"
-    known = {id(buffer) for norm in batch_norms(net.module) for buffer in norm.buffers()}
-    own = [key for key, each in net.module.state_dict(keep_vars=True).items() if id(each) not in known]
-    moved = [key for key, each in net.state().items() if key in own and not torch.equal(each, before[key])]
-    if moved := [key for key in moved if not key.endswith(_POWER_ITERATION)]:
+
+    activation = last_operation(images)
+    if activation in ("Sigmoid", "Relu"):
         yield (
-            f"{name}: {moved[0]!r} changes in training, and nodes do not exchange it; before sampling, "
-            f"{WARM_UP} more forward passes update it. If it needs more, {USE_ATTACH}"
+            f"{name} ends in a {activation}, and cannot draw dark pixels: images are in [-1, 1]; "
+            "end it in Tanh"
         )
-    if couples_samples(
-        for_inference(net.module, config.latent, config.drawn_shares), "generator", config, image_shape
-    ):
-        text = (
+    buffer_name = _find_changed_buffer(net, initial_state)
+    if buffer_name is not None:
+        yield (
+            f"{name}: {buffer_name!r} changes in training, and nodes do not exchange it; before sampling, "
+            f"{WARM_UP_PASSES} more forward passes update it. If it needs more, {USE_ATTACH}"
+        )
+    inference_module = for_inference(net.module, config.latent, config.drawn_shares)
+    if couples_samples(inference_module, "generator", config, image_shape):
+        message = (
             f"{name}: in eval mode an image depends on the others of its batch, so samples of one class, or "
             "of one expert, would be wrong; normalize with nn.BatchNorm2d or nn.GroupNorm"
         )
         if config.conditional:
-            raise ValueError(text)
-        yield text
+            raise ValueError(message)
+        yield message
+
+
+def _find_changed_buffer(net: FlatModule, initial_state: dict[str, Tensor]) -> str | None:
+    """Returns the name of the first buffer that differs from `initial_state`, or None.
+
+    Buffers of BatchNorm and spectral normalization do not count, because `for_inference` recomputes them.
+    """
+    norm_buffer_ids = batch_norm_buffer_ids(net.module)
+    state_dict = net.module.state_dict(keep_vars=True)
+    for key, tensor in net.state().items():
+        if id(state_dict[key]) in norm_buffer_ids or key.endswith(_POWER_ITERATION_SUFFIXES):
+            continue
+        if not torch.equal(tensor, initial_state[key]):
+            return key
+    return None
 
 
 def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Iterator[str]:
-    name = model_named(config.discriminator, "discriminator")
+    """Checks that a custom discriminator has the first and second derivatives that the run needs."""
+    name = describe_model(config.discriminator, "discriminator")
     net = build.seeded_discriminator(0, config, image_shape)
-    images, *labels = examples("discriminator", build.net_shape(config, image_shape), config.batch_size)
+    images, *labels = example_inputs("discriminator", build.net_shape(config, image_shape), config.batch_size)
+    # A stack computes the discriminators of several simulated nodes in one batch.
     if config.stack == "on" and (
         net.state() or couples_samples(net.module, "discriminator", config, image_shape)
     ):
@@ -98,14 +133,15 @@ def _check_discriminator(config: RunConfig, image_shape: Sequence[int]) -> Itera
             "change it in place"
         ) from error
     yield from _check_training(name, net, logits)
-    if last_operation(logits) == "Logit":
+    if last_operation(logits) == "Logit":  # added by the hook that undoes a final Sigmoid
         yield f"{name} ends in a Sigmoid, and is trained on the logits before it; drop it, for precision"
-    wasserstein = loss_named(config.loss).penalised
-    if config.gradient_penalty if wasserstein else config.r1:
+    is_wasserstein = loss_named(config.loss).penalised
+    penalty_weight = config.gradient_penalty if is_wasserstein else config.r1
+    if penalty_weight:
         try:
             net.backward(r1_penalty(lambda points: net.module(points, *labels), images))
         except RuntimeError as error:
-            remedy = "use --loss hinge --r1 0" if wasserstein else "use --r1 0"
+            remedy = "use --loss hinge --r1 0" if is_wasserstein else "use --r1 0"
             raise ValueError(
                 f"{name}: the gradient penalty needs its second derivative ({error}); {remedy}"
             ) from error

@@ -2,6 +2,7 @@
 
 A name is "module:function", importable in every process of a run. Anything without one (a built module, a
 lambda, a function of a script) is known in this process only, and while `registered` is open.
+A network's role is "generator" or "discriminator".
 """
 
 from __future__ import annotations
@@ -11,7 +12,8 @@ import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
-from typing import Any, cast
+from operator import attrgetter
+from typing import cast
 
 from torch import nn
 
@@ -19,8 +21,8 @@ from dance.gan.models.layers import NetShape
 
 Factory = Callable[[NetShape], nn.Module]
 
-_HERE = "this-process:"
-_registered: dict[str, Factory | nn.Module | None] = {}
+_LOCAL_PREFIX = "this-process:"
+_local_factories: dict[str, Factory | nn.Module | None] = {}
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -55,64 +57,70 @@ def registered(factory: Factory | nn.Module | None, role: str) -> Iterator[str |
             f"Models: {role} is a {type(factory).__name__}; give a module, or a function that builds one"
         )
     name = f"{getattr(factory, '__module__', '')}:{getattr(factory, '__qualname__', '')}"
-    if _imported(name) is factory:
+    if _try_import(name) is factory:
         yield name
         return
-    name = f"{_HERE}{role}"
-    outer = _registered.get(name)  # a run's callback may load a generator
-    _registered[name] = factory
+    name = f"{_LOCAL_PREFIX}{role}"
+    # Blocks can nest, because a run's callback may load a generator.
+    previous_factory = _local_factories.get(name)
+    _local_factories[name] = factory
     try:
         yield name
     finally:
-        _registered[name] = outer
+        _local_factories[name] = previous_factory
 
 
-def is_here_only(text: str | None) -> bool:
-    """Returns whether the text names a network that other processes cannot import."""
-    return text is not None and text.startswith(_HERE)
+def is_here_only(name: str | None) -> bool:
+    """Returns whether `name` belongs to a network that other processes cannot import."""
+    return name is not None and name.startswith(_LOCAL_PREFIX)
 
 
-def is_known(text: str | None) -> bool:
+def is_known(name: str | None) -> bool:
     """Returns False for a network that was given from Python to another process, or to an earlier call."""
-    return not is_here_only(text) or _registered.get(text or "") is not None
+    if name is None or not is_here_only(name):
+        return True
+    return _local_factories.get(name) is not None
 
 
-def model_named(text: str | None, role: str) -> str:
-    """Returns what messages call a custom network."""
-    return f"the {role}" if is_here_only(text) else f"the {role} {text}"
+def describe_model(name: str | None, role: str) -> str:
+    """Returns the phrase by which messages refer to a custom network, such as "the generator nets:G"."""
+    return f"the {role}" if is_here_only(name) else f"the {role} {name}"
 
 
-def factory_named(text: str) -> Factory:
+def factory_named(name: str) -> Factory:
     """Returns the function of that name. Raises ValueError that names what is missing, and the remedy."""
-    if not is_known(text):
-        role = text.removeprefix(_HERE)
+    if not is_known(name):
+        role = name.removeprefix(_LOCAL_PREFIX)
         raise ValueError(
             f"the run's {role} was given from Python; give it again, as "
             f"dance.gan.run(RunConfig(resume=...), models=Models({role}=...))"
         )
-    factory = _registered[text] if is_here_only(text) else _imported(text)
+    factory = _local_factories[name] if is_here_only(name) else _try_import(name)
     if factory is None:
         raise ValueError(
-            f"model {text!r}: cannot import that; name a function as module:function, in a module that "
+            f"model {name!r}: cannot import that; name a function as module:function, in a module that "
             "`python -c 'import module'` finds from this folder"
         )
     if not callable(factory):
         raise ValueError(
-            f"model {text!r} is a {type(factory).__name__}, not a function of a NetShape or a module"
+            f"model {name!r} is a {type(factory).__name__}, not a function of a NetShape or a module"
         )
-    return (lambda _: factory) if isinstance(factory, nn.Module) else cast(Factory, factory)
+    if isinstance(factory, nn.Module):
+        return lambda shape: factory
+    return cast(Factory, factory)
 
 
-def _imported(text: str) -> Any:
-    module, _, name = text.partition(":")
-    if not module or not name or module == "__main__" or "<" in name:
+def _try_import(name: str) -> object:
+    """Returns the object called "module:attribute", or None if another process could not import it."""
+    module_name, _, qualname = name.partition(":")
+    if not module_name or not qualname:
         return None
-    if "" not in sys.path:  # `dance train` as an installed script does not look here by itself
+    if module_name == "__main__" or "<" in qualname:  # as in <lambda> and <locals>
+        return None
+    if "" not in sys.path:  # an installed script such as `dance` does not search the working directory
         sys.path.append("")
     try:
-        found: Any = importlib.import_module(module)
-        for part in name.split("."):
-            found = getattr(found, part)
+        module = importlib.import_module(module_name)
+        return attrgetter(qualname)(module)
     except (ImportError, AttributeError):
         return None
-    return found

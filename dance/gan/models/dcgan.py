@@ -1,9 +1,12 @@
 """A small DCGAN (Radford et al. 2016) for images from 8 x 8 pixels, without its BatchNorm.
 
-The widths are `channels` at the largest map, doubled at each smaller one up to eight times.
+The largest feature map has `channels` channels. Each smaller one has twice as many, up to eight times
+`channels`. The generator starts at a small map, and doubles its size `doublings` times to reach the image.
 """
 
 from __future__ import annotations
+
+from itertools import pairwise
 
 from torch import Tensor, nn
 
@@ -11,66 +14,73 @@ from dance.gan.models.layers import (
     Attention,
     Logit,
     NetShape,
-    after,
-    attended,
-    beside,
+    center_crop,
+    condition_noise,
     conv,
-    cropped,
+    doublings_before_attention,
     noise_width,
-    pyramid,
+    norm_layer,
+    plan_pyramid,
 )
 
-_WIDEST = 8
+_MAX_WIDTH_FACTOR = 8
+_LAYERS_PER_BLOCK = 3  # convolution, normalization, activation
 
 
 def _widths(channels: int, doublings: int) -> list[int]:
-    """Returns the widths from the smallest map to the largest but one."""
-    return [channels * min(_WIDEST, 2**k) for k in reversed(range(doublings))]
+    """Returns the channels of the feature maps, from the smallest map to that of half the image's size."""
+    return [channels * min(_MAX_WIDTH_FACTOR, 2**level) for level in reversed(range(doublings))]
 
 
 class Generator(nn.Module):
-    """Noise (n, latent), labels (n,) if conditional -> images (n, channels, height, width) in [-1, 1]."""
+    """Maps noise (n, latent) and optional labels (n,) to images (n, c, h, w) in [-1, 1]."""
 
     def __init__(self, shape: NetShape, channels: int, *, attention: bool = False) -> None:
         super().__init__()
         self.shape = shape
-        self.maps = pyramid("dcgan", shape.image)
+        self.maps = plan_pyramid("dcgan", shape.image)
         widths = _widths(channels, self.maps.doublings)
         self.first = nn.Linear(noise_width(shape), widths[0] * self.maps.height * self.maps.width)
         layers: list[nn.Module] = [nn.GroupNorm(1, widths[0]), nn.ReLU()]
-        for width, wider in zip(widths[1:], widths, strict=False):
-            layers += [nn.ConvTranspose2d(wider, width, 4, 2, 1), nn.GroupNorm(1, width), nn.ReLU()]
-        layers += [nn.ConvTranspose2d(widths[-1], shape.image[0], 4, 2, 1), nn.Tanh()]
+        first_block_start = len(layers)
+        for in_channels, out_channels in pairwise(widths):
+            layers.append(nn.ConvTranspose2d(in_channels, out_channels, 4, stride=2, padding=1))
+            layers.append(nn.GroupNorm(1, out_channels))
+            layers.append(nn.ReLU())
+        layers.append(nn.ConvTranspose2d(widths[-1], shape.image[0], 4, stride=2, padding=1))
+        layers.append(nn.Tanh())
         if attention:
-            place = attended(self.maps)
-            layers.insert(2 + 3 * place, Attention(widths[place]))
+            block_index = doublings_before_attention(self.maps)
+            layers.insert(first_block_start + _LAYERS_PER_BLOCK * block_index, Attention(widths[block_index]))
         self.layers = nn.Sequential(*layers)
 
     def forward(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
-        first: Tensor = self.first(beside(noise, labels, self.shape))
-        maps = first.view(first.shape[0], -1, self.maps.height, self.maps.width)
-        return cropped(self.layers(maps), self.shape.image)
+        features: Tensor = self.first(condition_noise(noise, labels, self.shape))
+        maps = features.view(features.shape[0], -1, self.maps.height, self.maps.width)
+        return center_crop(self.layers(maps), self.shape.image)
 
 
 class Discriminator(nn.Module):
-    """Images (n, channels, height, width), labels (n,) if conditional -> one logit an image, (n, 1)."""
+    """Maps images (n, c, h, w) and optional labels (n,) to one logit per image, (n, 1)."""
 
     def __init__(
         self, shape: NetShape, channels: int, norm: str = "none", *, attention: bool = False
     ) -> None:
         super().__init__()
-        maps = pyramid("dcgan", shape.image)
-        widths = [shape.image[0], *reversed(_widths(channels, maps.doublings))]
+        pyramid = plan_pyramid("dcgan", shape.image)
+        widths = [shape.image[0], *reversed(_widths(channels, pyramid.doublings))]
         layers: list[nn.Module] = []
         height, width = shape.image[1:]
-        for place in range(maps.doublings):
-            layers.append(conv(norm, (widths[place], widths[place + 1]), 4, stride=2))
-            # The first layer sees the image as it is.
-            layers += [after(norm if place else "none", widths[place + 1]), nn.LeakyReLU(0.2)]
-            height, width = height // 2, width // 2
-        if attention:
-            place = maps.doublings - attended(maps)
-            layers.insert(3 * place, Attention(widths[place], norm))
+        for block_index, (in_channels, out_channels) in enumerate(pairwise(widths)):
+            layers.append(conv(norm, (in_channels, out_channels), 4, stride=2))
+            # The first block sees the image as it is, so it does not normalize.
+            layers.append(nn.Identity() if block_index == 0 else norm_layer(norm, out_channels))
+            layers.append(nn.LeakyReLU(0.2))
+            height //= 2
+            width //= 2
+        if attention:  # at the same size as in the generator
+            block_index = pyramid.doublings - doublings_before_attention(pyramid)
+            layers.insert(_LAYERS_PER_BLOCK * block_index, Attention(widths[block_index], norm))
         self.layers = nn.Sequential(*layers, nn.Flatten())
         self.logit = Logit(norm, widths[-1] * height * width, shape)
 

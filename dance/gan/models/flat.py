@@ -9,10 +9,11 @@ from torch import Tensor, nn
 
 
 class FlatModule:
-    """A module whose trained parameters and gradients are views into two flat float32 vectors, by name.
+    """A module whose trained parameters and their gradients are views into two flat float32 vectors.
 
-    `theta` and `gradient` may be changed in place, but not between a forward pass and its `backward`, which
-    would not notice; never rebind them. For example, ``FlatModule(nn.Linear(4, 2)).theta`` has 10 elements.
+    The vectors are `theta` and `gradient`, and hold the parameters in the order of their names. They may be
+    changed in place, but not between a forward pass and its `backward`, which would not notice. Never rebind
+    them. For example, ``FlatModule(nn.Linear(4, 2)).theta`` has 10 elements.
 
     Args:
         module: The module; its parameters move into `theta`, unless they are frozen.
@@ -22,40 +23,46 @@ class FlatModule:
     """
 
     def __init__(self, module: nn.Module) -> None:
-        _check(module)
+        _check_flattenable(module)
         self.module = module
-        trained = [(name, each) for name, each in sorted(module.named_parameters()) if each.requires_grad]
-        self._names, self._parameters = zip(*trained, strict=True)
-        moved, entries = {*map(id, self._parameters)}, module.state_dict(keep_vars=True)
-        self._others = [name for name, each in entries.items() if id(each) not in moved]
+        parameters = _trained_parameters(module)
+        self._names = tuple(sorted(parameters))
+        self._parameters = tuple(parameters[name] for name in self._names)
+        parameter_ids = {id(parameter) for parameter in self._parameters}
+        state_dict = module.state_dict(keep_vars=True)
+        # The names of buffers and frozen parameters.
+        self._others = [name for name, tensor in state_dict.items() if id(tensor) not in parameter_ids]
         self.sizes = [parameter.numel() for parameter in self._parameters]
         self.gradient = torch.zeros(sum(self.sizes), device=self._parameters[0].device)
-        parts = torch.split(self.gradient, self.sizes)
-        self._gradients = [part.view_as(each) for each, part in zip(self._parameters, parts, strict=True)]
+        self._gradients = list(self.parts(self.gradient).values())
         self.move_to(torch.cat([parameter.detach().reshape(-1) for parameter in self._parameters]))
 
     def state(self) -> dict[str, Tensor]:
         """Returns the rest of the module's state_dict, not copied: buffers and frozen parameters."""
-        entries = self.module.state_dict() if self._others else {}  # a forward pass may rebind a buffer
-        return {name: entries[name] for name in self._others}
+        if not self._others:
+            return {}
+        state_dict = self.module.state_dict()  # not cached, because a forward pass may rebind a buffer
+        return {name: state_dict[name] for name in self._others}
 
     def load(self, theta: Tensor, state: Mapping[str, Tensor]) -> None:
         """Copies the `theta` and the `state` of another module in. Raises ValueError if they do not fit."""
-        own = self.state()
-        shapes = [{name: each.shape for name, each in tensors.items()} for tensors in (own, state)]
-        if theta.shape != self.theta.shape or shapes[0] != shapes[1]:
+        current_state = self.state()
+        current_shapes = {name: tensor.shape for name, tensor in current_state.items()}
+        new_shapes = {name: tensor.shape for name, tensor in state.items()}
+        if theta.shape != self.theta.shape or new_shapes != current_shapes:
             raise ValueError(
                 f"model {type(self.module).__name__} has {len(self.theta):,} trained parameters and "
-                f"{len(own)} other tensors, which do not fit the saved {theta.numel():,} and {len(state)}; "
-                "give the networks that the run was trained with"
+                f"{len(current_state)} other tensors, which do not fit the saved {theta.numel():,} and "
+                f"{len(state)}; give the networks that the run was trained with"
             )
         self.theta.copy_(theta)
-        for name, tensor in own.items():
+        for name, tensor in current_state.items():
             tensor.copy_(state[name])
 
     def place_of(self, parameter: Tensor) -> Tensor:
         """Returns the part of `gradient` that belongs to a parameter, in its shape."""
-        return self._gradients[[*map(id, self._parameters)].index(id(parameter))]
+        parameter_ids = [id(candidate) for candidate in self._parameters]
+        return self._gradients[parameter_ids.index(id(parameter))]
 
     def parts(self, flat: Tensor) -> dict[str, Tensor]:
         """Returns the parts of a vector like `theta`, as views of it in their parameters' shapes, by name."""
@@ -69,23 +76,27 @@ class FlatModule:
             parameter.data = part.view_as(parameter)
 
     def backward(self, loss: Tensor, weight: Tensor | None = None) -> None:
-        """Replaces `gradient` by that of `loss`, times `weight` of its shape."""
-        found = torch.autograd.grad(loss, self._parameters, weight, allow_unused=True)
-        for place, gradient in zip(self._gradients, found, strict=True):
-            if gradient is None:
-                place.zero_()
+        """Overwrites `gradient` with that of `loss`. `weight` is autograd's `grad_outputs` for `loss`."""
+        grads = torch.autograd.grad(loss, self._parameters, weight, allow_unused=True)
+        for grad_view, grad in zip(self._gradients, grads, strict=True):
+            if grad is None:
+                grad_view.zero_()
             else:
-                place.copy_(gradient)
+                grad_view.copy_(grad)
 
 
-def _check(module: nn.Module) -> None:
+def _trained_parameters(module: nn.Module) -> dict[str, nn.Parameter]:
+    return {name: parameter for name, parameter in module.named_parameters() if parameter.requires_grad}
+
+
+def _check_flattenable(module: nn.Module) -> None:
     name = type(module).__name__
     for key, value in module.state_dict().items():
         if not isinstance(value, Tensor):
             raise ValueError(f"model {name}: its state {key!r} is no tensor; keep it with register_buffer")
-    trained = {key: each for key, each in module.named_parameters() if each.requires_grad}
-    for key, parameter in trained.items():
+    parameters = _trained_parameters(module)
+    for key, parameter in parameters.items():
         if parameter.dtype != torch.float32:
             raise ValueError(f"model {name}: parameter {key!r} is {parameter.dtype}; call .float() on it")
-    if not trained:
+    if not parameters:
         raise ValueError(f"model {name} has no parameters to train; call .requires_grad_(True) on some")

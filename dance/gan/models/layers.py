@@ -3,9 +3,11 @@
 Spectral normalization (Miyato et al. 2018) here repeats the power iteration from a fixed start in every
 forward pass, where the paper keeps a vector, so that a layer is a function of its parameters alone.
 
-G gets the one-hot label beside its noise (Mirza and Osindero 2014); D is a projection discriminator (Miyato
-and Koyama 2018, eq. 5). Several generators in one share all layers but the first, and D classifies them by
-its last features (Hoang et al. 2018).
+A conditional generator gets the one-hot label beside its noise (Mirza and Osindero 2014), and is paired with
+a projection discriminator (Miyato and Koyama 2018, eq. 5). In a mixture, several generators share all layers
+but the first, and the discriminator classifies them by its last features (Hoang et al. 2018).
+
+An argument `norm` is "none", "spectral" or "layer".
 """
 
 from __future__ import annotations
@@ -20,13 +22,14 @@ from torch import Tensor, nn
 
 # Power iterations. The estimate is up to 6 % too small for freshly initialized weights, and exact to 0.1 %
 # once one singular value dominates (tests/gan/test_gan_models.py).
-STEPS = 16
+_POWER_ITERATIONS = 16
 _START_SEED = 0x5EED
-_LARGEST = 32  # most positions on the short side of an attended map; memory grows with its fourth power
+_MIN_MAP_SIDE = 4
+_MAX_ATTENTION_SIDE = 32  # of a map's short side; the memory of attention grows with its fourth power
 
 
 class _Start(nn.Module):
-    """The fixed unit vector that the power iteration of a weight with `rows` rows begins with."""
+    """Normalizes a weight of `rows` rows by a power iteration from the fixed unit vector `start`."""
 
     start: Tensor
 
@@ -41,10 +44,11 @@ class _Start(nn.Module):
         matrix = weight.flatten(1)
         with torch.no_grad():  # u and v are constants to the gradient, as in the paper
             u = self.start
-            for _ in range(STEPS):
+            for _ in range(_POWER_ITERATIONS):
                 v = F.normalize(matrix.mT @ u, dim=0)
                 u = F.normalize(matrix @ v, dim=0)
-        return weight / (u @ (matrix @ v)).clamp_min(1e-12)
+        singular_value = u @ (matrix @ v)
+        return weight / singular_value.clamp_min(1e-12)
 
 
 class SpectralLinear(nn.Linear):
@@ -86,27 +90,29 @@ class SpectralConv2d(nn.Conv2d):
 
 
 def linear(norm: str, in_features: int, out_features: int, *, bias: bool = True) -> nn.Linear:
-    kind = SpectralLinear if norm == "spectral" else nn.Linear
-    return kind(in_features, out_features, bias)
+    """Returns a linear layer, with spectral normalization if `norm` asks for it."""
+    layer_class = SpectralLinear if norm == "spectral" else nn.Linear
+    return layer_class(in_features, out_features, bias)
 
 
 def conv(
     norm: str, channels: tuple[int, int], kernel: int, stride: int = 1, *, bias: bool = True
 ) -> nn.Conv2d:
     """Returns a convolution from channels[0] to channels[1] that keeps the size (times 1 / stride)."""
-    kind = SpectralConv2d if norm == "spectral" else nn.Conv2d
-    return kind(*channels, kernel, stride, (kernel - 1) // 2, bias=bias)
+    layer_class = SpectralConv2d if norm == "spectral" else nn.Conv2d
+    in_channels, out_channels = channels
+    return layer_class(in_channels, out_channels, kernel, stride, padding=(kernel - 1) // 2, bias=bias)
 
 
-def after(norm: str, features: int) -> nn.Module:
-    """Returns the layer normalisation after a layer with `features` outputs or channels, or nothing.
+def norm_layer(norm: str, features: int) -> nn.Module:
+    """Returns layer normalization for `features` outputs or channels if `norm` is "layer", else Identity.
 
     One group over all channels of an image is layer normalisation for images and for vectors alike.
     """
     return nn.GroupNorm(1, features) if norm == "layer" else nn.Identity()
 
 
-def beside(noise: Tensor, labels: Tensor | None, shape: NetShape) -> Tensor:
+def condition_noise(noise: Tensor, labels: Tensor | None, shape: NetShape) -> Tensor:
     """Returns noise (n, latent), in a conditional run with the one-hot labels (n, classes) to its right.
 
     With several generators, each has its own columns for the noise and a 1, and all other columns are zero.
@@ -118,14 +124,14 @@ def beside(noise: Tensor, labels: Tensor | None, shape: NetShape) -> Tensor:
     if shape.generators > 1:
         assert labels is not None
         # Compensates for the layer's initialization, whose fan-in counts the columns of all generators.
-        place = one_hot(labels, shape.generators) * math.sqrt(shape.generators)
-        own = torch.cat([noise, torch.ones_like(noise[:, :1])], dim=1)
-        return (place.unsqueeze(2) * own.unsqueeze(1)).flatten(1)
+        selector = one_hot(labels, shape.generators) * math.sqrt(shape.generators)
+        noise_and_one = torch.cat([noise, torch.ones_like(noise[:, :1])], dim=1)
+        return (selector.unsqueeze(2) * noise_and_one.unsqueeze(1)).flatten(1)
     return noise
 
 
 def noise_width(shape: NetShape) -> int:
-    """Returns the width of the output of `beside`."""
+    """Returns the width of the output of `condition_noise`."""
     if shape.generators > 1:
         return shape.generators * (shape.latent + 1)
     return shape.latent + shape.classes
@@ -149,13 +155,14 @@ class Logit(nn.Module):
         logits: Tensor = self.layer(features)
         if self.generators is not None:
             assert labels is not None
-            known = torch.log_softmax(self.generators(features), 1).gather(1, labels.unsqueeze(1))
-            return torch.cat([logits, known], 1)
+            log_probabilities = torch.log_softmax(self.generators(features), 1)
+            label_log_probability = log_probabilities.gather(1, labels.unsqueeze(1))
+            return torch.cat([logits, label_log_probability], 1)
         if self.embedding is None:
             return logits
         assert labels is not None
-        projected: Tensor = self.embedding(features) * one_hot(labels, self.classes)
-        return logits + projected.sum(1, keepdim=True)
+        projections: Tensor = self.embedding(features) * one_hot(labels, self.classes)
+        return logits + projections.sum(1, keepdim=True)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -180,23 +187,25 @@ class Pyramid(NamedTuple):
     width: int
 
 
-def pyramid(model: str, image: tuple[int, int, int]) -> Pyramid:
+def plan_pyramid(model: str, image_shape: tuple[int, int, int]) -> Pyramid:
     """Returns a pyramid that starts at 4 to 7 pixels on the short side. Raises ValueError below 8 x 8."""
-    _, height, width = image
-    if min(height, width) < 8:
+    _, height, width = image_shape
+    short_side = min(height, width)
+    if short_side < 2 * _MIN_MAP_SIDE:
         raise ValueError(
             f"model {model}: images of {height} x {width} are too small for its convolutions; "
             "use images of 8 x 8 or more, or --model mlp"
         )
-    doublings = (min(height, width) // 4).bit_length() - 1
+    doublings = math.floor(math.log2(short_side // _MIN_MAP_SIDE))
     scale = 2**doublings
-    return Pyramid(doublings=doublings, height=-(-height // scale), width=-(-width // scale))
+    return Pyramid(doublings=doublings, height=math.ceil(height / scale), width=math.ceil(width / scale))
 
 
-def cropped(images: Tensor, image: tuple[int, int, int]) -> Tensor:
+def center_crop(images: Tensor, image_shape: tuple[int, int, int]) -> Tensor:
     """Returns the middle of images (n, c, h, w) that may be a few pixels too large."""
-    _, height, width = image
-    top, left = (images.shape[2] - height) // 2, (images.shape[3] - width) // 2
+    _, height, width = image_shape
+    top = (images.shape[2] - height) // 2
+    left = (images.shape[3] - width) // 2
     return images[:, :, top : top + height, left : left + width]
 
 
@@ -210,27 +219,30 @@ class Attention(nn.Module):
 
     def __init__(self, channels: int, norm: str = "none") -> None:
         super().__init__()
-        narrow, half = max(1, channels // 8), max(1, channels // 2)
+        key_channels = max(1, channels // 8)
+        value_channels = max(1, channels // 2)
         # No biases: the softmax cancels that of the keys, yet Adam would still move it.
-        self.query = conv(norm, (channels, narrow), 1, bias=False)
-        self.key = conv(norm, (channels, narrow), 1, bias=False)
-        self.value = conv(norm, (channels, half), 1, bias=False)
-        self.last = conv(norm, (half, channels), 1, bias=False)
+        self.query = conv(norm, (channels, key_channels), 1, bias=False)
+        self.key = conv(norm, (channels, key_channels), 1, bias=False)
+        self.value = conv(norm, (channels, value_channels), 1, bias=False)
+        self.last = conv(norm, (value_channels, channels), 1, bias=False)
         self.gamma = nn.Parameter(torch.zeros(1))
 
     def forward(self, x: Tensor) -> Tensor:
         queries: Tensor = self.query(x).flatten(2)
-        keys, values = (F.max_pool2d(layer(x), 2).flatten(2) for layer in (self.key, self.value))
-        weights = torch.softmax(queries.mT @ keys, dim=2)  # (n, places, windows)
-        taken: Tensor = (values @ weights.mT).reshape(-1, values.shape[1], *x.shape[2:])
-        added: Tensor = self.last(taken)
-        return x + self.gamma * added
+        keys = F.max_pool2d(self.key(x), 2).flatten(2)
+        values = F.max_pool2d(self.value(x), 2).flatten(2)
+        weights = torch.softmax(queries.mT @ keys, dim=2)  # (n, positions, windows)
+        context: Tensor = (values @ weights.mT).reshape(-1, values.shape[1], *x.shape[2:])
+        residual: Tensor = self.last(context)
+        return x + self.gamma * residual
 
 
-def attended(maps: Pyramid) -> int:
-    """Returns the doublings before the attention: it works at half the image size, at most 32 a side."""
-    side = min(maps.height, maps.width)
-    return min(maps.doublings - 1, (_LARGEST // side).bit_length() - 1)
+def doublings_before_attention(pyramid: Pyramid) -> int:
+    """Returns where attention goes in a generator: at half the image size, but at most 32 pixels per side."""
+    short_side = min(pyramid.height, pyramid.width)
+    max_doublings = math.floor(math.log2(_MAX_ATTENTION_SIDE // short_side))
+    return min(pyramid.doublings - 1, max_doublings)
 
 
 def one_hot(labels: Tensor, classes: int) -> Tensor:

@@ -1,5 +1,8 @@
 """GAN losses of logits, the penalties R1 and WGAN-GP, and joint objectives of several discriminators.
 
+G is a generator and D a discriminator; a G-Node and a D-Node are the nodes that train them. The feedback that
+a D-Node sends is the gradient of G's loss at the generated images. Slopes are gradients at the logits.
+
 Losses of discriminators are means over images. Losses of generators are SUMS over images, so that the
 feedback of an image does not depend on its batch; a G-Node divides by the number of all images of a round.
 """
@@ -13,7 +16,7 @@ import torch
 from torch import Tensor
 from torch.nn.functional import logsigmoid, relu, softplus
 
-from dance.gan.config.settings import SCHEMES, one_of
+from dance.gan.config.settings import SCHEMES, check_choice
 
 # A discriminator with its parameters: images (n, c, h, w) -> logits (n, 1), or a column for each of several.
 Discriminate = Callable[[Tensor], Tensor]
@@ -32,28 +35,32 @@ class Loss:
     def slopes_of_d(self, logits: Tensor, num_reals: int) -> tuple[float, Tensor]:
         """Returns the loss of D at logits (n, 1), those of real images first, and its gradient there."""
         logits = logits.detach().requires_grad_(True)
-        real, fake = torch.split(logits, [num_reals, len(logits) - num_reals])
-        loss = self.real(real) + self.fake(fake)
-        return loss.item(), torch.autograd.grad(loss, logits)[0]
+        real_logits, fake_logits = torch.split(logits, [num_reals, len(logits) - num_reals])
+        loss = self.real(real_logits) + self.fake(fake_logits)
+        (slopes,) = torch.autograd.grad(loss, logits)
+        return loss.item(), slopes
 
     def slopes_of_g(self, logits: Tensor) -> tuple[float, Tensor]:
         """Returns the loss of G at logits (n, 1), and its gradient there."""
         logits = logits.detach().requires_grad_(True)
         loss = self.generator(logits)
-        return loss.item(), torch.autograd.grad(loss, logits)[0]
+        (slopes,) = torch.autograd.grad(loss, logits)
+        return loss.item(), slopes
 
 
 class _NonSaturating(Loss):
     """The loss of nearly all runs, whose gradients take a quarter of autograd's time when derived by hand."""
 
     def slopes_of_d(self, logits: Tensor, num_reals: int) -> tuple[float, Tensor]:
-        signed = logits.detach().clone()
-        signed[:num_reals].neg_()
-        terms, slopes = softplus(signed), torch.sigmoid(signed)
-        real, fake = torch.split(terms, [num_reals, len(terms) - num_reals])
+        # A real image costs softplus(-logit) and a fake one softplus(logit). The derivative is a sigmoid.
+        signed_logits = logits.detach().clone()
+        signed_logits[:num_reals].neg_()
+        losses = softplus(signed_logits)
+        slopes = torch.sigmoid(signed_logits)
+        real_losses, fake_losses = torch.split(losses, [num_reals, len(losses) - num_reals])
         slopes[:num_reals].div_(-num_reals)
-        slopes[num_reals:].div_(len(fake))
-        return float(real.mean() + fake.mean()), slopes
+        slopes[num_reals:].div_(len(fake_losses))
+        return float(real_losses.mean() + fake_losses.mean()), slopes
 
     def slopes_of_g(self, logits: Tensor) -> tuple[float, Tensor]:
         return float(softplus(-logits).sum()), -torch.sigmoid(-logits)
@@ -129,19 +136,23 @@ def r1_penalty(discriminate: Discriminate, images: Tensor) -> Tensor:
 def gradient_penalty(discriminate: Discriminate, reals: Tensor, fakes: Tensor, mix: Tensor) -> Tensor:
     """Returns the mean of (|gradient of D| - 1)^2 between pairs of images (Gulrajani et al. 2017, eq. 3).
 
-    reals and fakes: (n, c, h, w), pairs; mix: (n, 1, 1, 1) in [0, 1], the share of the real one in each pair.
+    `reals` and `fakes`, (n, c, h, w), are paired by index. `mix`, (n, 1, 1, 1) in [0, 1], is the weight of
+    the real image in each pair.
     """
     points = reals + (1 - mix) * (fakes - reals)
-    # sqrt has no derivative at 0, where a dead D would be.
-    norm = (_gradient_at(discriminate, points).square().sum(1) + 1e-12).sqrt()
+    squared_norm = _gradient_at(discriminate, points).square().sum(1)
+    norm = (squared_norm + 1e-12).sqrt()  # sqrt has no derivative at 0, where a dead D would be
     return (norm - 1).square().mean()
 
 
 def _gradient_at(discriminate: Discriminate, images: Tensor) -> Tensor:
-    """Returns each logit's gradient at its image, flat: (n, c * h * w); several are concatenated."""
+    """Returns each logit's gradient at its image, (n, c * h * w); those of several D are concatenated."""
     points = images.detach().requires_grad_(True)
-    sums = [logits.sum() for logits in discriminate(points).unbind(1)]
-    gradients = [torch.autograd.grad(each, points, create_graph=True)[0].flatten(1) for each in sums]
+    logit_sums = [logits.sum() for logits in discriminate(points).unbind(1)]
+    gradients = []
+    for logit_sum in logit_sums:
+        (gradient,) = torch.autograd.grad(logit_sum, points, create_graph=True)
+        gradients.append(gradient.flatten(1))
     return gradients[0] if len(gradients) == 1 else torch.cat(gradients, 1)
 
 
@@ -181,11 +192,13 @@ class Weighting:
             log_fake = torch.logsumexp(log_weights + logsigmoid(-logits), 0)
             return self.loss(log_real - log_fake)
         if self.scheme == "gman":
-            values = torch.stack([self.loss(row) for row in logits]) / logits.shape[1]
-            return logits.shape[1] * (torch.softmax(self.sharpness * values, 0) * values).sum()
+            batch_size = logits.shape[1]
+            mean_losses = torch.stack([self.loss(row) for row in logits]) / batch_size
+            weights = torch.softmax(self.sharpness * mean_losses, 0)
+            return batch_size * (weights * mean_losses).sum()
         if self.scheme == "ua":
-            prior = torch.tensor(self.shares, dtype=logits.dtype, device=logits.device).log()
-            return self.loss(torch.logsumexp(prior[:, None] + logits, 0))
+            log_prior = torch.tensor(self.shares, dtype=logits.dtype, device=logits.device).log()
+            return self.loss(torch.logsumexp(log_prior[:, None] + logits, 0))
         raise ValueError(f"feedback weights: unknown {self.scheme!r}; choose from {', '.join(SCHEMES)}")
 
     def joined(self, gradients: Sequence[Tensor], logits: Sequence[Tensor]) -> Tensor:
@@ -194,10 +207,12 @@ class Weighting:
         (slopes,) = torch.autograd.grad(self.objective(rows), rows)
         total = torch.zeros_like(gradients[0])
         for slope, gradient in zip(slopes, gradients, strict=True):
-            total += slope.view(-1, *[1] * (gradient.dim() - 1)) * gradient
+            per_image_shape = (-1,) + (1,) * (gradient.dim() - 1)
+            total += slope.view(per_image_shape) * gradient
         return total
 
 
 def loss_named(name: str) -> Loss:
-    one_of("loss", name, tuple(LOSSES))
+    """Returns the loss that `--loss` names. Raises ValueError for an unknown name."""
+    check_choice("loss", name, tuple(LOSSES))
     return LOSSES[name]

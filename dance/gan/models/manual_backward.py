@@ -11,28 +11,30 @@ from torch import Tensor, nn
 
 from dance.gan.models import mlp
 from dance.gan.models.flat import FlatModule
-from dance.gan.models.layers import beside, one_hot
+from dance.gan.models.layers import condition_noise, one_hot
 
 _relu_backward = torch.ops.aten.threshold_backward
-_leaky_backward = torch.ops.aten.leaky_relu_backward
+_leaky_relu_backward = torch.ops.aten.leaky_relu_backward
 _tanh_backward = torch.ops.aten.tanh_backward
-_SLOPE = 0.2
+_NEGATIVE_SLOPE = 0.2  # as in mlp.Discriminator
 
 
 class _Linear:
     """A linear layer's parameters, and their views of the flat gradient."""
 
     def __init__(self, net: FlatModule, layer: nn.Linear) -> None:
-        self.weight, self.bias = layer.weight, layer.bias
-        self.to_weight, self.to_bias = net.place_of(layer.weight), net.place_of(layer.bias)
+        self.weight = layer.weight
+        self.bias = layer.bias
+        self.weight_grad = net.place_of(layer.weight)
+        self.bias_grad = net.place_of(layer.bias)
 
-    def __call__(self, given: Tensor) -> Tensor:
-        return torch.addmm(self.bias, given, self.weight.t())
+    def __call__(self, inputs: Tensor) -> Tensor:
+        return torch.addmm(self.bias, inputs, self.weight.t())
 
-    def backward(self, slopes: Tensor, given: Tensor) -> None:
-        """Writes the weight and bias gradients, from the output gradient `slopes` and the input `given`."""
-        torch.mm(slopes.t(), given, out=self.to_weight)
-        torch.sum(slopes, 0, out=self.to_bias)
+    def backward(self, grad: Tensor, inputs: Tensor) -> None:
+        """Writes the weight and bias gradients, given the layer's inputs and the gradient at its output."""
+        torch.mm(grad.t(), inputs, out=self.weight_grad)
+        torch.sum(grad, 0, out=self.bias_grad)
 
 
 class Generator:
@@ -47,22 +49,22 @@ class Generator:
     @torch.no_grad()
     def __call__(self, noise: Tensor, labels: Tensor | None = None) -> Tensor:
         """Returns images (n, c, h, w), and saves the activations for `backward`."""
-        value = beside(noise, labels, self.shape)
-        self._inputs = [value]
+        activations = condition_noise(noise, labels, self.shape)
+        self._inputs = [activations]
         for layer in self.layers[:-1]:
-            value = layer(value).relu_()
-            self._inputs.append(value)
-        self._output = self.layers[-1](value).tanh_()
+            activations = layer(activations).relu_()
+            self._inputs.append(activations)
+        self._output = self.layers[-1](activations).tanh_()
         return self._output.view(-1, *self.shape.image)
 
     @torch.no_grad()
-    def backward(self, weight: Tensor) -> None:
-        """Sets the net's `gradient` to that of (images * weight).sum(), for the last forward pass."""
-        slopes = _tanh_backward(weight.reshape(self._output.shape), self._output)
-        for layer, given in zip(reversed(self.layers), reversed(self._inputs), strict=True):
-            layer.backward(slopes, given)
+    def backward(self, image_grad: Tensor) -> None:
+        """Sets the net's `gradient` to that of (images * image_grad).sum(), for the last forward pass."""
+        grad = _tanh_backward(image_grad.reshape(self._output.shape), self._output)
+        for layer, inputs in zip(reversed(self.layers), reversed(self._inputs), strict=True):
+            layer.backward(grad, inputs)
             if layer is not self.layers[0]:
-                slopes = _relu_backward(slopes @ layer.weight, given, 0)
+                grad = _relu_backward(grad @ layer.weight, inputs, 0)
         self._inputs.clear()
 
 
@@ -74,88 +76,102 @@ class Discriminator:
         self.last = _Linear(net, module.logit.layer)
         embedding = module.logit.embedding
         self.embedding = None if embedding is None else embedding.weight
-        self.to_embedding = None if embedding is None else net.place_of(embedding.weight)
-        # From the last forward pass: each layer's input, and the vectors that map features to logits.
+        self.embedding_grad = None if embedding is None else net.place_of(embedding.weight)
+        # Saved by the forward pass: each layer's input, and per image the weights from features to logit.
         self._inputs: list[Tensor] = []
-        self._directions = torch.empty(0)
-        self._places = torch.empty(0)  # one-hot labels
+        self._logit_weights = torch.empty(0)
+        self._one_hot_labels = torch.empty(0)
 
     @torch.no_grad()
     def __call__(self, images: Tensor, labels: Tensor | None = None) -> Tensor:
         """Returns logits (n, 1), and saves the activations for the other methods."""
-        value = images.flatten(1)
-        self._inputs = [value]
+        activations = images.flatten(1)
+        self._inputs = [activations]
         for layer in self.layers:
-            value = nn.functional.leaky_relu_(layer(value), _SLOPE)
-            self._inputs.append(value)
-        self._directions = self.last.weight.expand(len(value), -1)
+            activations = nn.functional.leaky_relu_(layer(activations), _NEGATIVE_SLOPE)
+            self._inputs.append(activations)
+        self._logit_weights = self.last.weight.expand(len(activations), -1)
         if self.embedding is None:
-            return self.last(value)
+            return self.last(activations)
         assert labels is not None
-        self._places = one_hot(labels, len(self.embedding))
-        self._directions = self._directions + self.embedding[labels]
-        return (value * self._directions).sum(1, keepdim=True) + self.last.bias
+        self._one_hot_labels = one_hot(labels, len(self.embedding))
+        self._logit_weights = self._logit_weights + self.embedding[labels]
+        return (activations * self._logit_weights).sum(1, keepdim=True) + self.last.bias
 
     @torch.no_grad()
-    def backward(self, slopes: Tensor) -> None:
-        """Sets the net's `gradient` to that of (logits * slopes).sum(), for the last forward pass."""
+    def backward(self, logit_grad: Tensor) -> None:
+        """Sets the net's `gradient` to that of (logits * logit_grad).sum(), for the last forward pass."""
         features = self._inputs[-1]
-        self.last.backward(slopes, features)
-        if self.to_embedding is not None:
-            torch.mm(self._places.t(), slopes * features, out=self.to_embedding)
-        slopes = slopes * self._directions
-        for k in reversed(range(len(self.layers))):
-            slopes = _leaky_backward(slopes, self._inputs[k + 1], _SLOPE, True)
-            self.layers[k].backward(slopes, self._inputs[k])
-            if k:
-                slopes = slopes @ self.layers[k].weight
+        self.last.backward(logit_grad, features)
+        if self.embedding_grad is not None:
+            torch.mm(self._one_hot_labels.t(), logit_grad * features, out=self.embedding_grad)
+        grad = logit_grad * self._logit_weights
+        for index in reversed(range(len(self.layers))):
+            grad = _activation_backward(grad, self._inputs[index + 1])
+            self.layers[index].backward(grad, self._inputs[index])
+            if index > 0:
+                grad = grad @ self.layers[index].weight
 
     @torch.no_grad()
-    def at_images(self, slopes: Tensor) -> Tensor:
-        """Returns the gradient of (logits * slopes).sum() with respect to the images, (n, c * h * w)."""
-        return self._down(slopes * self._directions, len(slopes))[-1]
+    def at_images(self, logit_grad: Tensor) -> Tensor:
+        """Returns the gradient of (logits * logit_grad).sum() with respect to the images, (n, c * h * w)."""
+        image_grad, _ = self._backpropagate(logit_grad * self._logit_weights, len(logit_grad))
+        return image_grad
 
-    def _down(self, slopes: Tensor, count: int) -> list[Tensor]:
-        """Returns gradients for the first `count` images: at each layer's output, last first, then input."""
-        found = []
-        for k in reversed(range(len(self.layers))):
-            slopes = _leaky_backward(slopes, self._inputs[k + 1][:count], _SLOPE, True)
-            found.append(slopes)
-            slopes = slopes @ self.layers[k].weight
-        return [*found, slopes]
+    def _backpropagate(self, feature_grad: Tensor, count: int) -> tuple[Tensor, list[Tensor]]:
+        """Returns the gradients at the first `count` images, and at each linear layer's output for them."""
+        grad = feature_grad
+        output_grads = []
+        for index in reversed(range(len(self.layers))):
+            grad = _activation_backward(grad, self._inputs[index + 1][:count])
+            output_grads.append(grad)
+            grad = grad @ self.layers[index].weight
+        output_grads.reverse()
+        return grad, output_grads
 
     @torch.no_grad()
     def add_r1(self, weight: float, count: int) -> None:
         """Adds to the net's `gradient` that of `weight` times the R1 penalty of the first `count` images.
 
-        With v the gradient of a logit at its image, W_k the weights and S_k the slopes of the activations,
-            v = W_1^T S_1 W_2^T S_2 ... d,    penalty = mean |v|^2 / 2,
-        and S_k does not change with the weights: a product of matrices, whose derivative goes up again
-        through the layers, without their biases.
+        Let W_k be the weights, S_k the slopes of the activations, and d the vector that maps features to the
+        logit. The gradient of a logit at its image is
+            v = W_1^T S_1 W_2^T S_2 ... d,    and penalty = mean |v|^2 / 2.
+        S_k does not change with the weights, so v is a product of matrices. Its derivative passes through
+        the layers from first to last, without their biases.
         """
-        *down, at_images = self._down(self._directions[:count], count)
-        up = at_images.mul_(weight / count)
-        for k, layer in enumerate(self.layers):
-            layer.to_weight.addmm_(down[-1 - k].t(), up)
-            up = _leaky_backward(up @ layer.weight.t(), self._inputs[k + 1][:count], _SLOPE, True)
-        self.last.to_weight.add_(up.sum(0))
-        if self.to_embedding is not None:
-            self.to_embedding.addmm_(self._places[:count].t(), up)
+        image_grad, output_grads = self._backpropagate(self._logit_weights[:count], count)
+        penalty_grad = image_grad.mul_(weight / count)
+        for index, layer in enumerate(self.layers):
+            layer.weight_grad.addmm_(output_grads[index].t(), penalty_grad)
+            penalty_grad = penalty_grad @ layer.weight.t()
+            penalty_grad = _activation_backward(penalty_grad, self._inputs[index + 1][:count])
+        self.last.weight_grad.add_(penalty_grad.sum(0))
+        if self.embedding_grad is not None:
+            self.embedding_grad.addmm_(self._one_hot_labels[:count].t(), penalty_grad)
+
+
+def _activation_backward(grad: Tensor, output: Tensor) -> Tensor:
+    """Returns the gradient before a LeakyReLU, from its output and the gradient there."""
+    is_output = True  # aten would otherwise take `output` for the input
+    input_grad: Tensor = _leaky_relu_backward(grad, output, _NEGATIVE_SLOPE, is_output)
+    return input_grad
 
 
 def manual_generator(net: FlatModule) -> Generator | None:
-    """Returns the same network without autograd; None where there is no such form of it."""
+    """Returns the same network without autograd, or None unless it is an mlp."""
     module = net.module
     return Generator(net, module) if type(module) is mlp.Generator else None
 
 
 def manual_discriminator(net: FlatModule) -> Discriminator | None:
-    """Returns the same network without autograd; None where there is no such form of it."""
+    """Returns the same network without autograd, or None unless it is an unnormalized mlp with one output."""
     module = net.module
     if type(module) is not mlp.Discriminator:
         return None
-    plain = all(
+    is_unnormalized = all(
         isinstance(layer, nn.Flatten | nn.Identity | nn.LeakyReLU) or type(layer) is nn.Linear
         for layer in module.layers
     )
-    return Discriminator(net, module) if plain and module.logit.generators is None else None
+    if not is_unnormalized or module.logit.generators is not None:
+        return None
+    return Discriminator(net, module)

@@ -1,4 +1,7 @@
-"""Pretrained networks: their files, from huggingface.co or from a folder, and a frozen ResNet-18."""
+"""Pretrained networks: their files, from huggingface.co or from a folder, and a frozen ResNet-18.
+
+huggingface_hub, filelock and safetensors are optional, and are imported where they are needed.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +11,7 @@ from collections.abc import Sequence
 from contextlib import ExitStack, suppress
 from functools import cache
 from pathlib import Path
+from typing import NamedTuple
 
 import torch
 import torch.nn.functional as F  # noqa: N812 - its usual name
@@ -16,17 +20,20 @@ from torch import Tensor
 from dance.data import cache_dir
 from dance.errors import UnavailableError, remedy
 
-RESNET18, DINOV2 = "timm/resnet18.a1_in1k", "facebook/dinov2-small"
+RESNET18 = "timm/resnet18.a1_in1k"
+DINOV2 = "facebook/dinov2-small"
 WEIGHTS = "model.safetensors"
 # This environment variable names a folder that has a subfolder for each network, such as `dinov2-small`.
-FOLDERS = "DANCE_PRETRAINED"
+_FOLDER_VARIABLE = "DANCE_PRETRAINED"
 _MEGABYTES = {RESNET18: 47, DINOV2: 88}
 # Commits, so that all sites hold the same weights whenever they have downloaded them.
 REVISIONS = {
     RESNET18: "491b427b45c94c7fb0e78b5474cc919aff584bbf",
     DINOV2: "ed25f3a31f01632728cabb09d1542f84ab7b0056",
 }
-_MEAN, _DEVIATION = (0.485, 0.456, 0.406), (0.229, 0.224, 0.225)  # of ImageNet's pixels
+_IMAGENET_MEAN = (0.485, 0.456, 0.406)
+_IMAGENET_STD = (0.229, 0.224, 0.225)
+_BATCH_NORM_EPS = 1e-5
 
 
 def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
@@ -46,35 +53,49 @@ def locate(source: str | Path, files: Sequence[str] = (WEIGHTS,)) -> Path:
 
         weights = locate("timm/resnet18.a1_in1k") / "model.safetensors"
     """
-    name, folder = str(source), Path(source).expanduser()
-    if not folder.is_dir() and os.environ.get(FOLDERS):
-        folder = Path(os.environ[FOLDERS]).expanduser() / folder.name
+    name = str(source)
+    folder = Path(source).expanduser()
+    if not folder.is_dir() and os.environ.get(_FOLDER_VARIABLE):
+        folder = Path(os.environ[_FOLDER_VARIABLE]).expanduser() / folder.name
     if folder.is_dir():
-        if missing := [file for file in files if not (folder / file).is_file()]:
-            raise UnavailableError(f"{folder} lacks {' and '.join(missing)}; copy the network's files there")
+        missing_files = [file for file in files if not (folder / file).is_file()]
+        if missing_files:
+            raise UnavailableError(
+                f"{folder} lacks {' and '.join(missing_files)}; copy the network's files there"
+            )
         return folder
     if isinstance(source, Path) or name.count("/") != 1 or name.startswith((".", "/", "~")):
         raise UnavailableError(f"{name} is neither a folder nor a name on huggingface.co, such as {DINOV2}")
     try:
-        return _cached(name, files) or _downloaded(name, files)
+        return _find_in_cache(name, files) or _download(name, files)
     except Exception as error:  # the hub's client raises exceptions of several libraries
         cause = remedy("it", error) if isinstance(error, ImportError) else None
+        if cause is None:
+            cause = _describe_root_cause(error)
         revision = f" --revision {REVISIONS[name]}" if name in REVISIONS else ""
+        command = f"hf download {name} {' '.join(files)}{revision} --local-dir networks/{folder.name}"
         raise UnavailableError(
-            f"{name} is not on this machine, and the download failed ({cause or _cause(error)}). Check the "
-            f"name and the connection, or run `hf download {name} {' '.join(files)}{revision} --local-dir "
-            f"networks/{folder.name}` on another machine, copy `networks` here, and set {FOLDERS} to its path"
+            f"{name} is not on this machine, and the download failed ({cause}). Check the name and the "
+            f"connection, or run `{command}` on another machine, copy `networks` here, and set "
+            f"{_FOLDER_VARIABLE} to its path"
         ) from error
 
 
-def _cached(name: str, files: Sequence[str]) -> Path | None:
+def _find_in_cache(name: str, files: Sequence[str]) -> Path | None:
+    """Returns the folder in Hugging Face's cache that has all the files, or None."""
     from huggingface_hub import try_to_load_from_cache
 
-    found = [try_to_load_from_cache(name, file, revision=REVISIONS.get(name)) for file in files]
-    return Path(str(found[0])).parent if all(isinstance(path, str) for path in found) else None
+    paths = []
+    for file in files:
+        path = try_to_load_from_cache(name, file, revision=REVISIONS.get(name))
+        if not isinstance(path, str):
+            return None
+        paths.append(Path(path))
+    return paths[0].parent
 
 
-def _downloaded(name: str, files: Sequence[str]) -> Path:
+def _download(name: str, files: Sequence[str]) -> Path:
+    """Downloads the files into Hugging Face's cache, one process at a time, and returns their folder."""
     from filelock import FileLock
     from huggingface_hub import constants, hf_hub_download
 
@@ -84,7 +105,8 @@ def _downloaded(name: str, files: Sequence[str]) -> Path:
         with suppress(OSError):  # without the lock the download is only announced more than once
             cache_dir().mkdir(parents=True, exist_ok=True)
             stack.enter_context(FileLock(cache_dir() / "pretrained.lock"))
-        if folder := _cached(name, files):  # another node has downloaded it meanwhile
+        folder = _find_in_cache(name, files)
+        if folder is not None:  # another node has downloaded it meanwhile
             return folder
         size = f" ({_MEGABYTES[name]} MB)" if name in _MEGABYTES else ""
         with suppress(OSError):
@@ -98,19 +120,35 @@ def _downloaded(name: str, files: Sequence[str]) -> Path:
     return Path(paths[0]).parent
 
 
-def _cause(error: BaseException) -> str:
+def _describe_root_cause(error: BaseException) -> str:
     """Returns the first line of the root cause of an error."""
     while error.__cause__ is not None:
         error = error.__cause__
-    return str(error).strip().partition("\n")[0] or type(error).__name__
+    first_line, _, _ = str(error).strip().partition("\n")
+    return first_line or type(error).__name__
 
 
-def normalized(images: Tensor) -> Tensor:
+def normalize_for_imagenet(images: Tensor) -> Tensor:
     """Returns grey or colour images (n, c, h, w) in [-1, 1] as networks trained on ImageNet expect them."""
     if images.dim() != 4 or images.shape[1] not in (1, 3):
         raise ValueError(f"expected images (n, 1 or 3, height, width), got {tuple(images.shape)}")
-    mean, deviation = images.new_tensor((_MEAN, _DEVIATION))[:, :, None, None]
-    return torch.div(images + (1 - 2 * mean), 2 * deviation)
+    mean, std = images.new_tensor((_IMAGENET_MEAN, _IMAGENET_STD))[:, :, None, None]
+    # This is ((images + 1) / 2 - mean) / std. Broadcasting gives grey images three channels.
+    return torch.div(images + (1 - 2 * mean), 2 * std)
+
+
+class _Convolution(NamedTuple):
+    weight: Tensor
+    bias: Tensor
+
+
+def _fold_batch_norm(weights: dict[str, Tensor], conv_name: str, norm_name: str) -> _Convolution:
+    """Returns one convolution that equals a convolution and the BatchNorm after it, from a state_dict."""
+    inverse_std = (weights[f"{norm_name}.running_var"] + _BATCH_NORM_EPS).rsqrt()
+    gain = weights[f"{norm_name}.weight"].double() * inverse_std
+    bias = weights[f"{norm_name}.bias"] - gain * weights[f"{norm_name}.running_mean"]
+    weight = weights[f"{conv_name}.weight"] * gain.view(-1, 1, 1, 1)
+    return _Convolution(weight.float(), bias.float())
 
 
 class FrozenResNet:
@@ -124,43 +162,53 @@ class FrozenResNet:
     """
 
     def __init__(self, weights: dict[str, Tensor], stages: int) -> None:
-        self._blocks = [f"layer{stage + 1}.{k}" for stage in range(stages) for k in (0, 1)]
-        norms = {"conv1": "bn1"}
-        for block in self._blocks:
-            norms |= {f"{block}.conv{k}": f"{block}.bn{k}" for k in (1, 2)}
-            if block.endswith(".0") and block != "layer1.0":
-                norms[f"{block}.downsample.0"] = f"{block}.downsample.1"
-        self._folded = {}
-        for conv, norm in norms.items():
-            gain = weights[f"{norm}.weight"].double() * (weights[f"{norm}.running_var"] + 1e-5).rsqrt()
-            bias = weights[f"{norm}.bias"] - gain * weights[f"{norm}.running_mean"]
-            self._folded[conv] = (weights[f"{conv}.weight"] * gain.view(-1, 1, 1, 1)).float(), bias.float()
-        self._placed: dict[tuple[str, torch.device, torch.dtype], tuple[Tensor, Tensor]] = {}
-        self.channels = tuple(len(self._folded[f"{block}.conv2"][1]) for block in self._blocks[1::2])
+        # Layers have timm's names. Every stage has two blocks, such as "layer1.0" and "layer1.1".
+        self._stages = [f"layer{number}" for number in range(1, stages + 1)]
+        norm_by_conv = {"conv1": "bn1"}
+        for stage in self._stages:
+            for block in (f"{stage}.0", f"{stage}.1"):
+                norm_by_conv[f"{block}.conv1"] = f"{block}.bn1"
+                norm_by_conv[f"{block}.conv2"] = f"{block}.bn2"
+            if stage != "layer1":
+                norm_by_conv[f"{stage}.0.downsample.0"] = f"{stage}.0.downsample.1"
+        self._convs = {conv: _fold_batch_norm(weights, conv, norm) for conv, norm in norm_by_conv.items()}
+        self._converted_convs: dict[tuple[str, torch.device, torch.dtype], _Convolution] = {}
+        self.channels = tuple(len(self._convs[f"{stage}.1.conv2"].bias) for stage in self._stages)
 
     def __deepcopy__(self, memo: object) -> FrozenResNet:
         return self  # it never changes
 
     def __call__(self, images: Tensor) -> list[Tensor]:
         """Maps images (n, 1 or 3, h, w) in [-1, 1] to maps of h / 4, h / 8, ... rows, channels last."""
-        x = normalized(images).contiguous(memory_format=torch.channels_last)
-        x, maps = F.max_pool2d(self._convolved(x, "conv1", 2), 3, 2, 1).relu(), []
-        for block in self._blocks:
-            halves = f"{block}.downsample.0" in self._folded
-            inner = self._convolved(x, f"{block}.conv1", 2 if halves else 1).relu_()
-            shortcut = self._convolved(x, f"{block}.downsample.0", 2) if halves else x
-            x = self._convolved(inner, f"{block}.conv2", 1).add_(shortcut).relu_()
+        x = normalize_for_imagenet(images).contiguous(memory_format=torch.channels_last)
+        x = self._convolve(x, "conv1", stride=2)
+        x = F.max_pool2d(x, 3, stride=2, padding=1).relu()
+        maps = []
+        for stage in self._stages:
+            x = self._run_block(x, f"{stage}.0")
+            x = self._run_block(x, f"{stage}.1")
             maps.append(x)
-        return maps[1::2]
+        return maps
 
-    def _convolved(self, x: Tensor, name: str, stride: int) -> Tensor:
-        key = name, x.device, x.dtype
-        if key not in self._placed:
+    def _run_block(self, x: Tensor, block: str) -> Tensor:
+        """Applies the residual block of that name."""
+        downsamples = f"{block}.downsample.0" in self._convs
+        stride = 2 if downsamples else 1
+        residual = self._convolve(x, f"{block}.conv1", stride).relu_()
+        shortcut = self._convolve(x, f"{block}.downsample.0", stride) if downsamples else x
+        residual = self._convolve(residual, f"{block}.conv2", stride=1)
+        return residual.add_(shortcut).relu_()
+
+    def _convolve(self, x: Tensor, name: str, stride: int) -> Tensor:
+        """Applies the convolution of that name. Its weights are converted once per device and dtype."""
+        key = (name, x.device, x.dtype)
+        if key not in self._converted_convs:
+            conv = self._convs[name]
             with torch.inference_mode(False):  # a later call may need gradients
-                kernel, bias = (each.to(x.device, x.dtype) for each in self._folded[name])
-                self._placed[key] = kernel.contiguous(memory_format=torch.channels_last), bias
-        kernel, bias = self._placed[key]
-        return F.conv2d(x, kernel, bias, stride, kernel.shape[-1] // 2)
+                weight = conv.weight.to(x.device, x.dtype).contiguous(memory_format=torch.channels_last)
+                self._converted_convs[key] = _Convolution(weight, conv.bias.to(x.device, x.dtype))
+        weight, bias = self._converted_convs[key]
+        return F.conv2d(x, weight, bias, stride, padding=weight.shape[-1] // 2)
 
 
 def resnet18(source: str | Path = RESNET18, stages: int = 3) -> FrozenResNet:
@@ -179,11 +227,11 @@ def resnet18(source: str | Path = RESNET18, stages: int = 3) -> FrozenResNet:
     """
     if not 1 <= stages <= 4:
         raise ValueError(f"resnet18: expected 1 to 4 stages, got {stages}")
-    return _read(locate(source).absolute() / WEIGHTS, stages)
+    return _load_resnet(locate(source).absolute() / WEIGHTS, stages)
 
 
 @cache
-def _read(file: Path, stages: int) -> FrozenResNet:
+def _load_resnet(file: Path, stages: int) -> FrozenResNet:
     from safetensors import SafetensorError
     from safetensors.torch import load_file
 

@@ -18,11 +18,11 @@ def plain_torch() -> Iterator[None]:
 
     Otherwise the calling program's settings would change the results of training and evaluation.
     """
-    dtype = torch.get_default_dtype()
+    previous_dtype = torch.get_default_dtype()
     torch.set_default_dtype(torch.float32)
     try:
         with (
-            # A device context sends every operation through Python.
+            # A device context sends every operation through Python, so it is entered only if needed.
             nullcontext() if torch.empty(0).is_cpu else torch.device("cpu"),
             torch.inference_mode(False),
             torch.enable_grad(),
@@ -30,21 +30,24 @@ def plain_torch() -> Iterator[None]:
         ):
             yield
     finally:
-        torch.set_default_dtype(dtype)
+        torch.set_default_dtype(previous_dtype)
 
 
 @contextmanager
 def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
     """Seeds the global generators of torch, NumPy and Python in the block, and then restores them.
 
-    A user's modules and Datasets draw from these. device: a GPU whose generator is seeded too.
+    A user's modules and Datasets draw from these. If `device` is a GPU, its generator is seeded too.
     """
     generators = [torch.default_generator]
     if device is not None and device.type == "cuda":
         torch.empty(0, device=device)  # torch makes the generators of GPUs at their first use
-        generators += torch.cuda.default_generators[device.index or 0 :][:1]
-    states = [each.get_state() for each in generators]
-    python, numpy = random.getstate(), np.random.get_state()  # noqa: NPY002
+        index = device.index or 0
+        if index < len(torch.cuda.default_generators):  # a GPU of fake tensors has none
+            generators.append(torch.cuda.default_generators[index])
+    states = [generator.get_state() for generator in generators]
+    python_state = random.getstate()
+    numpy_state = np.random.get_state()  # noqa: NPY002
     try:
         for generator in generators:
             generator.manual_seed(seed)
@@ -54,9 +57,10 @@ def seeded(seed: int, device: torch.device | None = None) -> Iterator[None]:
     finally:
         for generator, state in zip(generators, states, strict=True):
             generator.set_state(state)
-        random.setstate(python)
-        np.random.set_state(numpy)  # noqa: NPY002
+        random.setstate(python_state)
+        np.random.set_state(numpy_state)  # noqa: NPY002
 
 
 def rng(seed: int, step: int, node: int, key: str, phase: str) -> torch.Generator:
+    """Returns a CPU generator for one node and step of a run; `key` and `phase` name what it is used for."""
     return torch.Generator().manual_seed(derive_seed(seed, step, node, key, phase))
