@@ -18,7 +18,7 @@ from dance.distributed.exchange import SimulatedExchange
 from dance.errors import DanceError
 from dance.gan import RunConfig, load_generator, run
 from dance.gan.algorithms.moments import Moments
-from dance.gan.algorithms.moments.fit import counted
+from dance.gan.algorithms.moments.fit import estimate_classes
 from dance.gan.algorithms.moments.noise import pack, unpack
 from dance.gan.algorithms.moments.sums import Means, dct_basis
 from dance.gan.algorithms.moments.terms import settled
@@ -222,5 +222,5 @@ def test_few_images_are_shortened_more_so_that_noise_is_smaller(images: int, rad
     """In units of their root mean square, which is 3 here."""
     counts = torch.full((2,), float(images), dtype=torch.float64)
     node = Means(counts, 9 * counts, torch.zeros(2, 20, dtype=torch.float64))
-    start = counted([node], noise=0.1, vector_noise=0.0, unit=1.0)
+    start = estimate_classes([node], noise=0.1, vector_noise=0.0, unit=1.0)
     assert start.radius == pytest.approx(3 * radius)

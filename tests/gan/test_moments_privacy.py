@@ -17,12 +17,12 @@ from torch import Tensor
 from dance.data import ImageData, load
 from dance.errors import DanceError
 from dance.gan import RunConfig
-from dance.gan.algorithms.moments.budget import delta_of, epsilon_of, noise_for, together
+from dance.gan.algorithms.moments.budget import compose, delta_of, epsilon_of, noise_for
 from dance.gan.algorithms.moments.generator import Fitted
 from dance.gan.algorithms.moments.node import Node
 from dance.gan.algorithms.moments.noise import Draw, from_system, released
 from dance.gan.algorithms.moments.stages import PrivacyParams, Sizes
-from dance.gan.algorithms.moments.sums import dct_basis, unpacked, within
+from dance.gan.algorithms.moments.sums import clip, dct_basis, unpack_symmetric
 from dance.gan.by_hand.private import alone
 from dance.gan.nodes.node_data import NodeData, run_data
 from dance.gan.runner.agreement import check_data
@@ -137,7 +137,7 @@ def test_an_attacker_learns_what_epsilon_allows() -> None:
     # The standard deviation of an AUC is at most sqrt((2 n + 1) / (12 n^2)) = 0.0065.
     assert all(abs(measured - theory) < 0.02 for measured, theory in found), found
     # All sums together tell as much as one with the whole budget.
-    whole = ndtr(1 / (TERMS.whole_noise * ROUNDED * math.sqrt(2)))
+    whole = ndtr(1 / (TERMS.full_budget_noise * ROUNDED * math.sqrt(2)))
     assert found[-1][1] == pytest.approx(whole, abs=1e-4)
 
 
@@ -197,9 +197,9 @@ def test_who_reads_the_message_of_a_small_node_finds_members_only_without_noise(
         node.hear(said)
         sent = node.next_sum().double() * terms.noises(1)[1][1] if noisy else node._sum("second")
         rows = images.flatten(1).double() / 2 @ dct_basis(terms.image_shape, size)
-        shortened = within(rows, 4.0)
+        shortened = clip(rows, 4.0)
         expected = shortened[100:].T @ shortened[100:] / 1200
-        more = unpacked(sent[0], size) - 100 * expected
+        more = unpack_symmetric(sent[0], size) - 100 * expected
         score = torch.einsum("ni,ij,nj->n", shortened, more, shortened).numpy()
         found.append(auc(score[:100], score[100:]))
     # The mean of 20 has a standard deviation of 0.007.
@@ -257,9 +257,9 @@ def test_noise_is_normal_and_follows_from_no_seed() -> None:
 @pytest.mark.parametrize("parts", [1, 2])
 def test_the_messages_cost_epsilon(epsilon: float, parts: int) -> None:
     noises = [noise for _, noise in PrivacyParams(SHAPE, CLASSES, epsilon, 1e-5).noises(parts)]
-    assert together(noises) == pytest.approx(noise_for(epsilon, 1e-5), rel=1e-9)
-    assert epsilon_of(together(noises), 1e-5) == pytest.approx(epsilon, rel=1e-6)
-    assert delta_of(together(noises), epsilon) == pytest.approx(1e-5, rel=1e-4)
+    assert compose(noises) == pytest.approx(noise_for(epsilon, 1e-5), rel=1e-9)
+    assert epsilon_of(compose(noises), 1e-5) == pytest.approx(epsilon, rel=1e-6)
+    assert delta_of(compose(noises), epsilon) == pytest.approx(1e-5, rel=1e-4)
 
 
 @pytest.mark.parametrize("epsilon", [1e-3, 0.1, 50.0, 1e3])

@@ -17,7 +17,7 @@ from dance.errors import DanceError
 from dance.gan import RunConfig
 from dance.gan.algorithms.moments import Moments
 from dance.gan.algorithms.moments.budget import noise_for
-from dance.gan.algorithms.moments.masks import LARGEST, Masks, revealed
+from dance.gan.algorithms.moments.masks import MAX_MAGNITUDE, Masks, sum_masked
 from dance.gan.algorithms.moments.stages import SECURE_STEPS, PrivacyParams
 from dance.gan.algorithms.moments.terms import settled
 from dance.gan.nodes.node_data import NodeData
@@ -31,20 +31,20 @@ COUNT = 50_000
 def agreed(number: int) -> list[Masks]:
     masks = [Masks() for _ in range(number)]
     for each in masks:
-        each.agree([other.public for other in masks])
+        each.agree([other.public_key for other in masks])
     return masks
 
 
 def test_masks_cancel_and_hide_each_message() -> None:
     numbers = torch.randint(-1000, 1000, (4, COUNT)).float()
-    numbers[:, 0] = torch.tensor([LARGEST, 0.0, -5.0, 5.0])
+    numbers[:, 0] = torch.tensor([MAX_MAGNITUDE, 0.0, -5.0, 5.0])
     numbers[:, 1] = -numbers[:, 0]
     masks = agreed(4)
-    hidden = [mask.hidden(own, 0) for mask, own in zip(masks, numbers, strict=True)]
-    assert torch.equal(revealed(hidden), numbers.double().sum(0))
+    hidden = [mask.apply(own, 0) for mask, own in zip(masks, numbers, strict=True)]
+    assert torch.equal(sum_masked(hidden), numbers.double().sum(0))
     # Dvoretzky, Kiefer, Wolfowitz: exceeded once in 10^9 runs.
     bound = math.sqrt(math.log(2e9) / (2 * COUNT))
-    for message in (*hidden, sum(hidden[1:]) % 2**24, (masks[0].hidden(numbers[0], 1) - hidden[0]) % 2**24):
+    for message in (*hidden, sum(hidden[1:]) % 2**24, (masks[0].apply(numbers[0], 1) - hidden[0]) % 2**24):
         assert kstest(message.numpy() / 2**24, "uniform").statistic < bound
 
 
@@ -53,7 +53,7 @@ def test_a_key_that_the_hub_replaces_shows_in_the_fingerprints(
 ) -> None:
     config = settled(RunConfig(epsilon=1.0, d_nodes=3, secure_sums=True, simulate=True, num_classes=1))
     run = Moments(config, SimulatedExchange(4), [NodeData(images=torch.zeros(1, 1, 2, 2))] * 3)
-    transfer, forged = run.network.transfer, torch.tensor([*Masks().public]).float()
+    transfer, forged = run.network.transfer, torch.tensor([*Masks().public_key]).float()
 
     def replacing(kind: str, sent: dict[tuple[int, int], torch.Tensor], *more: Any, **options: Any) -> Any:
         if (0, 2) in sent:
@@ -61,7 +61,7 @@ def test_a_key_that_the_hub_replaces_shows_in_the_fingerprints(
         return transfer(kind, sent, *more, **options)
 
     for distinct in (1, 2):
-        run._masked([1, 2, 3])
+        run._agree_on_masks([1, 2, 3])
         printed = re.findall(r"node \d: key fingerprint ([0-9a-f ]{71});", capsys.readouterr().out)
         assert (len(printed), len(set(printed))) == (4, distinct)
         monkeypatch.setattr(run.network, "transfer", replacing)
@@ -69,7 +69,7 @@ def test_a_key_that_the_hub_replaces_shows_in_the_fingerprints(
 
 def test_keys_of_other_nodes_are_needed() -> None:
     one, other = Masks(), Masks()
-    for keys in ([one.public, one.public], [other.public], [one.public, bytes(32)]):
+    for keys in ([one.public_key, one.public_key], [other.public_key], [one.public_key, bytes(32)]):
         with pytest.raises(DanceError, match="keys of all nodes"):
             one.agree(keys)
 
@@ -79,7 +79,7 @@ def test_keys_of_other_nodes_are_needed() -> None:
 def test_a_total_of_rounded_numbers_keeps_its_epsilon(epsilon: float, nodes: int) -> None:
     """By the exact distribution of a total, with the noise that honest nodes add; the others' is known."""
     terms = PrivacyParams((1, 4, 4), 2, epsilon, 1e-5, nodes)
-    noise = noise_for(epsilon, 1e-5) * terms.part_of_noise
+    noise = noise_for(epsilon, 1e-5) * terms.node_noise_fraction
     step = noise_for(epsilon, 1e-5) * terms.unit
     assert step == noise / SECURE_STEPS
     honest = nodes - max(1, nodes // 3)

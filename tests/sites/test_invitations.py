@@ -17,7 +17,7 @@ pytest.importorskip("asyncssh")
 from dance.base import site_names
 from dance.cli import main
 from dance.errors import DanceError
-from dance.gan.algorithms.moments.masks import Masks, revealed
+from dance.gan.algorithms.moments.masks import Masks, sum_masked
 from dance.gan.config import RunConfig
 from dance.gan.runner.invited import SHARED, HubJob, SiteJob, job_of
 from dance.sites import invitation
@@ -308,10 +308,10 @@ def test_only_keys_that_different_invited_sites_have_signed_are_accepted(
 
     a, b, c = masks = [masks_of(name) for name in "abc"]
     for each in masks:
-        each.agree([a.public, b.public, c.public])
-    hidden = [each.hidden(torch.tensor([float(k), -5.0]), 0) for k, each in enumerate(masks)]
-    assert revealed(hidden).tolist() == [3.0, -15.0]
-    swapped = masks_of("hub").public[:32] + c.public[32:]
-    for third in (swapped, masks_of("stranger").public, masks_of("b").public):
+        each.agree([a.public_key, b.public_key, c.public_key])
+    hidden = [each.apply(torch.tensor([float(k), -5.0]), 0) for k, each in enumerate(masks)]
+    assert sum_masked(hidden).tolist() == [3.0, -15.0]
+    swapped = masks_of("hub").public_key[:32] + c.public_key[32:]
+    for third in (swapped, masks_of("stranger").public_key, masks_of("b").public_key):
         with pytest.raises(DanceError, match="a key was replaced"):
-            a.agree([a.public, b.public, third])
+            a.agree([a.public_key, b.public_key, third])

@@ -3,163 +3,210 @@
 A ledger is FOLDER/privacy.json, or FILE.privacy.json beside a file of arrays (docs/privacy.md). An image is
 charged for the runs in all ledgers on its path, and is bound by all limits there. Runs on different images do
 not add up, so a folder has spent as much as its most used image.
+
+A place is the real path of a folder or file that can have a ledger. Budgets are counted in 1 / noise^2, where
+noise is the standard deviation of a run's Gaussian noise, because this quantity adds up over runs.
 """
 
 from __future__ import annotations
 
-import fcntl
-import json
 import math
 import os
 import time
 from collections.abc import Iterable, Iterator, Sequence
-from contextlib import ExitStack, contextmanager, suppress
-from dataclasses import dataclass, replace
+from contextlib import suppress
+from dataclasses import replace
 from functools import cache
 from pathlib import Path
-from typing import Any
 
-from dance.base.files import write_atomic
 from dance.base.write_text import in_shell, visible
 from dance.data.folder_tree import LEDGER
 from dance.errors import DanceError
-from dance.gan.algorithms.moments.budget import LEAST_EPSILON, epsilon_of, noise_for, together
+from dance.gan.algorithms.moments.budget import LEAST_EPSILON, compose, epsilon_of, noise_for
+from dance.gan.algorithms.moments.ledger import (
+    Ledger,
+    Limit,
+    RunRecord,
+    ledger_path,
+    lock_ledgers,
+    read_ledger,
+    write_ledger,
+)
 from dance.gan.algorithms.moments.stages import PrivacyParams
 from dance.gan.config.process import say
 
 _noise_for = cache(noise_for)
-_VERSION = 1
-
-
-@dataclass(frozen=True)
-class _Balance:
-    """For the images at one path: the noise of each run that used them, and the ledgers with limits."""
-
-    noises: tuple[float, ...]
-    limited: tuple[Ledger, ...]
-
-    def rest(self, ledger: Ledger) -> float:
-        """Returns a ledger's remaining budget as 1 / noise^2, which adds up over runs."""
-        epsilon, delta = ledger.limit or (math.inf, 0.5)
-        if not (epsilon > 0 and 0 < delta < 1):  # earlier versions stored limits without checking them
-            return 0.0
-        whole = math.inf if epsilon == math.inf else _noise_for(epsilon, delta) ** -2
-        return max(0.0, whole - sum(noise**-2 for noise in self.noises))
 
 
 class Account:
     """The ledgers that concern the images in a folder or file. Raises DanceError for a damaged one.
 
-    ledgers: by place; places are real paths. linked: the files and folders elsewhere that links lead to.
+    `ledgers` has them by place. `places_by_path` has every path whose images may have a history of their own,
+    with the places whose ledgers apply to it. `linked` has the files and folders elsewhere that links lead
+    to.
     """
 
     def __init__(self, data: str | Path) -> None:
         self.place = os.path.realpath(data)
         self.linked: set[str] = set()
-        self._read = cache(read_ledger)
-        self._over: dict[str, set[str]] = {}  # by path: the places whose ledgers apply to it
+        self.places_by_path: dict[str, set[str]] = {}
+        self._read_ledger = cache(read_ledger)
         # Limits above a link count as well as those above its target.
-        todo = [(self.place, {os.path.realpath(each) for each in Path(os.path.abspath(data)).parents}, False)]
-        while todo:
-            path, above, hidden = todo.pop()
-            over = {each for each in (*above, *_upwards(path)) if self._read(each)}
-            if path not in self._over or not over <= self._over[path]:
-                self._over.setdefault(path, set()).update(over)
-                todo += [(each, over, hides) for each, hides in self._inside(path, hidden)]
-        places = sorted(set().union(*self._over.values()))
-        self.ledgers = {place: ledger for place in places if (ledger := self._read(place))}
+        self._walk({os.path.realpath(parent) for parent in Path(os.path.abspath(data)).parents})
+        self.ledgers: dict[str, Ledger] = {}
+        for place in sorted(set().union(*self.places_by_path.values())):
+            ledger = self._read_ledger(place)
+            if ledger is not None:
+                self.ledgers[place] = ledger
 
-    def _inside(self, folder: str, hidden: bool) -> Iterator[tuple[str, bool]]:
+    def _walk(self, parents: set[str]) -> None:
+        """Fills `places_by_path` and `linked`. A path inherits the ledgers of every route to it."""
+        stack = [(self.place, parents, False)]
+        while stack:
+            path, inherited_places, is_hidden = stack.pop()
+            candidates = (*inherited_places, *_path_and_parents(path))
+            places = {place for place in candidates if self._read_ledger(place) is not None}
+            if path in self.places_by_path and places <= self.places_by_path[path]:
+                continue  # this route adds no ledger, which also ends cycles of links
+            self.places_by_path.setdefault(path, set()).update(places)
+            for child, child_is_hidden in self._scan_folder(path, is_hidden):
+                stack.append((child, places, child_is_hidden))
+
+    def _scan_folder(self, folder: str, folder_is_hidden: bool) -> Iterator[tuple[str, bool]]:
         """Yields the paths in a folder that may have a history of their own, and whether they are hidden."""
-        runs = ledger.runs if (ledger := self._read(folder)) else ()
-        for name in {name for run in runs for name in run.files or ()}:
-            yield os.path.join(folder, os.path.basename(name)), hidden
+        linked_files: set[str] = set()  # those that earlier runs read through links
+        ledger = self._read_ledger(folder)
+        if ledger is not None:
+            for run in ledger.runs:
+                if run.files is not None:
+                    linked_files |= run.files
+        for name in linked_files:
+            yield os.path.join(folder, os.path.basename(name)), folder_is_hidden
         with suppress(OSError), os.scandir(folder) as entries:  # unreadable folders supply no images
             for entry in entries:
-                hides = hidden or entry.name.startswith(".")
+                is_hidden = folder_is_hidden or entry.name.startswith(".")
                 if entry.name.endswith(LEDGER):
-                    yield entry.path.removesuffix(LEDGER)[:-1], hides
+                    # The ledger's place is its path without the name and the "." or "/" before it.
+                    yield entry.path.removesuffix(LEDGER)[:-1], is_hidden
                 elif entry.is_symlink():
-                    if not hides and os.path.exists(entry.path):  # the reader follows no others
+                    if not is_hidden and os.path.exists(entry.path):  # the reader follows no others
                         target = os.path.realpath(entry.path)
-                        self.linked |= set() if self.place in _upwards(target) else {target}
+                        if self.place not in _path_and_parents(target):
+                            self.linked.add(target)
                         yield target, False
                 elif entry.is_dir():
-                    yield entry.path, hides
+                    yield entry.path, is_hidden
 
-    def runs_at(self, path: str) -> dict[str, Spent]:
+    def runs_at(self, path: str) -> dict[str, RunRecord]:
         """Returns the runs that have used the images at one of the paths; one in two ledgers counts once."""
         folder, name = os.path.split(path)
-        return {
-            run.run: run
-            for place in self._over[path]
-            for run in self.ledgers[place].runs
-            if run.files is None or (place == folder and name in run.files)
-        }
+        records = {}
+        for place in self.places_by_path[path]:
+            for record in self.ledgers[place].runs:
+                if record.files is None or (place == folder and name in record.files):
+                    records[record.run] = record
+        return records
 
-    def runs(self) -> list[Spent]:
+    def runs(self) -> list[RunRecord]:
         """Returns the runs that have used any of the images, oldest first."""
-        found = {name: run for path in self._over for name, run in self.runs_at(path).items()}
-        return sorted(found.values(), key=lambda run: run.date)
+        records: dict[str, RunRecord] = {}
+        for path in self.places_by_path:
+            records |= self.runs_at(path)
+        return sorted(records.values(), key=lambda record: record.date)
 
     def total(self, delta: float) -> float:
         """Returns the epsilon, for this delta, that the most used image has spent."""
-        noises = [together(each.noises) for each in map(self._balance, self._over) if each.noises]
-        return epsilon_of(min(noises), delta) if noises else 0.0
+        total_noises = []
+        for path in self.places_by_path:
+            noises = self.noises_at(path)
+            if noises:
+                total_noises.append(compose(noises))
+        if not total_noises:
+            return 0.0
+        return epsilon_of(min(total_noises), delta)
 
     def left(self, delta: float) -> float:
         """Returns the largest epsilon, for this delta, of one more run on all of the images."""
-        return _epsilon(_tightest([self])[0], delta)
+        budget, _ = _find_tightest_limit([self])
+        return _largest_epsilon(budget, delta)
 
-    def _balance(self, path: str) -> _Balance:
-        ledgers = (self.ledgers[place] for place in sorted(self._over[path]))
-        noises = tuple(run.noise for run in self.runs_at(path).values())
-        return _Balance(noises, tuple(ledger for ledger in ledgers if ledger.limit is not None))
+    def noises_at(self, path: str) -> list[float]:
+        """Returns the noise of each run that has used the images at one of the paths."""
+        return [record.noise for record in self.runs_at(path).values()]
+
+    def contains(self, path: str) -> bool:
+        """Returns whether the images at a real path are among those of this account."""
+        return any(parent in self.places_by_path for parent in _path_and_parents(path))
 
     def entries(self) -> dict[str, frozenset[str] | None]:
-        """Returns the places whose ledgers record a run on these images, each with its `Spent.files`."""
+        """Returns the places whose ledgers record a run on these images, each with its `RunRecord.files`."""
         files: dict[str, set[str]] = {}
         for path in filter(os.path.isfile, self.linked):
             files.setdefault(os.path.dirname(path), set()).add(os.path.basename(path))
+        entries: dict[str, frozenset[str] | None] = {
+            folder: frozenset(names) for folder, names in files.items()
+        }
+        linked_folders = filter(os.path.isdir, self.linked)
         # Ledgers further down get the run too, for they go with their folder when that is moved.
-        whole = {self.place, *filter(os.path.isdir, self.linked), *(self.ledgers.keys() & self._over.keys())}
-        return {folder: frozenset(names) for folder, names in files.items()} | dict.fromkeys(whole)
+        inner_places = self.ledgers.keys() & self.places_by_path.keys()
+        for place in {self.place, *linked_folders, *inner_places}:
+            entries[place] = None  # all of its images
+        return entries
 
 
-def _upwards(path: str) -> Iterator[str]:
+def _path_and_parents(path: str) -> Iterator[str]:
     yield path
-    while path != (path := os.path.dirname(path)):
+    while os.path.dirname(path) != path:
+        path = os.path.dirname(path)
         yield path
 
 
-def _tightest(accounts: Sequence[Account]) -> tuple[float, Ledger | None]:
-    """Returns the budget of each of these nodes, as 1 / noise^2, and the ledger whose limit decides."""
-    found: tuple[float, Ledger | None] = math.inf, None
+def _remaining_budget(limit: Limit, noises: Sequence[float]) -> float:
+    """Returns the budget that is left under a limit after runs with these noises."""
+    if not (limit.epsilon > 0 and 0 < limit.delta < 1):  # earlier versions stored limits without checks
+        return 0.0
+    budget = math.inf if limit.epsilon == math.inf else _noise_for(limit.epsilon, limit.delta) ** -2
+    return max(0.0, budget - sum(noise**-2 for noise in noises))
+
+
+def _find_tightest_limit(accounts: Sequence[Account]) -> tuple[float, Ledger | None]:
+    """Returns the budget that each node, given by its account, may spend, and the ledger that decides."""
+    min_budget = math.inf
+    tightest_ledger = None
     for account in accounts:
-        for path in account._over:
-            balance = account._balance(path)
-            for ledger in balance.limited:
-                users = sum(not other._over.keys().isdisjoint(_upwards(path)) for other in accounts)
-                if (rest := balance.rest(ledger) / users) <= found[0]:
-                    found = rest, ledger
-    return found
+        for path, places in account.places_by_path.items():
+            noises = account.noises_at(path)
+            for place in sorted(places):
+                ledger = account.ledgers[place]
+                if ledger.limit is None:
+                    continue
+                # Nodes that read the same images divide their budget.
+                readers = [reader for reader in accounts if reader.contains(path)]
+                budget = _remaining_budget(ledger.limit, noises) / len(readers)
+                if budget <= min_budget:
+                    min_budget = budget
+                    tightest_ledger = ledger
+    return min_budget, tightest_ledger
 
 
-def _epsilon(rest: float, delta: float) -> float:
-    """Returns the largest epsilon with three digits that fits into `rest`; 0 if no run can have it."""
-    if rest in (0, math.inf):
-        return rest
-    epsilon = epsilon_of(rest**-0.5, delta) * (1 + 1e-9)
+def _largest_epsilon(budget: float, delta: float) -> float:
+    """Returns the largest epsilon with three digits that fits into `budget`; 0 if no run can have it."""
+    if budget in (0, math.inf):
+        return budget
+    epsilon = epsilon_of(budget**-0.5, delta) * (1 + 1e-9)  # so that 0.999... is not rounded down
     if epsilon < LEAST_EPSILON:
         return 0.0
-    unit = 10.0 ** (math.floor(math.log10(epsilon)) - 2)
-    return float(f"{math.floor(epsilon / unit) * unit:.3g}")
+    third_digit = 10.0 ** (math.floor(math.log10(epsilon)) - 2)
+    return float(f"{math.floor(epsilon / third_digit) * third_digit:.3g}")
 
 
 def allow(data: str | Path, limit: tuple[float, float] | None) -> None:
     """Sets the epsilon and delta that each image in a folder or file may reach; None: no limit."""
-    with locked([place := os.path.realpath(data)]):
-        write_ledger(replace(read_ledger(place) or Ledger(place), limit=limit))
+    place = os.path.realpath(data)
+    new_limit = None if limit is None else Limit(*limit)
+    with lock_ledgers([place]):
+        ledger = read_ledger(place) or Ledger(place)
+        write_ledger(replace(ledger, limit=new_limit))
 
 
 def check(places: Iterable[Path | None], params: PrivacyParams | None) -> None:
@@ -167,23 +214,31 @@ def check(places: Iterable[Path | None], params: PrivacyParams | None) -> None:
 
     places: of each node's images, None where they have none. params: None for a run without noise.
     """
-    known = [place for place in places if place is not None]
-    _check([Account(place) for place in (known if params else dict.fromkeys(known))], params)
+    paths = [place for place in places if place is not None]
+    if params is None:  # no budget is divided between the nodes, so each path is read once
+        paths = list(dict.fromkeys(paths))
+    _check_accounts([Account(path) for path in paths], params)
 
 
-def _check(accounts: Sequence[Account], params: PrivacyParams | None) -> None:
-    rest, ledger = _tightest(accounts)
-    if ledger is None or ledger.limit is None or (params and params.own_noise**-2 <= rest * (1 + 1e-6)):
+def _check_accounts(accounts: Sequence[Account], params: PrivacyParams | None) -> None:
+    """Raises DanceError if the run exceeds a limit; one without noise (no `params`) exceeds any limit."""
+    budget, ledger = _find_tightest_limit(accounts)
+    if ledger is None or ledger.limit is None:
         return
-    delta = params.delta if params else ledger.limit[1]
-    most = _epsilon(rest * (params.part_of_noise**2 if params else 1), delta)
-    why = f"{_epsilon(rest, delta):g} is left" if params else "this one adds no noise"
-    if params and params.secure:
-        why += f"; with --secure-sums a run counts as {params.own_epsilon:.3g}, by a node's own noise"
-    remedy = f"take --epsilon {most:g} or less, or ask" if most else "ask"
+    if params is None:
+        max_epsilon = _largest_epsilon(budget, ledger.limit.delta)
+        reason = "this one adds no noise"
+    else:
+        if params.node_noise**-2 <= budget * (1 + 1e-6):  # with a tolerance for rounding
+            return
+        max_epsilon = _largest_epsilon(budget * params.node_noise_fraction**2, params.delta)
+        reason = f"{_largest_epsilon(budget, params.delta):g} is left"
+        if params.secure:
+            reason += f"; with --secure-sums a run counts as {params.node_epsilon:.3g}, by a node's own noise"
+    remedy = f"take --epsilon {max_epsilon:g} or less, or ask" if max_epsilon else "ask"
     raise DanceError(
-        f"{visible(ledger.place)}: its owner allows epsilon {ledger.limit[0]:g} for all runs together, and "
-        f"{why}; {remedy} the owner (`dance data spent {in_shell(ledger.place)}`)"
+        f"{visible(ledger.place)}: its owner allows epsilon {ledger.limit.epsilon:g} for all runs together, "
+        f"and {reason}; {remedy} the owner (`dance data spent {in_shell(ledger.place)}`)"
     )
 
 
@@ -192,117 +247,52 @@ def spend(places: Sequence[Path | None], params: PrivacyParams) -> None:
 
     Raises DanceError, before anything is written, if a limit would be exceeded or a ledger is read-only.
     """
-    known = [place for place in places if place is not None]
-    if len(known) < len(places):
+    paths = [place for place in places if place is not None]
+    if len(paths) < len(places):
         say("no ledger: these images were not read from a path, so runs on them are not added up")
-    needed: set[str] = set()
-    for account in map(Account, known):
-        needed |= {*account.entries(), *(each.place for each in account.ledgers.values() if each.limit)}
-    with locked(needed):
-        accounts = [Account(place) for place in known]  # read again under the lock
-        _check(accounts, params)
-        changed: dict[str, Ledger] = {}
-        for account in accounts:
-            date = time.strftime("%Y-%m-%d %H:%M:%S")
-            run = Spent(os.urandom(16).hex(), date, params.own_epsilon, params.delta, params.own_noise)
-            for place, files in account.entries().items():
-                if _is_writable(place, account):
-                    ledger = changed.get(place) or read_ledger(place) or Ledger(place)
-                    changed[place] = replace(ledger, runs=(*ledger.runs, replace(run, files=files)))
-        for ledger in changed.values():
+    places_to_lock: set[str] = set()
+    for account in map(Account, paths):
+        places_to_lock.update(account.entries())
+        places_to_lock.update(ledger.place for ledger in account.ledgers.values() if ledger.limit is not None)
+    with lock_ledgers(places_to_lock):
+        accounts = [Account(place) for place in paths]  # read again under the lock
+        _check_accounts(accounts, params)
+        for ledger in _append_run(accounts, params):
             write_ledger(ledger)
+
+
+def _append_run(accounts: Sequence[Account], params: PrivacyParams) -> list[Ledger]:
+    """Returns the ledgers that change, with a new record per account. Nothing is written yet."""
+    ledgers: dict[str, Ledger] = {}
+    for account in accounts:
+        record = RunRecord(
+            run=os.urandom(16).hex(),
+            date=time.strftime("%Y-%m-%d %H:%M:%S"),
+            epsilon=params.node_epsilon,
+            delta=params.delta,
+            noise=params.node_noise,
+        )
+        for place, files in account.entries().items():
+            if not _is_writable(place, account):
+                continue
+            if place not in ledgers:
+                ledgers[place] = read_ledger(place) or Ledger(place)
+            runs = (*ledgers[place].runs, replace(record, files=files))
+            ledgers[place] = replace(ledgers[place], runs=runs)
+    return list(ledgers.values())
+
+
+def _is_under_limit(place: str) -> bool:
+    """Returns whether the ledger of this place, or of a folder above it, has a limit."""
+    ledgers = map(read_ledger, _path_and_parents(place))
+    return any(ledger is not None and ledger.limit is not None for ledger in ledgers)
 
 
 def _is_writable(place: str, account: Account) -> bool:
     """Returns False for a read-only link target without a limit; other read-only places raise DanceError."""
-    if os.access(os.path.dirname(os.path.realpath(path_of(place))), os.W_OK):
+    if os.access(os.path.dirname(os.path.realpath(ledger_path(place))), os.W_OK):
         return True
-    if place == account.place or any(each.limit for each in map(read_ledger, _upwards(place)) if each):
-        raise DanceError(f"{visible(path_of(place))} cannot be written; get permission to write there")
+    if place == account.place or _is_under_limit(place):
+        raise DanceError(f"{visible(ledger_path(place))} cannot be written; get permission to write there")
     say(f"{visible(place)} is read-only: only the ledger of {visible(account.place)} shows this run")
     return False
-
-
-@dataclass(frozen=True)
-class Spent:
-    """A run in a ledger.
-
-    run: a random name, made at the node. noise: the deviation of one message that reveals as much as all of
-    the run's. files: those in the ledger's folder that the run read through links; None: all below it.
-    """
-
-    run: str
-    date: str
-    epsilon: float
-    delta: float
-    noise: float
-    files: frozenset[str] | None = None
-
-
-@dataclass(frozen=True)
-class Ledger:
-    """The ledger of a folder or file. limit: the epsilon and delta that each image may reach, or None."""
-
-    place: str
-    runs: tuple[Spent, ...] = ()
-    limit: tuple[float, float] | None = None
-
-
-def path_of(place: str) -> str:
-    return os.path.join(place, LEDGER) if os.path.isdir(place) else f"{place}.{LEDGER}"
-
-
-def read_ledger(place: str) -> Ledger | None:
-    """Returns the ledger of a folder or file, None if it has none. Raises DanceError for a damaged one."""
-    if not os.path.lexists(path := path_of(place)):
-        return None
-    try:
-        found = json.loads(Path(path).read_text(encoding="utf-8"))
-        if found["version"] != _VERSION:
-            raise ValueError(f"version {found['version']}")
-        runs, limit = tuple(_spent(**run) for run in found["runs"]), found["limit"]
-        if not all(0 < run.noise < math.inf for run in runs):
-            raise ValueError("a run without noise")
-        return Ledger(
-            place, runs, None if limit is None else (float(limit["epsilon"]), float(limit["delta"]))
-        )
-    except (OSError, ValueError, KeyError, TypeError) as error:
-        raise DanceError(
-            f"{visible(path)} cannot be read ({error}), so the budget of these images is unknown; restore it "
-            "from a copy"
-        ) from None
-
-
-def _spent(run: Any, date: Any, epsilon: Any, delta: Any, noise: Any, files: Any = None) -> Spent:
-    some = None if files is None else frozenset(map(str, files))
-    return Spent(str(run), str(date), float(epsilon), float(delta), float(noise), some)
-
-
-def write_ledger(ledger: Ledger) -> None:
-    """Replaces the file. Raises DanceError if that is not possible."""
-    limit = None if ledger.limit is None else dict(zip(("epsilon", "delta"), ledger.limit, strict=True))
-    runs = [{name: value for name, value in vars(run).items() if value is not None} for run in ledger.runs]
-    text = json.dumps({"version": _VERSION, "limit": limit, "runs": runs}, indent=1, default=sorted)
-    path = path_of(ledger.place)
-    try:
-        write_atomic(Path(os.path.realpath(path)), f"{text}\n".encode())
-    except DanceError as error:
-        raise DanceError(
-            f"{visible(path)} cannot be written ({error.__cause__}); get permission to write there"
-        ) from error
-
-
-@contextmanager
-def locked(places: Iterable[str]) -> Iterator[None]:
-    """Keeps other processes from changing these ledgers, where the file system has locks."""
-    with ExitStack() as stack:
-        for folder in sorted({os.path.dirname(path_of(place)) for place in places}):  # one order: no deadlock
-            try:
-                handle = os.open(folder, os.O_RDONLY)
-            except OSError as error:
-                text = f"{visible(folder)} cannot be opened ({error.strerror}); check the path"
-                raise DanceError(text) from None
-            stack.callback(os.close, handle)
-            with suppress(OSError):
-                fcntl.flock(handle, fcntl.LOCK_EX)
-        yield

@@ -2,6 +2,11 @@
 
 The noise is known, so estimates shrink towards pooled ones by as much as it explains (James and Stein 1961):
 a part's covariance towards that of its class, and this towards that of all images.
+
+Shapes use n nodes, c classes, k parts per class, f DCT frequencies and d principal directions. A "noise" is
+the standard deviation of the noise in a sum, and an "error" that in an estimate. The radius is the norm to
+which nodes clip their vectors. The holders of a class are the nodes whose sums of it are used; the others
+would only add noise. A band is a run of neighbouring coordinates that shrink by one factor.
 """
 
 from __future__ import annotations
@@ -19,204 +24,263 @@ from dance.gan.algorithms.moments.sums import Means, Spreads
 from dance.gan.models.gaussians import k_means
 
 # Images of a class, in units of their noise, that justify one more component.
-_IMAGES_OF_A_PART = 400
-_MOST_DIRECTIONS = 60
+_IMAGES_PER_PART = 400
+_MAX_DIRECTIONS = 60
 # A count below so many standard deviations of its noise is not significant.
-_CLEAR = 3.0
+_CLASS_SIGMAS = 3.0
+_PART_SIGMAS = 5.0  # the same for a component
 _DRAWS = 1500  # samples per class from which k-means finds the initial centres
-_CLEAR_PART = 5.0  # as _CLEAR, for a component
 # The clipping radius, in units of the images' root mean square distance.
-_WIDE = 1.2
+_WIDE_RADIUS = 1.2
 # Noise grows with the radius: where a class has fewer images than this, in units of their noise, less is lost
 # by clipping more of them.
-_FEW, _NARROW = 200.0, 0.8
+_FEW_IMAGES = 200.0
+_NARROW_RADIUS = 0.8
+# After a step the radius is this multiple of the root mean square distance, unless it would grow.
+# The distance counts as at least this fraction of the old radius.
+_STEP_RADIUS = 1.25
+_MIN_DISTANCE = 0.05
+# A node with a count above both of these, in images and in deviations of its noise, is always a holder.
+_HOLDER_IMAGES = 30.0
+_HOLDER_SIGMAS = 4
 # Each direction is scaled by this power of its variance. Noise is equal in all, and grows with the square of
 # the radius, so this one makes the sum of squared errors in a covariance least.
-_SCALE = -0.25
+_SCALE_EXPONENT = -0.25
 # Sizes of the bands that shrink together: frequencies, directions of a mean, and of a covariance.
-_BAND, _MEAN_BAND, _SPREAD_BAND = 14, 10, 6
+_FREQUENCY_BAND = 14
+_MEAN_BAND = 10
+_SPREAD_BAND = 6
 
 
 @dataclass(frozen=True, kw_only=True)
-class Start:
-    """Estimates from the first sums: image counts of the c classes, and their means, (c, frequencies).
-
-    held: which nodes' sums of a class are used, (n, c). unclear: classes whose counts are not significant.
-    """
+class ClassEstimates:
+    """The estimates from the first sums."""
 
     counts: Tensor
+    """(c,): the numbers of images."""
     means: Tensor
+    """(c, f)."""
     radius: float
-    wide: float
+    radius_factor: float
     """The radius in units of the root mean square distance."""
-    held: Tensor
+    holders: Tensor
+    """(n, c), bool: which nodes' sums of a class are used."""
     sizes: Sizes
-    unclear: tuple[int, ...]
+    weak_classes: tuple[int, ...]
+    """The classes whose counts are not significant."""
 
 
-def holders(counts: Tensor, noise: float) -> Tensor:
+def select_holders(counts: Tensor, noise: float) -> Tensor:
     """Returns which nodes' sums of a class to add up, (n, c), for the best signal-to-noise ratio.
 
     counts: noisy numbers of images, (n, c). Counts that are significant on their own are always included.
     """
-    ordered, order = counts.sort(0, descending=True)
-    sizes = torch.arange(1, len(counts) + 1, dtype=counts.dtype).unsqueeze(1)
-    best = (ordered.cumsum(0) / sizes.sqrt()).argmax(0)
-    held = counts > max(30.0, 4 * noise)
-    return held | (order.argsort(0) <= best)
+    sorted_counts, order = counts.sort(0, descending=True)
+    num_nodes = torch.arange(1, len(counts) + 1, dtype=counts.dtype).unsqueeze(1)
+    # The noise of a total grows with the root of the number of nodes in it.
+    last_rank = (sorted_counts.cumsum(0) / num_nodes.sqrt()).argmax(0)
+    ranks = order.argsort(0)
+    is_significant = counts > max(_HOLDER_IMAGES, _HOLDER_SIGMAS * noise)
+    return is_significant | (ranks <= last_rank)
 
 
-def counted(nodes: Sequence[Means], noise: float, vector_noise: float, unit: float) -> Start:
+def estimate_classes(
+    nodes: Sequence[Means], noise: float, vector_noise: float, unit: float
+) -> ClassEstimates:
     """Reads the first sums of all nodes.
 
     noise, vector_noise: its deviation in a count and in a coordinate of a sum of vectors. unit: that of one
     message with the whole budget.
     """
-    counts, squares, vectors = map(torch.stack, zip(*nodes, strict=True))
-    held = holders(counts, noise)
-    clear = (counts * held).sum(0) >= _CLEAR * noise * held.sum(0).double().sqrt()
-    held &= clear
-    counts, squares, vectors = (
-        (counts * held).sum(0),
-        (squares * held).sum(0),
-        (vectors * held[..., None]).sum(0),
-    )
-    nodes_of = held.sum(0).double()
-    number = counts.clamp(min=1.0)
-    means, error = vectors / number.unsqueeze(1), vector_noise * nodes_of.sqrt() / number
-    weight, frequencies = number / number.sum(), means.shape[1]
-    spread = squares / number - means.square().sum(1) + frequencies * error.square()
-    spread = spread.clamp(min=1e-3 * frequencies)
-    stand_out = (counts / (unit * nodes_of.sqrt()))[clear]
-    detail = float(stand_out.median()) if len(stand_out) else 0.0
-    wide = _NARROW if detail < _FEW else _WIDE
-    parts = min(MOST_PARTS, max(1, round(detail / _IMAGES_OF_A_PART)))
+    node_counts = torch.stack([sums.counts for sums in nodes])
+    node_squares = torch.stack([sums.squares for sums in nodes])
+    node_vectors = torch.stack([sums.vectors for sums in nodes])
+    holders = select_holders(node_counts, noise)
+    is_significant = (node_counts * holders).sum(0) >= _CLASS_SIGMAS * noise * holders.sum(0).double().sqrt()
+    holders &= is_significant
+    num_holders = holders.sum(0).double()
+    counts = (node_counts * holders).sum(0)
+    squares = (node_squares * holders).sum(0)
+    vectors = (node_vectors * holders[..., None]).sum(0)
+
+    class_sizes = counts.clamp(min=1.0)
+    class_shares = class_sizes / class_sizes.sum()
+    means = vectors / class_sizes.unsqueeze(1)
+    errors = vector_noise * num_holders.sqrt() / class_sizes
+    frequencies = means.shape[1]
+    # The last term makes up for the noise in the squared means.
+    variances = squares / class_sizes - means.square().sum(1) + frequencies * errors.square()
+    variances = variances.clamp(min=1e-3 * frequencies)
+
+    # The signal-to-noise ratio of a typical class decides how much detail the mixture gets.
+    class_snrs = (counts / (unit * num_holders.sqrt()))[is_significant]
+    snr = float(class_snrs.median()) if len(class_snrs) else 0.0
+    radius_factor = _NARROW_RADIUS if snr < _FEW_IMAGES else _WIDE_RADIUS
+    parts = min(MOST_PARTS, max(1, round(snr / _IMAGES_PER_PART)))
+
     # Class means shrink towards the pooled mean, and that towards 0.
-    pooled = (means * weight.unsqueeze(1)).sum(0, keepdim=True)
-    pooled = _shrunk_vectors(pooled, (error * weight).norm().view(1), _BAND)
-    return Start(
+    pooled_mean = (means * class_shares.unsqueeze(1)).sum(0, keepdim=True)
+    pooled_mean = _shrink_vectors(pooled_mean, (errors * class_shares).norm().view(1), _FREQUENCY_BAND)
+    return ClassEstimates(
         counts=counts,
-        means=pooled + _shrunk_vectors(means - pooled, error, _BAND),
-        radius=wide * math.sqrt(float((spread * weight).sum())),
-        wide=wide,
-        held=held,
-        sizes=Sizes(parts, frequencies, directions=min(frequencies, _MOST_DIRECTIONS)),
-        unclear=tuple((~clear).nonzero().flatten().tolist()),
+        means=pooled_mean + _shrink_vectors(means - pooled_mean, errors, _FREQUENCY_BAND),
+        radius=radius_factor * math.sqrt(float((variances * class_shares).sum())),
+        radius_factor=radius_factor,
+        holders=holders,
+        sizes=Sizes(parts, frequencies, directions=min(frequencies, _MAX_DIRECTIONS)),
+        weak_classes=tuple((~is_significant).nonzero().flatten().tolist()),
     )
 
 
 class Fit:
-    """The hub between messages 2 and 5.
+    """The hub's estimates after the first stage; `choose_directions`, `move_centres` and `finish` follow.
 
-    start: the estimates from the first message. weights: of its frequencies. seed: of the samples from which
-    the initial centres are found.
+    `weights` are the factors by which nodes multiply their DCT coefficients. `seed` is that of the samples
+    from which the initial centres are found.
     """
 
-    def __init__(self, start: Start, weights: Tensor, seed: int) -> None:
-        self.start, self.sizes = start, start.sizes
-        self.weights = weights[: start.sizes.frequencies]
+    def __init__(self, classes: ClassEstimates, weights: Tensor, seed: int) -> None:
+        self.classes = classes
+        self.sizes = classes.sizes
+        self.weights = weights[: classes.sizes.frequencies]
         self.generator = torch.Generator().manual_seed(seed)
-        self.number = start.counts.clamp(min=1.0)
-        self.share = self.number / self.number.sum()
-        self.means = start.means[:, : start.sizes.frequencies]
-        self.held_parts = start.held.repeat_interleave(start.sizes.parts, 1)  # (n, c * k)
-        self.per_part = self.held_parts.sum(0).double()
-        self.radius = start.radius
+        self.class_sizes = classes.counts.clamp(min=1.0)
+        self.class_shares = self.class_sizes / self.class_sizes.sum()
+        self.means = classes.means[:, : classes.sizes.frequencies]
+        self.part_holders = classes.holders.repeat_interleave(classes.sizes.parts, 1)  # (n, c * k)
+        self.num_holders = self.part_holders.sum(0).double()
+        self.radius = classes.radius
         # From DCT coefficients to scaled directions, and back.
-        self.directions = self.back = torch.zeros(0, 0, dtype=torch.float64)
+        self.directions = torch.zeros(0, 0, dtype=torch.float64)
+        self.inverse_directions = torch.zeros(0, 0, dtype=torch.float64)
         self.centres = torch.zeros(0, 0, dtype=torch.float64)
 
-    def turn(self, spread: Tensor, noise: float) -> None:
-        """Chooses directions and first centres.
+    def choose_directions(self, products: Tensor, noise: float) -> None:
+        """Chooses the principal directions, and in their coordinates the radius and the first centres.
 
-        spread: sum of the outer products of images minus their class means, (f, f). noise: the deviation of
-        each coordinate of `packed`.
+        Args:
+            products: The sum of the outer products of images minus their class means, (f, f).
+            noise: The deviation of the noise on its diagonal.
         """
-        total, sizes = self.number.sum(), self.sizes
-        inside, error = spread / total, noise / total
-        # Frequencies in a band have similar variances, and none is close to 0.
-        least = 1e-2 * self.radius**2 / len(inside)
-        variances = torch.cat(
-            [band.mean().expand(len(band)) for band in torch.split(inside.diagonal(), _BAND)]
-        )
-        target = torch.diag(variances.clamp(min=least))
-        factor = root(target + _shrunk_matrices((inside - target).unsqueeze(0), error.view(1), _BAND)[0])
-        inside = factor @ factor.T
-        away = self.means - (self.share.unsqueeze(1) * self.means).sum(0)
-        between = (away * self.share.unsqueeze(1)).T @ away
-        inside, between = (each / self.weights / self.weights.unsqueeze(1) for each in (inside, between))
-        turned = torch.linalg.eigh(inside + between)[1][:, -sizes.directions :].flip(1)
-        spread = turned.T @ inside @ turned
-        scale = spread.diagonal().clamp(min=least) ** _SCALE
-        self.directions, self.back = turned * scale / self.weights.unsqueeze(1), turned / scale
-        spread *= scale * scale.unsqueeze(1)
-        self.radius = self.start.wide * math.sqrt(
-            max(float(spread.trace()), float(least * scale.square().sum()))
-        )
-        middles = self.means @ self.directions
-        if sizes.parts == 1:
-            self.centres = middles.unsqueeze(1)
-            return
-        factor = root(spread)
-        found = []
-        for middle in middles:
-            drawn = torch.randn(_DRAWS, sizes.directions, generator=self.generator, dtype=torch.float64)
-            rows = (middle + drawn @ factor.T).float()
-            found.append(k_means(rows, sizes.parts, self.generator).double())
-        self.centres = torch.stack(found)
+        min_variance = 1e-2 * self.radius**2 / len(products)
+        within_cov = self._estimate_within_covariance(products, noise, min_variance)
+        offsets = self.means - (self.class_shares.unsqueeze(1) * self.means).sum(0)
+        between_cov = (offsets * self.class_shares.unsqueeze(1)).T @ offsets
+        # The principal directions are those of the unweighted coefficients.
+        within_cov = within_cov / self.weights / self.weights.unsqueeze(1)
+        between_cov = between_cov / self.weights / self.weights.unsqueeze(1)
+        _, eigenvectors = torch.linalg.eigh(within_cov + between_cov)
+        axes = eigenvectors[:, -self.sizes.directions :].flip(1)  # the largest eigenvalue first
 
-    def move(self, sums: Means, count_noise: float, noise: float) -> None:
+        covariance = axes.T @ within_cov @ axes
+        scale = covariance.diagonal().clamp(min=min_variance) ** _SCALE_EXPONENT
+        self.directions = axes * scale / self.weights.unsqueeze(1)
+        self.inverse_directions = axes / scale
+        covariance *= scale * scale.unsqueeze(1)
+        mean_square = max(float(covariance.trace()), float(min_variance * scale.square().sum()))
+        self.radius = self.classes.radius_factor * math.sqrt(mean_square)
+        self.centres = self._find_initial_centres(covariance)
+
+    def _estimate_within_covariance(self, products: Tensor, noise: float, min_variance: float) -> Tensor:
+        """Returns the covariance within classes, (f, f), shrunk towards a diagonal matrix."""
+        num_images = self.class_sizes.sum()
+        covariance = products / num_images
+        error = noise / num_images
+        # Frequencies in a band have similar variances, and none is close to 0.
+        bands = torch.split(covariance.diagonal(), _FREQUENCY_BAND)
+        variances = torch.cat([band.mean().expand(len(band)) for band in bands])
+        target = torch.diag(variances.clamp(min=min_variance))
+        correction = _shrink_matrices((covariance - target).unsqueeze(0), error.view(1), _FREQUENCY_BAND)[0]
+        factor = root(target + correction)
+        return factor @ factor.T
+
+    def _find_initial_centres(self, covariance: Tensor) -> Tensor:
+        """Returns centres (c, k, d), by k-means on samples from a Gaussian around each class mean."""
+        class_means = self.means @ self.directions
+        if self.sizes.parts == 1:
+            return class_means.unsqueeze(1)
+        factor = root(covariance)
+        centres = []
+        for mean in class_means:
+            normals = torch.randn(
+                _DRAWS, self.sizes.directions, generator=self.generator, dtype=torch.float64
+            )
+            samples = (mean + normals @ factor.T).float()
+            centres.append(k_means(samples, self.sizes.parts, self.generator).double())
+        return torch.stack(centres)
+
+    def move_centres(self, sums: Means, count_noise: float, vector_noise: float) -> None:
         """Moves the centres to the means of their images, and shrinks the radius to match their distances.
 
         sums: of images minus the nearest centre of their class, by part. Noise: the deviation of a count and
         of a coordinate of a vector, of one node.
         """
-        count, step = self._step(sums.counts, sums.vectors, noise)
-        clear = sums.counts > _CLEAR_PART * count_noise * self.per_part.sqrt()
-        self.centres = self.centres + (step * clear.unsqueeze(1)).view_as(self.centres)
-        if clear.any():
-            mean_square = float((sums.squares * clear).sum() / (count * clear).sum())
-            self.radius *= min(1.0, 1.25 * max(0.05, math.sqrt(max(mean_square, 0.0)) / self.radius))
+        part_sizes, shifts = self._estimate_shifts(sums.counts, sums.vectors, vector_noise)
+        is_significant = sums.counts > _PART_SIGMAS * count_noise * self.num_holders.sqrt()
+        self.centres = self.centres + (shifts * is_significant.unsqueeze(1)).view_as(self.centres)
+        if is_significant.any():
+            mean_square = float((sums.squares * is_significant).sum() / (part_sizes * is_significant).sum())
+            relative_distance = math.sqrt(max(mean_square, 0.0)) / self.radius
+            self.radius *= min(1.0, _STEP_RADIUS * max(_MIN_DISTANCE, relative_distance))
 
-    def _step(self, counts: Tensor, vectors: Tensor, noise: float) -> tuple[Tensor, Tensor]:
-        count = counts.clamp(min=1.0)
-        errors = noise / count * self.per_part.sqrt()
-        return count, _shrunk_vectors(vectors / count.unsqueeze(1), errors, _MEAN_BAND)
+    def _estimate_shifts(self, counts: Tensor, vectors: Tensor, noise: float) -> tuple[Tensor, Tensor]:
+        """Returns each part's number of images, at least 1, and their mean offset from its centre."""
+        part_sizes = counts.clamp(min=1.0)
+        errors = noise / part_sizes * self.num_holders.sqrt()
+        return part_sizes, _shrink_vectors(vectors / part_sizes.unsqueeze(1), errors, _MEAN_BAND)
 
-    def finish(self, sums: Spreads, noise: tuple[float, float, float], basis: Tensor) -> Fitted:
-        """Returns the mixture.
+    def finish(
+        self, sums: Spreads, basis: Tensor, *, count_noise: float, vector_noise: float, product_noise: float
+    ) -> Fitted:
+        """Returns the mixture, from the last sums by part and the DCT basis, (numel, f).
 
-        noise: its deviations in counts, vectors and `packed` products of one node. basis: the DCT basis, as
-        columns (numel, f).
+        The noises are those of one node.
         """
-        parts, size = self.sizes.parts, self.sizes.directions
-        count, step = self._step(sums.counts, sums.vectors, noise[1])
-        clear = (sums.counts > _CLEAR_PART * noise[0] * self.per_part.sqrt()) | (parts == 1)
-        held = (count * clear).view(-1, parts)
-        held = torch.where(held.sum(1, keepdim=True) > 0, held, torch.ones_like(held))
-        found = sums.products / count.view(-1, 1, 1) - step.unsqueeze(2) * step.unsqueeze(1)
-        errors = noise[2] * self.per_part.sqrt() / count
-        estimate = torch.zeros(0)
-        # Estimate the pooled covariance first, then refine it for each class, then for each component.
-        for groups in dict.fromkeys((1, len(self.means), len(found))):
-            share = held.clamp(min=1e-9).view(groups, -1)
-            share = share / share.sum(1, keepdim=True)
-            pooled = (found.view(groups, -1, size, size) * share[..., None, None]).sum(1)
-            error = (errors.view(groups, -1) * share).square().sum(1).sqrt()
-            if groups == 1:
-                estimate = torch.diag_embed(pooled.diagonal(dim1=1, dim2=2).clamp(min=0))
-            estimate = estimate.repeat_interleave(groups // len(estimate), 0)
-            estimate = estimate + _shrunk_matrices(pooled - estimate, error, _SPREAD_BAND)
-        factors = torch.stack([root(each) for each in estimate])
-        directions = basis[:, : len(self.directions)]
-        means = self.start.means / self.weights @ basis.T
+        parts = self.sizes.parts
+        dim = self.sizes.directions
+        part_sizes, shifts = self._estimate_shifts(sums.counts, sums.vectors, vector_noise)
+        shares = part_sizes.view(-1, parts)
+        if parts > 1:
+            is_significant = sums.counts > _PART_SIGMAS * count_noise * self.num_holders.sqrt()
+            shares = shares * is_significant.view(-1, parts)
+        # A class without any significant part uses all of them equally.
+        shares = torch.where(shares.sum(1, keepdim=True) > 0, shares, torch.ones_like(shares))
+
+        covariances = sums.products / part_sizes.view(-1, 1, 1) - shifts.unsqueeze(2) * shifts.unsqueeze(1)
+        errors = product_noise * self.num_holders.sqrt() / part_sizes
+        covariances = _shrink_covariances(covariances, errors, shares)
+        factors = torch.stack([root(covariance) for covariance in covariances])
+
+        used_basis = basis[:, : len(self.directions)]
+        mean_images = self.classes.means / self.weights @ basis.T
+        projected_means = self.means @ self.directions @ self.inverse_directions.T @ used_basis.T
         return Fitted(
-            shares=held,
-            centres=self.centres + step.view_as(self.centres),
-            factors=factors.view(-1, parts, size, size),
-            directions=directions @ self.back,
-            rests=means - self.means @ self.directions @ self.back.T @ directions.T,
+            shares=shares,
+            centres=self.centres + shifts.view_as(self.centres),
+            factors=factors.view(-1, parts, dim, dim),
+            directions=used_basis @ self.inverse_directions,
+            rests=mean_images - projected_means,
         )
+
+
+def _shrink_covariances(covariances: Tensor, errors: Tensor, shares: Tensor) -> Tensor:
+    """Estimates the covariance of all images, then refines it for each class, then for each part.
+
+    The noisy covariances are (c * k, d, d), their errors (c * k,), and the parts' shares (c, k).
+    """
+    num_classes = len(shares)
+    num_parts, dim, _ = covariances.shape
+    estimate = torch.zeros(0)
+    for num_groups in sorted({1, num_classes, num_parts}):
+        weights = shares.clamp(min=1e-9).view(num_groups, -1)
+        weights = weights / weights.sum(1, keepdim=True)
+        group_covs = (covariances.view(num_groups, -1, dim, dim) * weights[..., None, None]).sum(1)
+        group_errors = (errors.view(num_groups, -1) * weights).square().sum(1).sqrt()
+        if num_groups == 1:  # the first level shrinks towards its own diagonal
+            estimate = torch.diag_embed(group_covs.diagonal(dim1=1, dim2=2).clamp(min=0))
+        estimate = estimate.repeat_interleave(num_groups // len(estimate), 0)
+        estimate = estimate + _shrink_matrices(group_covs - estimate, group_errors, _SPREAD_BAND)
+    return estimate
 
 
 def root(matrix: Tensor) -> Tensor:
@@ -224,36 +288,43 @@ def root(matrix: Tensor) -> Tensor:
 
     Noise makes some eigenvalues negative and inflates others; all are lowered equally and clamped at 0.
     """
-    values, vectors = torch.linalg.eigh(matrix)
-    highest = values.flip(0)
-    excess = (highest.cumsum(0) - highest.sum().clamp(min=0)) / torch.arange(1, len(values) + 1)
-    factor: Tensor = vectors * (values - excess[highest >= excess][-1]).clamp(min=0).sqrt()
+    eigenvalues, eigenvectors = torch.linalg.eigh(matrix)
+    top_values = eigenvalues.flip(0)
+    trace = top_values.sum().clamp(min=0)
+    # Lowered by shifts[i], the i + 1 largest eigenvalues add up to the trace. Keep as many as stay above 0.
+    shifts = (top_values.cumsum(0) - trace) / torch.arange(1, len(eigenvalues) + 1)
+    shift = shifts[top_values >= shifts][-1]
+    factor: Tensor = eigenvectors * (eigenvalues - shift).clamp(min=0).sqrt()
     return factor
 
 
-def _shrunk_vectors(away: Tensor, errors: Tensor, band: int) -> Tensor:
+def _shrink_vectors(differences: Tensor, errors: Tensor, band: int) -> Tensor:
     """Shrinks differences (m, d) towards 0, band by band; errors: the deviation of their noise, (m,)."""
-    groups = _bands(away.shape[1], band)
-    expected = errors.square().unsqueeze(1) * groups.sum(0)
-    return away * (_kept(away.square() @ groups, expected) @ groups.T)
+    membership = _band_membership(differences.shape[1], band)
+    noise_energy = errors.square().unsqueeze(1) * membership.sum(0)
+    factors = _shrinkage_factors(differences.square() @ membership, noise_energy)
+    return differences * (factors @ membership.T)
 
 
-def _shrunk_matrices(away: Tensor, errors: Tensor, band: int) -> Tensor:
+def _shrink_matrices(differences: Tensor, errors: Tensor, band: int) -> Tensor:
     """Shrinks differences of symmetric matrices (m, d, d) towards 0, block by block.
 
     errors: the deviation of the noise on their diagonals, (m,); off the diagonal it is smaller by sqrt(2).
     """
-    groups = _bands(away.shape[1], band)
-    noise = groups.T @ (0.5 + 0.5 * torch.eye(away.shape[1], dtype=away.dtype)) @ groups
-    expected = errors.square().view(-1, 1, 1) * noise
-    return away * (groups @ _kept(groups.T @ away.square() @ groups, expected) @ groups.T)
+    membership = _band_membership(differences.shape[1], band)
+    element_variances = 0.5 + 0.5 * torch.eye(differences.shape[1], dtype=differences.dtype)
+    block_variances = membership.T @ element_variances @ membership
+    noise_energy = errors.square().view(-1, 1, 1) * block_variances
+    factors = _shrinkage_factors(membership.T @ differences.square() @ membership, noise_energy)
+    return differences * (membership @ factors @ membership.T)
 
 
-def _bands(size: int, band: int) -> Tensor:
+def _band_membership(size: int, band: int) -> Tensor:
     """Returns which coordinate belongs to which band, (size, bands), as ones and zeros."""
-    number = torch.arange(size) // band
-    return torch.nn.functional.one_hot(number).double()
+    band_ids = torch.arange(size) // band
+    return torch.nn.functional.one_hot(band_ids).double()
 
 
-def _kept(squares: Tensor, expected: Tensor) -> Tensor:
-    return (1 - expected / squares.clamp(min=1e-30)).clamp(0, 1)
+def _shrinkage_factors(energy: Tensor, noise_energy: Tensor) -> Tensor:
+    """Returns the fraction of a sum of squares that the noise does not explain."""
+    return (1 - noise_energy / energy.clamp(min=1e-30)).clamp(0, 1)

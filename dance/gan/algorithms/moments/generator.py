@@ -15,6 +15,8 @@ from dance.gan.models.torch_defaults import rng
 from dance.gan.nodes.network import HUB
 from dance.gan.nodes.node import shown_labels
 
+_BATCH_SIZE = 1000
+
 
 class Fitted(NamedTuple):
     """The fitted mixture: c classes of k components (parts), in d directions of images of `numel` values.
@@ -51,19 +53,20 @@ class MixtureOfNormals(nn.Module):
         self.image_shape = tuple(image_shape)
         self.parts = fitted.centres.shape[1]
         self.latent = fitted.centres.shape[2] + 1
-        below = fitted.shares.double().cumsum(1) / fitted.shares.double().sum(1, keepdim=True)
+        cumulative_shares = fitted.shares.double().cumsum(1) / fitted.shares.double().sum(1, keepdim=True)
         # The bound between components k and k + 1 is the normal quantile of the sum of the shares up to k.
-        self.register_buffer("bounds", torch.special.ndtri(below[:, :-1].clamp(max=1.0)).float())
+        self.register_buffer("bounds", torch.special.ndtri(cumulative_shares[:, :-1].clamp(max=1.0)).float())
         self.register_buffer("centres", fitted.centres.flatten(0, 1).float())
         self.register_buffer("factors", fitted.factors.flatten(0, 1).float())
         self.register_buffer("directions", fitted.directions.float())
         self.register_buffer("rests", fitted.rests.float())
 
     def forward(self, noise: Tensor, labels: Tensor) -> Tensor:
-        part = labels * self.parts + (noise[:, -1:] >= self.bounds[labels]).sum(1)
-        spread = torch.einsum("nij,nj->ni", self.factors[part], noise[:, :-1])
-        values = (self.centres[part] + spread) @ self.directions.T + self.rests[labels]
-        return (2 * values).clamp(-1, 1).view(-1, *self.image_shape)
+        # The number of bounds that the last column reaches is the index of the part within its class.
+        part_ids = labels * self.parts + (noise[:, -1:] >= self.bounds[labels]).sum(1)
+        offsets = torch.einsum("nij,nj->ni", self.factors[part_ids], noise[:, :-1])
+        pixels = (self.centres[part_ids] + offsets) @ self.directions.T + self.rests[labels]
+        return (2 * pixels).clamp(-1, 1).view(-1, *self.image_shape)
 
 
 class PrivateGenerator:
@@ -72,7 +75,9 @@ class PrivateGenerator:
     has_raw = False
 
     def __init__(self, config: RunConfig, shape: Sequence[int], fitted: Fitted | None = None) -> None:
-        self.config, self.shape, self.fitted = config, shape, fitted
+        self.config = config
+        self.shape = shape
+        self.fitted = fitted
 
     def module(self, *, raw: bool = False) -> FromNoise:
         if self.fitted is None:
@@ -82,12 +87,14 @@ class PrivateGenerator:
 
     def sample(self, num_images: int, *, raw: bool = False) -> Tensor:
         """Returns images from the same noise each time, of classes 0, 1, ... in turn."""
-        module, random = self.module(), rng(self.config.seed, 0, HUB, "noise", "sample")
-        labels = torch.split(shown_labels(num_images, self.config.num_classes), 1000)
+        module = self.module()
+        noise_rng = rng(self.config.seed, 0, HUB, "noise", "sample")
+        images = []
         with torch.no_grad():
-            return torch.cat(
-                [module(torch.randn(len(y), module.noise_size, generator=random), y) for y in labels]
-            )
+            for labels in torch.split(shown_labels(num_images, self.config.num_classes), _BATCH_SIZE):
+                noise = torch.randn(len(labels), module.noise_size, generator=noise_rng)
+                images.append(module(noise, labels))
+        return torch.cat(images)
 
     def state_dict(self) -> dict[str, Tensor]:
         return {} if self.fitted is None else self.fitted._asdict()

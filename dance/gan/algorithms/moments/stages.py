@@ -5,6 +5,11 @@ second  how images spread around the mean of their class        -> the direction
 step    twice, unless a class has one part: how far images are
         from the nearest centre of their class                  -> better centres, a smaller radius
 last    how many images each part has, and how they spread      -> the generator
+
+The generator is a Gaussian mixture per class, whose components are called parts; a slot is one part of one
+class. Images are described by their lowest DCT frequencies, and later by their principal directions. The
+radius is the clipping norm. "Noise" is always a standard deviation, for a sum to which one image adds a norm
+of at most 1.
 """
 
 from __future__ import annotations
@@ -19,9 +24,10 @@ from dance.gan.algorithms.moments.budget import epsilon_of, noise_for
 # Each stage's share of the budget, with one mixture component (part) per class or several; they sum to 1.
 ONE_PART = {"first": (0.12,), "second": (0.16,), "last": (0.72,)}
 SEVERAL_PARTS = {"first": (0.12,), "second": (0.16,), "step": (0.07, 0.07), "last": (0.58,)}
-MOST_PARTS, MOST_FREQUENCIES = 10, 196
+MOST_PARTS = 10
+MOST_FREQUENCIES = 196
 # Clipping norm as a fraction of the largest possible norm: few images exceed it in weighted DCT space.
-_USUAL = 0.5
+_RADIUS_FRACTION = 0.5
 # Rounding steps per standard deviation of a node's noise with secure sums, where rounding errors add up.
 SECURE_STEPS = 2
 
@@ -33,6 +39,11 @@ class Sizes(NamedTuple):
     """Mixture components per class."""
     frequencies: int
     directions: int
+
+
+class Stage(NamedTuple):
+    name: str
+    noise: float
 
 
 @dataclass(frozen=True)
@@ -54,65 +65,78 @@ class PrivacyParams:
     @property
     def first_radius(self) -> float:
         """The clipping norm of an image's weighted coefficients; its values are from -1/2 to 1/2."""
-        return _USUAL * math.sqrt(math.prod(self.image_shape)) / 2
+        return _RADIUS_FRACTION * math.sqrt(math.prod(self.image_shape)) / 2
 
     @cached_property
-    def whole_noise(self) -> float:
+    def full_budget_noise(self) -> float:
         """The deviation of noise that would spend the whole budget on one message."""
         return noise_for(self.epsilon, self.delta)
 
-    def noises(self, parts: int) -> list[tuple[str, float]]:
+    def noises(self, parts: int) -> list[Stage]:
         """Returns the stages in order, each with the deviation of its noise."""
-        shares = ONE_PART if parts == 1 else SEVERAL_PARTS
-        return [
-            (stage, self.whole_noise / math.sqrt(share)) for stage, own in shares.items() for share in own
-        ]
+        budget_shares = ONE_PART if parts == 1 else SEVERAL_PARTS
+        stages = []
+        for name, shares in budget_shares.items():
+            stages += [Stage(name, self.full_budget_noise / math.sqrt(share)) for share in shares]
+        return stages
 
     @property
-    def part_of_noise(self) -> float:
+    def node_noise_fraction(self) -> float:
         """The fraction of a stage's noise deviation that each node adds.
 
         With secure aggregation nodes split the noise. That of a third of them, and of at least one, is
         discounted: they may collude with the hub, and each node knows its own noise.
         """
-        return (self.secure - max(1, self.secure // 3)) ** -0.5 if self.secure else 1.0
+        if not self.secure:
+            return 1.0
+        num_colluders = max(1, self.secure // 3)
+        return float((self.secure - num_colluders) ** -0.5)
 
     @property
-    def own_noise(self) -> float:
+    def node_noise(self) -> float:
         """The noise that protects a node's messages without masks; the ledger records this value."""
-        return self.whole_noise * self.part_of_noise
+        return self.full_budget_noise * self.node_noise_fraction
 
     @property
-    def own_epsilon(self) -> float:
-        return epsilon_of(self.own_noise, self.delta) if self.secure else self.epsilon
+    def node_epsilon(self) -> float:
+        """The epsilon that a node's own noise gives, even if the masks of secure sums are removed."""
+        return epsilon_of(self.node_noise, self.delta) if self.secure else self.epsilon
 
     @property
-    def heard_noise(self) -> float:
+    def received_noise(self) -> float:
         """The noise in each sum, or in the total, that the hub receives, in units of a stage's noise."""
-        return self.part_of_noise * math.sqrt(max(1, self.secure))
+        return self.node_noise_fraction * math.sqrt(max(1, self.secure))
 
     @property
     def unit(self) -> float:
         """The step to which nodes round their sums, in units of a stage's noise."""
-        return self.part_of_noise / (SECURE_STEPS if self.secure else 1)
+        return self.node_noise_fraction / (SECURE_STEPS if self.secure else 1)
 
     def sums_shape(self, stage: str, sizes: Sizes | None) -> tuple[int, int]:
         """Returns the shape of a node's message. sizes: None before the first answer."""
         if sizes is None:
-            return self.classes, 2 + self.frequencies
-        slots, numel = self.classes * sizes.parts, sizes.directions
-        return {
-            "second": (1, sizes.frequencies * (sizes.frequencies + 1) // 2),
-            "step": (slots, 2 + numel),
-            "last": (slots, 1 + numel + numel * (numel + 1) // 2),
-        }[stage]
+            return self.classes, 2 + self.frequencies  # a count, a squared norm and a vector
+        if stage == "second":
+            return 1, _triangle_numel(sizes.frequencies)
+        num_slots = self.classes * sizes.parts
+        if stage == "step":
+            return num_slots, 2 + sizes.directions  # as in the first stage
+        assert stage == "last"
+        return num_slots, 1 + sizes.directions + _triangle_numel(sizes.directions)  # count, vector, products
 
     def answer_numel(self, stage: str, sizes: Sizes | None) -> int:
-        """Returns the number of elements in the hub's answer."""
+        """Returns the number of elements in the hub's answer, of which the first is always the radius."""
         if sizes is None:
-            return len(Sizes._fields) + 1 + self.classes * self.frequencies
-        directions = sizes.frequencies * sizes.directions if stage == "second" else 0
-        return 1 + directions + self.classes * sizes.parts * sizes.directions
+            means_numel = self.classes * self.frequencies
+            return 1 + len(Sizes._fields) + means_numel
+        directions_numel = sizes.frequencies * sizes.directions if stage == "second" else 0
+        centres_numel = self.classes * sizes.parts * sizes.directions
+        return 1 + directions_numel + centres_numel
+
+
+def _triangle_numel(size: int) -> int:
+    """Returns the number of distinct elements of a symmetric matrix."""
+    return size * (size + 1) // 2
 
 
 Terms = PrivacyParams  # its name in 0.2

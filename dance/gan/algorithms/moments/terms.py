@@ -1,4 +1,8 @@
-"""The settings of a private run, which `--epsilon` selects, and the statement of its privacy guarantee."""
+"""The settings of a private run, which `--epsilon` selects, and the statement of its privacy guarantee.
+
+"moments" is the only algorithm that adds noise. With secure sums the nodes mask their messages, so that the
+hub learns only the total. `refusal` builds the ValueError for a setting.
+"""
 
 from __future__ import annotations
 
@@ -32,6 +36,17 @@ def settled(config: RunConfig) -> RunConfig:
         return replace(config, rounds=1) if config.spec.one_round else config
     if config.algorithm != RunConfig().algorithm:
         check_private(config)
+    config = _check_private_settings(config)
+    config = replace(config, algorithm="moments", conditional=True, rounds=1)
+    node_count_is_fixed = under_torchrun() or config.resume is not None or config.secure_sums
+    # Private images without a folder per node are never split, so further nodes would have none.
+    if is_one_node(config) and not node_count_is_fixed:
+        return replace(config, d_nodes=1)
+    return config
+
+
+def _check_private_settings(config: RunConfig) -> RunConfig:
+    """Returns the config with epsilon and delta as floats. Raises ValueError if it cannot run privately."""
     epsilon = EPSILON if config.epsilon is None else config.epsilon
     if not isinstance(epsilon, Real) or not LEAST_EPSILON <= float(epsilon) < math.inf:
         text = f"expected a positive number of at least {LEAST_EPSILON}, for example 1, got {epsilon!r}"
@@ -44,9 +59,7 @@ def settled(config: RunConfig) -> RunConfig:
     if config.secure_sums and config.d_nodes < 3:
         text = f"with {config.d_nodes} nodes each can subtract its own part; use 3 or more, or drop it"
         raise refusal("secure_sums", text)
-    config = replace(config, algorithm="moments", conditional=True, rounds=1)
-    fixed = under_torchrun() or config.resume is not None or config.secure_sums
-    return replace(config, d_nodes=1) if is_one_node(config) and not fixed else config
+    return config
 
 
 def _check_json(name: str, value: object) -> None:
@@ -83,33 +96,33 @@ def check_private(config: RunConfig) -> None:
 
 def promise(config: RunConfig) -> dict[str, Any]:
     """Returns the privacy entries of metrics.jsonl and summary.json."""
-    terms = params_of(config, ())
-    factor = math.exp(min(terms.epsilon, 700.0))
-    assumed = [
+    params = params_of(config, ())
+    factor = math.exp(min(params.epsilon, 700.0))  # a much larger exponent would overflow
+    assumptions = [
         "no two nodes hold the same image",
         "the machines that hold the images are trusted",
         "no other run has used the images, not even one that broke off; several add up",
         "image size, channels, the list of classes, timing and errors are public",
     ]
     if not is_private(config):
-        assumed.append(f"{config.data} is public: it is split, evaluated on and shown without protection")
+        assumptions.append(f"{config.data} is public: it is split, evaluated on and shown without protection")
     elif config.public_test:
-        assumed.append("the images evaluated on were marked as public: the results reveal them")
-    if terms.secure:
-        assumed += [
+        assumptions.append("the images evaluated on were marked as public: the results reveal them")
+    if params.secure:
+        assumptions += [
             "neither the hub nor the network has replaced a key: all nodes printed the same key_fingerprint",
             "at most a third of the nodes reveal their keys or noise",
-            f"if one of these two fails, a node's own noise gives epsilon {terms.own_epsilon:.3g}",
+            f"if one of these two fails, a node's own noise gives epsilon {params.node_epsilon:.3g}",
         ]
     return {
-        "epsilon": terms.epsilon,
-        "delta": terms.delta,
+        "epsilon": params.epsilon,
+        "delta": params.delta,
         "privacy": (
-            f"Under privacy_assumes the nodes' messages are ({terms.epsilon:g}, {terms.delta:g})-"
+            f"Under privacy_assumes the nodes' messages are ({params.epsilon:g}, {params.delta:g})-"
             "differentially private for each image and its label: if one is added or removed, the "
-            f"probability of any outcome grows at most {factor:.3g}-fold, plus {terms.delta:g}."
+            f"probability of any outcome grows at most {factor:.3g}-fold, plus {params.delta:g}."
         ),
-        "privacy_assumes": assumed,
+        "privacy_assumes": assumptions,
     }
 
 
